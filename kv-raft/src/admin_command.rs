@@ -1,64 +1,66 @@
-//! What an entry of the log tells the replicas themselves, rather than what it writes.
+//! Admin commands: Raft log entries that change or check the shard itself (split, merge, retention, consistency check)
+//! instead of writing keys.
 //!
-//! Invariants: a build that does not know an order never gets it, since each has its feature level.
+//! Invariants: each admin command is gated by a feature level (the cluster version), so a build never receives one that
+//! it cannot decode.
 //!
-//! Not here: what an order does to a replica (state machine).
+//! Not here: applying admin commands (`state_machine`).
 
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use kv_proto::ids::ReplicaId;
 
-/// How orders and commands are encoded. Nothing in a log is longer than this.
+/// Returns the encoding of commands and admin commands. No log entry exceeds its size limit.
 pub(crate) fn bincode_config() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<{ 16 << 20 }>()
 }
 
-/// See the module.
+/// A log entry that changes or checks the shard itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Order {
-    /// Every replica takes a checksum of its content as of this entry and tells the leader.
+    /// Starts a consistency check: every replica checksums its data as of this entry and reports to the leader.
     Check {
         /// See [`CHECKSUM_ALGORITHM`](crate::command::CHECKSUM_ALGORITHM).
         algorithm: u8,
     },
-    /// These replicas differed from the majority: they are not to be trusted any more.
+    /// Quarantines the replicas whose checksum differed from the majority's.
     Verdict {
-        /// Index of the check.
+        /// The log index of the check.
         checked: u64,
-        /// Replica ids.
+        /// The ids of the diverged replicas.
         wrong: Vec<u64>,
     },
-    /// Cuts the shard in two. This and what follows are of feature level [`kv_proto::levels::SPLITS`].
+    /// Splits the shard. This variant and the next four require feature level [`kv_proto::levels::SPLITS`].
     Split(Split),
-    /// Counts as a change of the range, so that whatever was planned before is never made.
+    /// Increments the range epoch, so that no split or merge that was planned earlier can take effect.
     Fence {
-        /// The range epoch that it ends.
+        /// The range epoch to end.
         range_epoch: u64,
     },
-    /// The shard serves nothing until it is thawed: another one is taking keys over.
+    /// Stops serving until [`Order::Thaw`], while a merge copies keys to another shard.
     Freeze {
-        /// The range epoch that this was planned from.
+        /// The expected range epoch.
         range_epoch: u64,
     },
-    /// The shard goes on with what is left to it.
+    /// Resumes serving the keys that the merge has not moved.
     Thaw {
-        /// The range epoch since it was frozen.
+        /// The range epoch that the freeze started.
         range_epoch: u64,
-        /// Where it begins from now on, encoded.
+        /// The new start key, encoded.
         start: Vec<u8>,
     },
-    /// The shard takes over keys that follow its last.
+    /// Extends the shard with keys from the shard that follows it, as one step of a merge.
     Absorb(Piece),
-    /// As [`Order::Split`], and the new shard goes on with what was noted of the changes before. This and what follows are of feature level
-    /// [`kv_proto::levels::LEASES`].
+    /// Like [`Order::Split`], but the child inherits the parent's change journal. This variant and the next require
+    /// feature level [`kv_proto::levels::LEASES`].
     SplitWithPast(Split),
     /// Changes how long old versions stay readable.
     Retain {
-        /// How long that was, in milliseconds: a replica that is made anew may have kept more than the others.
+        /// The previous retention in milliseconds. A recreated replica may have kept more versions than the others.
         before_ms: u64,
-        /// In milliseconds.
+        /// The new retention in milliseconds.
         retention_ms: u64,
-        /// Of the keyspace that says so: whoever has an older catalog changes nothing.
+        /// The keyspace epoch of this setting, so that a leader with an outdated catalog changes nothing.
         epoch: u64,
     },
     /// As [`Order::Absorb`], and the shard also takes over the recent changes of those keys. From feature level
@@ -66,41 +68,42 @@ pub enum Order {
     AbsorbWithJournal(Piece, PieceJournal),
 }
 
-/// How a shard is cut in two.
+/// The parameters of a shard split.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Split {
-    /// Where the new shard begins: an encoded key within the range, and not its first.
+    /// The child's start key: an encoded key inside the range, other than the range's start.
     pub key: Vec<u8>,
-    /// The new shard.
+    /// The id of the new shard.
     pub child: u64,
-    /// The range epoch that this was planned from.
+    /// The expected range epoch.
     pub range_epoch: u64,
-    /// The replica that is to lead the new shard first.
+    /// The replica that should be the child's first leader.
     pub leader: u64,
 }
 
-/// The first keys of a frozen shard, with all that belongs to them. Rows are as the data engine stores them, without the id they lie under.
+/// The data that one step of a merge moves: the first keys of the frozen source shard, with their related state. Rows
+/// are in the storage format, without their extent or journal prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Piece {
-    /// The range epoch of the shard that takes it, which this was planned from.
+    /// The expected range epoch of the target shard.
     pub range_epoch: u64,
-    /// Encoded: where the frozen shard begins.
+    /// The encoded start key of the source shard.
     pub start: Vec<u8>,
-    /// Encoded, and no part of it; empty for no upper bound.
+    /// The encoded end key of the piece, exclusive. Empty means unbounded.
     pub end: Vec<u8>,
-    /// The latest state.
+    /// The latest version of each key.
     pub latest: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Old versions that are readable.
+    /// The old versions that are still readable.
     pub history: Vec<(Vec<u8>, Vec<u8>)>,
-    /// What the frozen shard remembers of its clients.
+    /// The source shard's client sessions.
     pub sessions: Vec<(u128, Vec<u8>)>,
-    /// What its sessions age by.
+    /// The source shard's session clock.
     pub session_time: u64,
-    /// Timestamp of its last commit.
+    /// The source shard's last commit timestamp.
     pub last_commit: u64,
-    /// Timestamps before this one are not readable in it.
+    /// The source shard's oldest readable timestamp.
     pub safepoint: u64,
-    /// Moments that are to stay readable in it, each until another.
+    /// The source shard's pinned snapshots, each as its timestamp and its expiry.
     pub cuts: Vec<(u64, u64)>,
 }
 
@@ -114,23 +117,23 @@ pub struct PieceJournal {
 }
 
 impl Piece {
-    /// For its way between nodes. The bytes of its journal may follow.
+    /// Encodes the piece for the target shard's leader. The encoded journal may be appended.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        bincode::encode_to_vec(self, bincode_config()).expect("a vector takes any piece").into()
+        bincode::encode_to_vec(self, bincode_config()).expect("encoding into a Vec cannot fail").into()
     }
 }
 
 impl PieceJournal {
-    /// Encodes it for the other shard's leader, to follow the bytes of its piece.
+    /// Encodes the journal for the target shard's leader, to be appended to the encoded piece.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        bincode::encode_to_vec(self, bincode_config()).expect("a vector takes any journal").into()
+        bincode::encode_to_vec(self, bincode_config()).expect("encoding into a Vec cannot fail").into()
     }
 }
 
 impl Order {
-    /// Decodes a piece, with or without a journal, into the order that absorbs it. None for any other bytes.
+    /// Decodes a piece, with or without a journal, into the command that absorbs it. Returns `None` for invalid bytes.
     #[must_use]
     pub fn absorbing(bytes: &[u8]) -> Option<Self> {
         let (piece, read) = bincode::decode_from_slice(bytes, bincode_config()).ok()?;
@@ -142,13 +145,13 @@ impl Order {
         (read == rest.len()).then_some(Self::AbsorbWithJournal(piece, journal))
     }
 
-    /// The check by which this replica is found wrong, if it is.
+    /// Returns the log index of the failed check if this command quarantines `replica`.
     #[must_use]
     pub fn condemns(&self, replica: ReplicaId) -> Option<u64> {
         if let Self::Verdict { checked, wrong } = self { wrong.contains(&replica.0).then_some(*checked) } else { None }
     }
 
-    /// Whether it is about which keys the shard holds, or for how long it holds old versions of them.
+    /// Returns whether the command concerns the shard's key range or retention.
     pub(crate) fn changes_range(&self) -> bool {
         !matches!(self, Self::Check { .. } | Self::Verdict { .. })
     }

@@ -1,15 +1,15 @@
-//! Threads that leave the processor to whoever is woken: those of flushes, merges and the writing out of rows, which are seldom
-//! waited for.
+//! Low-priority threads for flushes, compactions and draining write buffers. Requests rarely wait for this work.
 //!
-//! Linux leaves a processor to a thread that works on for milliseconds before one that is woken there gets its turn, and a write
-//! of a lone caller wakes a dozen threads. So these ask for a small share, and for long slices of it: a thread with a shorter
-//! slice takes the processor from them at once (EEVDF: Stoica, Abdel-Wahab, "Earliest Eligible Virtual Deadline First", 1995;
-//! Linux has slices by thread from 6.12 on). The share is a tenth of another thread's, so on a machine that is busy throughout
-//! they go on ten times as slowly, and do not stand still. They must not yield: Linux counts
-//! the whole slice as used then, ten times over for such a share. With a yield after each few rows, and slices of 100 ms, a
-//! cluster beside two threads that spin wrote nothing at all.
+//! Linux lets a busy thread run for milliseconds before a thread that wakes on the same CPU, and a single client's
+//! write wakes a dozen threads. Background threads therefore request a small CPU share in long time slices, so that a
+//! thread with a shorter slice preempts them immediately (EEVDF: Stoica, Abdel-Wahab, "Earliest Eligible Virtual
+//! Deadline First", 1995; Linux has per-thread slices since 6.12). Their share is a tenth of a normal thread's, so on a
+//! saturated machine they run ten times slower but do not starve.
 //!
-//! Not here: what such threads do.
+//! These threads must not yield: Linux then charges the whole slice, tenfold at this share. With 100 ms slices and a
+//! yield every few rows, two spinning threads are enough to stop all writes of a cluster.
+//!
+//! Not here: the work that these threads run (`data_engine`).
 
 #[cfg(not(kv_sim))]
 pub use threads::spawn;
@@ -22,31 +22,30 @@ mod threads {
     use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
     use std::thread::JoinHandle;
 
-    /// A tenth of the weight of 0.
+    /// The nice increment, which gives a tenth of the default scheduling weight.
     const NICE: i32 = 10;
 
-    /// The highest there is.
+    /// The highest nice value.
     const NICE_MAX: i32 = 19;
 
-    /// Three times and more what threads have that ask for none, in nanoseconds. One that never sleeps waits as long.
+    /// The time slice in nanoseconds, at least three times the default. A thread that never sleeps may wait this long.
     const SLICE: u64 = 10_000_000;
 
     type Work = Box<dyn FnOnce() + Send>;
 
-    /// A thread that does one piece of work after another, until this is dropped. It lasts, since memory that one thread frees is
-    /// seldom given to another, and new memory costs a fault for each page.
+    /// A worker thread that runs jobs in order until it is dropped. It is long-lived because memory freed by one thread
+    /// is rarely reused by another, and fresh memory costs a page fault per page.
     pub(crate) struct Thread(SyncSender<Work>);
 
     impl Thread {
-        /// Starts it.
+        /// Starts the thread.
         pub(crate) fn start() -> io::Result<Self> {
             let (sender, work) = sync_channel::<Work>(1);
             spawn(move || work.iter().for_each(|work| work()))?;
             Ok(Self(sender))
         }
 
-        /// Does some work once what came before is done. False, and nothing is done, if other work waits already or the thread has
-        /// panicked.
+        /// Queues `work`. Returns false and drops it if another job is already queued or the thread has panicked.
         pub(crate) fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
             match self.0.try_send(Box::new(work)) {
                 Ok(()) => true,
@@ -55,25 +54,26 @@ mod threads {
         }
     }
 
-    /// Does some work on a thread of its own and waits for it. Threads that it starts stay in the background to their end.
+    /// Runs `work` on a new low-priority thread and waits for it. Threads that `work` starts inherit the priority.
     pub(crate) fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         spawn(work)?.join().map_or_else(|panic| std::panic::resume_unwind(panic), Ok)
     }
 
-    /// Does some work on a thread of its own, whose end can be waited for.
+    /// Runs `work` on a new low-priority thread.
     ///
     /// # Errors
-    /// If the system gives no more threads.
+    /// Fails if the operating system cannot create the thread.
     pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
         std::thread::Builder::new().name("background".to_owned()).spawn(|| {
             if let Err(error) = enter() {
-                tracing::debug!(%error, "work in the background has the share of any other");
+                tracing::debug!(%error, "cannot lower the priority of a background thread");
             }
             work()
         })
     }
 
-    /// For the calling thread, for good: to take it back is a privilege. Its policy stays what it was.
+    /// Lowers the calling thread's priority permanently, since raising it needs privileges. The scheduling policy is
+    /// unchanged.
     fn enter() -> io::Result<()> {
         let mut scheduling = uapi::sched_getattr(0, 0)?;
         scheduling.sched_nice = (scheduling.sched_nice + NICE).min(NICE_MAX);
@@ -128,7 +128,7 @@ mod threads {
             };
             assert!(thread.run(panics));
             assert!(ended.recv().is_err());
-            // It unwinds further before what it takes work from is gone.
+            // The thread drops its receiver only later during unwinding.
             let begun = std::time::Instant::now();
             while thread.run(|| ()) {
                 assert!(begun.elapsed() < kv_tier::HANG_TIMEOUT, "it still takes work");
@@ -138,24 +138,24 @@ mod threads {
     }
 }
 
-/// In line, where there are no threads.
+/// Runs `work` inline, because the simulation has no threads.
 #[cfg(kv_sim)]
 pub(crate) fn run<T>(work: impl FnOnce() -> T) -> std::io::Result<T> {
     Ok(work())
 }
 
-/// What stands for the thread there.
+/// The simulation's replacement for the worker thread.
 #[cfg(kv_sim)]
 pub(crate) struct Thread(());
 
 #[cfg(kv_sim)]
 impl Thread {
-    /// There is nothing to start.
+    /// Creates the replacement without starting a thread.
     pub(crate) fn start() -> std::io::Result<Self> {
         Ok(Self(()))
     }
 
-    /// Does the work like any other that blocks.
+    /// Runs `work` like any other blocking work.
     pub(crate) fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
         drop(crate::blocking::spawn_blocking(work));
         true

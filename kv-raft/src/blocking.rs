@@ -1,6 +1,7 @@
-//! Where blocking work runs: on threads of its own, or in line after a drawn delay in the simulation (`cfg(kv_sim)`).
+//! Runs blocking work on tokio's blocking pool, or inline after a random delay in the deterministic simulation
+//! (`cfg(kv_sim)`).
 //!
-//! Not here: the log's writer, which is a thread of its own (log_store, engine).
+//! Not here: the Raft log's dedicated writer thread (`log_store::writer`).
 
 use tokio::task::JoinHandle;
 
@@ -16,7 +17,7 @@ pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
     })
 }
 
-/// Runs the work when a drawn time has passed; a crash before that leaves it undone.
+/// Runs the work after a random delay. A simulated crash during the delay cancels it.
 #[cfg(kv_sim)]
 #[expect(clippy::disallowed_methods, reason = "stands for a thread of the pool, which has no owner either")]
 pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {

@@ -20,11 +20,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_proto::timestamp::Timestamp;
 
-/// Where time comes from.
+/// A source of wall-clock and monotonic time.
 pub trait TimeSource: Send + Sync + 'static {
     /// Milliseconds since the Unix epoch; may jump either way.
     fn wall_millis(&self) -> u64;
-    /// Milliseconds since some moment; never jumps.
+    /// Milliseconds since an arbitrary instant; never jumps.
     fn elapsed_millis(&self) -> u64;
 }
 
@@ -52,7 +52,7 @@ impl TimeSource for SystemClock {
     }
 }
 
-/// In milliseconds, as far as they go.
+/// Converts a duration to milliseconds, saturating.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -62,11 +62,11 @@ pub(crate) fn signed(millis: u64) -> i64 {
     millis.min(Timestamp::MAX.millis()).cast_signed()
 }
 
-/// A timestamp too far ahead of this node's time to be followed.
+/// A timestamp is too far ahead of this node's time to be accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("timestamp is {ahead_ms} ms ahead of this node's clock, at most {max_ms} ms are followed")]
+#[error("timestamp is {ahead_ms} ms ahead of this node's clock; the limit is {max_ms} ms")]
 pub struct TooFarAhead {
-    /// By how much, in milliseconds.
+    /// How far ahead the timestamp is, in milliseconds.
     pub ahead_ms: u64,
     /// The maximum offset, in milliseconds.
     pub max_ms: u64,

@@ -1,13 +1,13 @@
-//! Bytes of what consensus stores and sends: log entries, log ids, votes and memberships.
+//! The binary encoding of Raft log entries, log ids, votes and memberships.
 //!
-//! All integers are big endian. An entry is a CRC32C over the rest, its log id, one kind byte and the payload; the
-//! payload of a command batch is the batch's own bytes, so decoding an entry copies nothing. The same bytes go to the
-//! log and to followers, so one checksum covers an entry from the leader's memory to every disk that holds it.
+//! All integers are big endian. An entry consists of a CRC32C of the remaining bytes, the log id, a kind byte and the
+//! payload. A command batch is stored as is, so decoding copies nothing. The log and the network use the same bytes, so
+//! one checksum protects an entry from the leader's memory to every disk.
 //!
-//! Invariants: what is encoded decodes to an equal value; bytes of any other origin are refused, never a panic; a
-//! single flipped bit of an encoded entry is always refused.
+//! Invariants: encoding round-trips; invalid input is an error, never a panic; a single flipped bit in an entry is
+//! always detected.
 //!
-//! Not here: what a command batch holds (command); the keys of the log (log_store, record).
+//! Not here: the contents of a command batch (`command`); the format of log files (`log_store::record`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,37 +29,37 @@ const LOG_ID_BYTES: usize = 24;
 /// Bytes of an entry before its payload.
 const ENTRY_HEADER_BYTES: usize = CHECKSUM_BYTES + LOG_ID_BYTES + 1;
 
-/// Why bytes were refused.
+/// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// They end too early.
-    #[error("the bytes end inside the {0}")]
+    /// The input is truncated.
+    #[error("unexpected end of input in the {0}")]
     Short(&'static str),
-    /// Their checksum is another.
-    #[error("checksum is {actual:08x}, recorded was {recorded:08x}")]
+    /// The checksum does not match.
+    #[error("checksum mismatch: computed {actual:08x}, stored {recorded:08x}")]
     Checksum {
-        /// Of the bytes as they are.
+        /// The checksum computed from the input.
         actual: u32,
-        /// As it was written.
+        /// The stored checksum.
         recorded: u32,
     },
     /// A kind or flag byte that no version writes.
-    #[error("{value} is no {what}")]
+    #[error("invalid {what}: {value}")]
     Unknown {
-        /// What the byte stands for.
+        /// The name of the field.
         what: &'static str,
         /// The byte.
         value: u8,
     },
     /// Bytes follow the value.
-    #[error("{0} bytes are left over")]
+    #[error("{0} trailing bytes")]
     LeftOver(usize),
     /// A set of voters is empty, or a voter has no node.
-    #[error("the membership contradicts itself")]
+    #[error("invalid membership: a voter set is empty or a voter has no node")]
     Membership,
 }
 
-/// How many bytes [`encode_entry`] appends, exactly for command batches.
+/// Returns the number of bytes that [`encode_entry`] appends. It is exact for command batches.
 #[must_use]
 pub fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_HEADER_BYTES
@@ -104,7 +104,7 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
     Ok(Entry { log_id, payload })
 }
 
-/// Writes the checksum of what follows `start + 4` into the four bytes at `start`.
+/// Writes the checksum of the bytes after `start + 4` into the four bytes at `start`.
 pub(crate) fn seal(out: &mut BytesMut, start: usize) {
     if let Some((checksum, body)) =
         out.get_mut(start..).and_then(|sealed| sealed.split_first_chunk_mut::<CHECKSUM_BYTES>())
@@ -113,14 +113,14 @@ pub(crate) fn seal(out: &mut BytesMut, start: usize) {
     }
 }
 
-/// Verifies and removes the checksum in front.
+/// Verifies and strips the leading checksum.
 pub(crate) fn unseal(mut bytes: Bytes) -> Result<Bytes, CodecError> {
     let recorded = bytes.try_get_u32().map_err(|_| CodecError::Short("checksum"))?;
     let actual = crc32c::crc32c(&bytes);
     if actual == recorded { Ok(bytes) } else { Err(CodecError::Checksum { actual, recorded }) }
 }
 
-/// Refuses bytes after the value.
+/// Fails if there are trailing bytes.
 pub(crate) fn finished(rest: &Bytes) -> Result<(), CodecError> {
     if rest.is_empty() { Ok(()) } else { Err(CodecError::LeftOver(rest.len())) }
 }
@@ -132,14 +132,14 @@ pub fn encode_log_id(log_id: &LogId, out: &mut BytesMut) {
     out.put_u64(log_id.index);
 }
 
-/// Takes a log id off the front.
+/// Decodes a log id and advances `bytes`.
 pub fn decode_log_id(bytes: &mut Bytes) -> Result<LogId, CodecError> {
     let leader_id = decode_leader_id(bytes)?;
     let index = bytes.try_get_u64().map_err(short("log id"))?;
     Ok(LogId { leader_id, index })
 }
 
-/// Appends a log id or its absence.
+/// Appends an optional log id.
 pub fn encode_optional_log_id(log_id: Option<&LogId>, out: &mut BytesMut) {
     out.put_u8(u8::from(log_id.is_some()));
     if let Some(log_id) = log_id {
@@ -147,7 +147,7 @@ pub fn encode_optional_log_id(log_id: Option<&LogId>, out: &mut BytesMut) {
     }
 }
 
-/// Takes a log id or its absence off the front.
+/// Decodes an optional log id and advances `bytes`.
 pub fn decode_optional_log_id(bytes: &mut Bytes) -> Result<Option<LogId>, CodecError> {
     decode_flag(bytes, "log id flag")?.then(|| decode_log_id(bytes)).transpose()
 }
@@ -159,7 +159,7 @@ pub fn encode_vote(vote: &Vote, out: &mut BytesMut) {
     out.put_u8(u8::from(vote.committed));
 }
 
-/// Takes a vote off the front.
+/// Decodes a vote and advances `bytes`.
 pub fn decode_vote(bytes: &mut Bytes) -> Result<Vote, CodecError> {
     let leader_id = decode_leader_id(bytes)?;
     let committed = decode_flag(bytes, "vote flag")?;
@@ -183,7 +183,7 @@ pub fn encode_membership(membership: &Membership, out: &mut BytesMut) {
     }
 }
 
-/// Takes a membership off the front; refuses one whose voters have no node.
+/// Decodes a membership and advances `bytes`. Fails if a voter has no node.
 pub fn decode_membership(bytes: &mut Bytes) -> Result<Membership, CodecError> {
     let mut configs = Vec::new();
     for _ in 0..decode_count(bytes)? {
@@ -208,7 +208,7 @@ pub fn encode_stored_membership(stored: &StoredMembership, out: &mut BytesMut) {
     encode_membership(stored.membership(), out);
 }
 
-/// Takes a membership with its log id off the front.
+/// Decodes a membership with its log id and advances `bytes`.
 pub fn decode_stored_membership(bytes: &mut Bytes) -> Result<StoredMembership, CodecError> {
     let log_id = decode_optional_log_id(bytes)?;
     Ok(StoredMembership::new(log_id, decode_membership(bytes)?))

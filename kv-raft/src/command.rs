@@ -1,12 +1,12 @@
-//! What enters the log and what apply returns.
+//! Commands, the conditional writes that enter a shard's Raft log, and the replies that applying them returns.
 //!
-//! A command is encoded once, in the task of the request that brings it; commands that wait together are joined into
-//! one [`CommandBatch`], which is one log entry. The same bytes are written to the log, sent to followers and read by
-//! apply, which borrows keys and values from them.
+//! A command is encoded once, in its request's task. Commands that are queued together form one [`CommandBatch`], which
+//! is one log entry. The same bytes are written to the log, sent to followers and read by the state machine, which
+//! borrows keys and values from them.
 //!
-//! Invariants: keys are encoded keys (kv-proto, keys); a batch decodes to what was encoded, or refuses.
+//! Invariants: keys are encoded keys (`kv_proto::keys`); a batch decodes to the commands that were encoded, or fails.
 //!
-//! Not here: what a command does (decide); how an entry with its log id is encoded (codec).
+//! Not here: the effect of a command (`state_machine::decide`); the encoding of the enclosing log entry (`codec`).
 
 use std::fmt;
 
@@ -22,51 +22,52 @@ use crate::transaction::{Prepared, Step, TransactionId};
 /// Format of encoded batches: the first byte of each. Changing the encoding takes a new number and an ADR.
 pub const BATCH_FORMAT: u8 = 1;
 
-/// Format of an [`Order`] to the replicas in the place of commands.
+/// The format byte of an entry that holds an [`Order`] instead of commands.
 pub const ORDER_FORMAT: u8 = 2;
 
-/// How content checksums are computed (data engine, checksum); replicas that know another one do not take part.
+/// The version of the replica checksum (`data_engine::checksum`). Replicas with another version skip the check.
 pub const CHECKSUM_ALGORITHM: u8 = 1;
 
 /// format (1), stamp (8, little endian), count (4, little endian).
 const BATCH_HEADER_BYTES: usize = 13;
 
-/// Which write of which client this is, so that it is applied once.
+/// Identifies one write of one client, so that it is applied exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SessionTag {
     /// The client.
     pub client: ClientId,
-    /// The write.
+    /// The write's sequence number.
     pub sequence: Sequence,
-    /// Replies below this sequence are forgotten.
+    /// The shard may discard the replies to lower sequence numbers.
     pub lowest_unfinished: Sequence,
 }
 
 impl SessionTag {
-    /// Of a transaction over several shards.
+    /// Returns the write's id as a cross-shard transaction.
     #[must_use]
     pub fn transaction(&self) -> TransactionId {
         TransactionId { client: self.client, sequence: self.sequence }
     }
 }
 
-/// What a key must be for a command to apply.
+/// The state that a condition requires of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Expected<'a> {
-    /// Holds exactly this value.
+    /// The key has exactly this value.
     Value(&'a [u8]),
-    /// Was last written at this commit timestamp.
+    /// The key was last written at this commit timestamp.
     WrittenAt(Timestamp),
-    /// Exists, or does not.
+    /// The key exists (true) or is absent (false).
     Exists(bool),
-    /// From the key on and before this bound, which is as the end of a [`KeyRange`](kv_proto::key_range::KeyRange), no key exists but
-    /// those that other conditions name. Of feature level [`kv_proto::levels::TRANSACTIONS`].
+    /// The range from the key to this bound contains only keys that other conditions name, which rules out phantoms.
+    /// The bound is like the end of a [`KeyRange`](kv_proto::key_range::KeyRange). Requires feature level
+    /// [`kv_proto::levels::TRANSACTIONS`].
     NoOthers(&'a [u8]),
-    /// Holds a value that one of these marks is of ([`seal_mark`]), one after the other. Of feature level
+    /// The key's encrypted value matches one of these concatenated fingerprints ([`seal_mark`]). Requires feature level
     /// [`kv_proto::levels::ACCESS`].
     SealedAs(&'a [u8]),
-    /// Is absent, or a lease of this user. This is checked before all other conditions, and its failure is [`Reply::NotOwner`]. Of
-    /// feature level [`kv_proto::levels::LEASE_OWNERS`].
+    /// The key is absent or is a lease of this user. It is checked before all other conditions, and fails with
+    /// [`Reply::NotOwner`]. Requires feature level [`kv_proto::levels::LEASE_OWNERS`].
     OwnedBy {
         /// The user's id.
         user: u64,
@@ -75,11 +76,13 @@ pub enum Expected<'a> {
     },
 }
 
-/// Bytes of a mark.
+/// The length of an encrypted value's fingerprint.
 pub const SEAL_MARK_BYTES: usize = 24;
 
-/// What tells a sealed value from all others, in place of all its bytes: its length (4 bytes, big endian), its first 4 bytes, which name the
-/// key that sealed it, and its last 16, which follow from that key and everything that was sealed. None of what is too short to be one.
+/// Returns the fingerprint that identifies an encrypted value, or `None` if the value is too short to be one.
+///
+/// It consists of the length (4 bytes, big endian), the first 4 bytes, which identify the encryption key, and the last
+/// 16, the authentication tag, which depends on that key and the whole plaintext.
 #[must_use]
 pub fn seal_mark(value: &[u8]) -> Option<[u8; SEAL_MARK_BYTES]> {
     let (key, seal) = (value.first_chunk::<4>()?, value.last_chunk::<16>()?);
@@ -92,26 +95,28 @@ pub fn seal_mark(value: &[u8]) -> Option<[u8; SEAL_MARK_BYTES]> {
 /// One condition of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Condition<'a> {
-    /// Encoded key; of a range, where it begins.
+    /// The encoded key, or the start key of a range condition.
     pub key: &'a [u8],
-    /// What it must be.
+    /// The required state.
     pub expected: Expected<'a>,
 }
 
-/// When a key ceases to exist by itself. What follows from it depends on the log alone, on no clock of whoever applies it.
+/// When a key expires. Expiry depends only on the log, never on the clock of the replica that applies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Expiry {
-    /// So many milliseconds after the commit.
+    /// This many milliseconds after the commit.
     After(u64),
-    /// At this many milliseconds since 1970.
+    /// At this Unix time in milliseconds.
     At(u64),
-    /// Once it was not renewed for so many milliseconds. This and what follows are of feature level [`kv_proto::levels::LEASES`].
+    /// After this many milliseconds without a renewal. This variant and the next require feature level
+    /// [`kv_proto::levels::LEASES`].
     Lease(u64),
-    /// Once this lease has ended.
+    /// When this lease ends.
     With(LeaseId),
-    /// As [`Expiry::Lease`], and a new lease belongs to a user. Of feature level [`kv_proto::levels::LEASE_OWNERS`].
+    /// Like [`Expiry::Lease`], but a new lease belongs to a user. Requires feature level
+    /// [`kv_proto::levels::LEASE_OWNERS`].
     OwnedLease {
-        /// Milliseconds for which it lasts without a renewal.
+        /// The lease's TTL in milliseconds.
         ms: u64,
         /// The user's id.
         owner: u64,
@@ -121,27 +126,27 @@ pub enum Expiry {
 /// The owner of a lease that belongs to no user.
 pub const NO_OWNER: u64 = 0;
 
-/// What ends a version, beside another write.
+/// How a stored version expires if it is not overwritten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ends {
-    /// Nothing.
+    /// The version does not expire.
     #[default]
     Never,
-    /// The log has reached this time.
+    /// The version expires when the shard's commit timestamp reaches this time.
     At(Timestamp),
-    /// The shard's session clock has reached a time, and the leader has it deleted. It is a lease.
+    /// The key is a lease. The leader deletes it when the shard's session clock reaches its deadline.
     Lease {
-        /// That time, in milliseconds.
+        /// The deadline on the session clock, in milliseconds.
         until: u64,
         /// The id of the user that the lease belongs to, or [`NO_OWNER`].
         owner: u64,
     },
-    /// This lease has ended, and the leader has it deleted.
+    /// The key is attached to this lease. The leader deletes it when the lease has ended.
     With(LeaseId),
 }
 
 impl Ends {
-    /// From when on it is gone whether it was deleted or not.
+    /// Returns the time from which the version is invisible, even if it has not been deleted yet.
     #[must_use]
     pub fn at(self) -> Option<Timestamp> {
         if let Self::At(at) = self { Some(at) } else { None }
@@ -153,13 +158,13 @@ impl Ends {
         if let Self::Lease { owner, .. } = self { Some(owner) } else { None }
     }
 
-    /// Whether what ends so exists at a time of the log.
+    /// Returns whether the version is still visible at the commit timestamp `at`.
     #[must_use]
     pub fn is_alive(self, at: Timestamp) -> bool {
         self.at().is_none_or(|ends| ends > at)
     }
 
-    /// Under which time the key is marked, so that it is found once it is to go.
+    /// Returns the timestamp under which the key is listed in the expiry index.
     pub(crate) fn marked(self) -> Option<Timestamp> {
         match self {
             Self::Never => None,
@@ -169,7 +174,7 @@ impl Ends {
     }
 }
 
-/// The time under which keys are marked that live by a lease: after that of all others.
+/// The timestamp of leases and their attached keys in the expiry index. It sorts after all real expiry times.
 pub(crate) const LEASED: Timestamp = Timestamp(u64::MAX);
 
 /// One change of a command.
@@ -187,57 +192,58 @@ pub enum Operation<'a> {
         /// Encoded key.
         key: &'a [u8],
     },
-    /// Writes a key that ceases to exist by itself. This and what follows are of feature level [`kv_proto::levels::EXPIRY`].
+    /// Writes a key with an expiry. This variant and the next two require feature level [`kv_proto::levels::EXPIRY`].
     PutUntil {
         /// Encoded key.
         key: &'a [u8],
-        /// As of a put.
+        /// At most [`kv_proto::limits::VALUE_BYTES_MAX`].
         value: &'a [u8],
-        /// When it ends.
+        /// When the key expires.
         expiry: Expiry,
     },
-    /// Changes when a key ends, if it exists.
+    /// Changes the expiry of a key, if it exists.
     Expire {
         /// Encoded key.
         key: &'a [u8],
-        /// None for never.
+        /// `None` removes the expiry.
         expiry: Option<Expiry>,
     },
-    /// Removes what is left of a key that has expired, and the mark by which it was found.
+    /// Removes an expired key and its entry in the expiry index.
     Collect {
         /// Encoded key.
         key: &'a [u8],
-        /// As marked.
+        /// The timestamp of the index entry.
         expired: Timestamp,
     },
-    /// Makes the command a step of a transaction over several shards; the first operation of it. Of feature level
+    /// Makes the command a step of a cross-shard transaction. Must be the first operation. Requires feature level
     /// [`kv_proto::levels::TRANSACTIONS`].
     Step(Step<'a>),
-    /// What follows is applied if a condition does not hold, and what stands before it if all do. Of the same feature level.
+    /// Separates two branches: the operations before it apply if all conditions hold, and those after it otherwise.
+    /// Requires feature level [`kv_proto::levels::TRANSACTIONS`].
     Otherwise,
-    /// Keeps the state as of the command's commit readable at its timestamp for a while, also where old versions are not kept. In a
-    /// transaction over several shards it locks all keys against changes. Of the same feature level.
+    /// Pins a snapshot: the state at this commit stays readable for a time, even without retention. In a cross-shard
+    /// transaction it locks all keys against writes. Requires feature level [`kv_proto::levels::TRANSACTIONS`].
     Cut {
-        /// For how long, in milliseconds.
+        /// The lifetime of the pin in milliseconds.
         keep_ms: u64,
     },
-    /// Deletes a key that lives as long as a lease which has ended. Of feature level [`kv_proto::levels::LEASES`].
+    /// Deletes a key that is attached to an ended lease. Requires feature level [`kv_proto::levels::LEASES`].
     Release {
         /// Encoded key.
         key: &'a [u8],
         /// The lease.
         lease: LeaseId,
     },
-    /// With a [`Operation::Cut`]: what it keeps begins at an earlier moment, if that is kept still. Of feature level
+    /// Extends an [`Operation::Cut`] back to an earlier timestamp, if that is still pinned. Requires feature level
     /// [`kv_proto::levels::SCHEDULES`].
     Since {
-        /// That moment.
+        /// The earlier timestamp.
         at: Timestamp,
     },
 }
 
 impl<'a> Operation<'a> {
-    /// The key that it changes.
+    /// Returns the key that the operation changes.
     fn key(&self) -> Option<&'a [u8]> {
         match *self {
             Self::Put { key, .. }
@@ -250,26 +256,28 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Whether it must know what the key is before it changes it.
+    /// Returns whether applying the operation must read the current state.
     #[must_use]
     pub fn reads(&self) -> bool {
         !matches!(self, Self::Put { .. })
     }
 }
 
-/// If all conditions hold, all operations apply at one commit timestamp; otherwise nothing does, or what follows [`Operation::Otherwise`].
+/// An atomic conditional write. If all conditions hold, the operations apply at one commit timestamp. Otherwise only
+/// those after [`Operation::Otherwise`] apply, if there are any.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Command<'a> {
-    /// None gives up exactly-once.
+    /// `None` disables exactly-once deduplication.
     pub session: Option<SessionTag>,
     /// Checked first, in order.
     pub conditions: Vec<Condition<'a>>,
-    /// Applied in order; a later one sees what an earlier one did.
+    /// Applied in order. Each operation sees the effects of the earlier ones.
     pub operations: Vec<Operation<'a>>,
 }
 
 impl<'a> Command<'a> {
-    /// What is applied if all conditions hold, and what if one does not; None if it is refused then.
+    /// Returns the success branch and the failure branch. Without a failure branch, a failed condition refuses the
+    /// command.
     pub(crate) fn either(&self) -> (&[Operation<'a>], Option<&[Operation<'a>]>) {
         let at = self.operations.iter().position(|operation| *operation == Operation::Otherwise);
         let Some(at) = at else { return (&self.operations, None) };
@@ -277,18 +285,18 @@ impl<'a> Command<'a> {
         (then, Some(otherwise.get(1..).unwrap_or_default()))
     }
 
-    /// Which step of a transaction over several shards it is, if it is one.
+    /// Returns the command's step in a cross-shard transaction, if any.
     #[must_use]
     pub fn step(&self) -> Option<Step<'a>> {
         if let Some(Operation::Step(step)) = self.operations.first() { Some(*step) } else { None }
     }
 
-    /// Whether it begins nothing, and only says or asks what became of a transaction over several shards.
+    /// Returns whether the command only resolves, queries or forgets an existing cross-shard transaction.
     pub(crate) fn ends(&self) -> bool {
         matches!(self.step(), Some(Step::Inquire | Step::Finish { .. } | Step::Forget))
     }
 
-    /// Whether all keys that it goes by or changes lie in a range.
+    /// Returns whether `range` contains all keys that the command reads or writes.
     pub(crate) fn is_within(&self, range: &KeyRange) -> bool {
         let reaches = |before: &[u8]| range.end().is_empty() || (!before.is_empty() && before <= &range.end()[..]);
         self.conditions.iter().all(|condition| {
@@ -297,7 +305,7 @@ impl<'a> Command<'a> {
         }) && self.operations.iter().all(|operation| operation.key().is_none_or(|key| range.contains(key)))
     }
 
-    /// From what [`EncodedCommand::as_bytes`] gave.
+    /// Decodes the output of [`EncodedCommand::as_bytes`].
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let (command, _) =
             bincode::borrow_decode_from_slice(bytes, bincode_config()).map_err(|e| DecodeError(e.to_string()))?;
@@ -313,14 +321,14 @@ pub struct EncodedCommand {
 }
 
 impl EncodedCommand {
-    /// Encodes; infallible but for commands beyond every limit, which requests cannot hold.
+    /// Encodes a command. This cannot fail for a command within the request size limits.
     #[must_use]
     pub fn new(command: &Command<'_>) -> Self {
-        let bytes = bincode::encode_to_vec(command, bincode_config()).expect("a vector takes any command");
+        let bytes = bincode::encode_to_vec(command, bincode_config()).expect("encoding into a Vec cannot fail");
         Self { bytes: Bytes::from(bytes), keys: command.conditions.len() + command.operations.len() }
     }
 
-    /// How many conditions and operations it has, nearly each of which is of a key.
+    /// Returns the number of conditions and operations, which approximates the number of keys.
     pub(crate) fn keys(&self) -> usize {
         self.keys
     }
@@ -336,11 +344,11 @@ impl EncodedCommand {
     }
 }
 
-/// The commands of one log entry with the stamp their leader gave them.
+/// The commands of one log entry, with the timestamp that the leader assigned (the stamp).
 #[derive(Clone, PartialEq, Eq)]
 pub struct CommandBatch(Bytes);
 
-/// Why bytes are no batch.
+/// An error from decoding a command batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a command batch: {0}")]
 pub struct DecodeError(String);
@@ -360,10 +368,10 @@ impl CommandBatch {
         Self(joined.freeze())
     }
 
-    /// An order in the place of commands.
+    /// Creates an entry that holds an admin command.
     #[must_use]
     pub fn order(stamp: Timestamp, order: &Order) -> Self {
-        let order = bincode::encode_to_vec(order, bincode_config()).expect("a vector takes any order");
+        let order = bincode::encode_to_vec(order, bincode_config()).expect("encoding into a Vec cannot fail");
         let mut bytes = BytesMut::with_capacity(BATCH_HEADER_BYTES + order.len());
         bytes.put_u8(ORDER_FORMAT);
         bytes.put_u64_le(stamp.0);
@@ -371,29 +379,29 @@ impl CommandBatch {
         Self(bytes.freeze())
     }
 
-    /// The order, if it changes the shard's range, with its stamp.
+    /// Returns the stamp and the admin command if the entry changes the shard's range or retention.
     pub(crate) fn changes_range(&self) -> Option<(Timestamp, Order)> {
         let order = self.is_order().then(|| self.decode_order().ok())?;
         order.filter(|(_, order)| order.changes_range())
     }
 
-    /// Whether this is an order; its commands are none then.
+    /// Returns whether the entry holds an admin command instead of commands.
     #[must_use]
     pub fn is_order(&self) -> bool {
         self.0.first() == Some(&ORDER_FORMAT)
     }
 
-    /// How many commands it says it holds; none if it is an order.
+    /// Returns the number of commands according to the header, or 0 for an admin command.
     #[must_use]
     pub fn count(&self) -> usize {
         self.header().map_or(0, |(_, count, _)| count)
     }
 
-    /// The stamp and the order.
+    /// Decodes the stamp and the admin command.
     pub fn decode_order(&self) -> Result<(Timestamp, Order), DecodeError> {
         let (format, rest) = self.0.split_first().ok_or_else(|| short("format"))?;
         if *format != ORDER_FORMAT {
-            return Err(DecodeError(format!("format {format} is no order")));
+            return Err(DecodeError(format!("format {format} is not an admin command")));
         }
         let (stamp, rest) = rest.split_first_chunk::<8>().ok_or_else(|| short("stamp"))?;
         let (order, read) =
@@ -404,7 +412,7 @@ impl CommandBatch {
         Ok((Timestamp(u64::from_le_bytes(*stamp)), order))
     }
 
-    /// From bytes that [`CommandBatch::as_bytes`] gave; refuses what does not decode completely.
+    /// Validates and wraps the output of [`CommandBatch::as_bytes`].
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let batch = Self(bytes);
         if batch.is_order() {
@@ -415,19 +423,19 @@ impl CommandBatch {
         Ok(batch)
     }
 
-    /// From bytes whose checksum was verified: decoding is left to apply.
+    /// Wraps bytes whose checksum was verified. They are decoded only when they are applied.
     #[must_use]
     pub fn from_trusted_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// What is stored and sent.
+    /// Returns the bytes that are stored and replicated.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The stamp and the commands, borrowing from the batch.
+    /// Decodes the stamp and the commands, which borrow from the batch.
     pub fn decode(&self) -> Result<(Timestamp, Vec<Command<'_>>), DecodeError> {
         let (stamp, count, mut rest) = self.header()?;
         let mut commands = Vec::with_capacity(count.min(rest.len()));
@@ -443,12 +451,12 @@ impl CommandBatch {
         Ok((stamp, commands))
     }
 
-    /// The stamp, how many commands follow, and their bytes.
+    /// Returns the stamp, the number of commands and their bytes.
     fn header(&self) -> Result<(Timestamp, usize, &[u8]), DecodeError> {
         let (header, rest) = self.0.split_at_checked(BATCH_HEADER_BYTES).ok_or_else(|| short("header"))?;
         let (format, header) = header.split_first().ok_or_else(|| short("format"))?;
         if *format != BATCH_FORMAT {
-            return Err(DecodeError(format!("format {format} is not known, only {BATCH_FORMAT}")));
+            return Err(DecodeError(format!("unsupported format {format}, expected {BATCH_FORMAT}")));
         }
         let (stamp, count) = header.split_first_chunk::<8>().ok_or_else(|| short("stamp"))?;
         let count = u32::from_le_bytes(count.try_into().map_err(|_| short("count"))?);
@@ -472,18 +480,18 @@ impl fmt::Display for CommandBatch {
     }
 }
 
-/// A value with the commit timestamp of the write that left it.
+/// One version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned {
-    /// When it was written.
+    /// The commit timestamp of the write.
     pub commit: Timestamp,
-    /// What was written.
+    /// The value.
     pub value: Bytes,
-    /// What ends it.
+    /// How the version expires.
     pub ends: Ends,
 }
 
-/// The answer to one command. A refusal is an answer: it changed nothing.
+/// The result of applying one command. A refusal is a reply, not an error, and changes no key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// All operations applied.
@@ -493,7 +501,7 @@ pub enum Reply {
         /// How many deletes found a key.
         deleted: u32,
     },
-    /// A condition did not hold, and what was to be done then is applied.
+    /// A condition failed, and the failure branch was applied.
     Otherwise {
         /// Its commit timestamp.
         commit: Timestamp,
@@ -502,30 +510,32 @@ pub enum Reply {
     },
     /// A condition did not hold.
     Refused {
-        /// Position of the first such condition.
+        /// The index of the first failed condition.
         condition: u32,
-        /// Its key as it is; None if it does not exist, and of a range.
+        /// The key's current version. `None` for an absent key and for a range condition.
         current: Option<Versioned>,
     },
-    /// The sequence lies below what its client declared finished, or was refused before and would not be refused now;
-    /// it was not applied by this and never will be.
+    /// The client has already declared this sequence number finished, or the write was refused earlier and would
+    /// succeed now. This attempt was not applied, and no later attempt will be.
     SessionStale,
-    /// The shard remembers as many clients as it may, all of them recently active; nothing was applied.
+    /// The shard's session table is full of recently active clients. Nothing was applied.
     SessionsFull,
-    /// A transaction over several shards has locked a key that is read or changed; nothing was applied, and nothing remembered.
+    /// A cross-shard transaction has locked a key that the command uses. Nothing was applied or recorded in the
+    /// session.
     Locked,
-    /// The transaction's part of this shard is held back, and will be applied if all parts are.
+    /// This shard has prepared its part of the transaction, which commits if all participants prepare.
     Prepared(Prepared),
-    /// The transaction was given up, for good.
+    /// The transaction was aborted. This is final.
     Aborted,
-    /// The shard's commits are further ahead than the transaction may commit; nothing was applied, and nothing remembered.
+    /// The shard's timestamps are past the transaction's latest permitted commit. Nothing was applied or recorded in
+    /// the session.
     ClockAhead {
-        /// The timestamp it would have.
+        /// The commit timestamp that the shard would have assigned.
         commit: Timestamp,
     },
-    /// Not all of its keys are in the shard's range, which was changed; nothing was applied, and nothing remembered.
+    /// A split or merge moved some of the keys out of the shard. Nothing was applied or recorded in the session.
     Moved,
-    /// An [`Expected::OwnedBy`] does not hold; nothing was applied, and nothing remembered.
+    /// An [`Expected::OwnedBy`] condition failed. Nothing was applied or recorded in the session.
     NotOwner {
         /// The encoded key of that condition.
         key: Bytes,
@@ -533,7 +543,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// When what was written was committed; None if nothing was.
+    /// Returns the commit timestamp, or `None` if the command was not applied.
     #[must_use]
     pub fn commit(&self) -> Option<Timestamp> {
         match self {

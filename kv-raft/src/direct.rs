@@ -1,25 +1,25 @@
-//! Whether a folder takes direct writes, which pass the page cache by.
+//! Detects whether a directory supports direct I/O (`O_DIRECT`), which bypasses the page cache.
 //!
-//! Not here: who makes them (log_store, data_engine).
+//! Not here: the direct writes themselves (`log_store`, `data_engine`).
 
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
-/// A file of this name is written and removed when a folder is opened.
+/// The temporary file that the probe writes.
 const PROBE: &str = "direct.probe";
 
-/// What one direct write needs on any disk: a page, aligned.
+/// An aligned page, which meets the direct I/O requirements of any disk.
 #[repr(align(4096))]
 struct Page([u8; 4096]);
 
-/// Whether files of a folder can be written past the page cache. If it cannot be told, they are not.
+/// Returns whether files in `dir` support direct writes. Returns false if the probe fails for any reason.
 pub(crate) fn takes_direct_writes(dir: &Path) -> bool {
     let probe = dir.join(PROBE);
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
     let written = rustix::fs::open(&probe, flags, Mode::RUSR | Mode::WUSR)
         .and_then(|file| rustix::io::write(file, &Page([0; 4096]).0));
-    // It is only in the way of nobody; the next one writes it again.
+    // A leftover file is harmless: the next probe overwrites it.
     let _ = std::fs::remove_file(&probe);
     written.is_ok()
 }
@@ -28,7 +28,7 @@ pub(crate) fn takes_direct_writes(dir: &Path) -> bool {
 pub(crate) mod tests {
     use super::*;
 
-    /// A temporary folder on the disk that holds the build. The default one may be on tmpfs, which either refuses direct writes
+    /// A temporary directory on the disk that holds the build. The default one may be on tmpfs, which either refuses direct writes
     /// or accepts them without checking their alignment.
     pub(crate) fn disk_folder() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()

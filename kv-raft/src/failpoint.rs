@@ -1,16 +1,17 @@
-//! Named places where a build with the feature `failpoints` crashes, waits or fails on demand; nothing in any other build.
+//! Failpoints: named code locations at which tests inject a crash, a delay or an error. They need the `failpoints`
+//! feature.
 //!
-//! Which there are: docs/testing/failpoints.md. They are set by the variable `FAILPOINTS` when `kv-node-failpoints` starts, as in
-//! `FAILPOINTS="log.write=panic;data.flush=sleep(50)"`.
+//! docs/testing/failpoints.md lists them. `kv-node-failpoints` reads them from an environment variable at startup, for
+//! example `FAILPOINTS="log.write=panic;data.flush=sleep(50)"`.
 //!
-//! With `FAILPOINTS_SEEN` naming a file, the name of each place that was come to is added to it, once.
+//! If `FAILPOINTS_SEEN` names a file, each failpoint appends its name to that file the first time it is reached.
 //!
-//! Invariants: without the feature a failpoint is no code at all; a place is in the file before anything happens at it.
+//! Invariants: without the feature, a failpoint compiles to nothing; the name is recorded before the action runs.
 
 #[cfg(feature = "failpoints")]
 pub use noted::come_to;
 
-/// A place by its name; with an error, the place where `return` makes the function fail with it.
+/// Declares a failpoint. With an error argument, the action `return` makes the enclosing function return that error.
 #[macro_export]
 macro_rules! failpoint {
     ($name:literal) => {
@@ -59,14 +60,14 @@ mod noted {
     static PATH: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("FAILPOINTS_SEEN"));
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
-    /// Called by the macro at every place.
+    /// Records that a failpoint was reached. Called by the macros.
     pub fn come_to(name: &'static str) {
         let Some(path) = &*PATH else { return };
         let mut names = NAMES.lock();
         if names.insert(name) {
             let file = OpenOptions::new().create(true).append(true).open(path);
             let written = file.and_then(|mut file| file.write_all(format!("{name}\n").as_bytes()));
-            written.expect("the test that named the file can be told");
+            written.expect("the file named by FAILPOINTS_SEEN is writable");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Why something failed for good: the first reason stays, and whoever waits for it is told.
+//! A latch for a fatal error: it stores the first reason and wakes all waiting tasks.
 //!
-//! Not here: what fails, and what follows from it (log_store, data_engine, replica).
+//! Not here: the causes and handling of failures (`log_store`, `data_engine`, `replica`).
 
 use tokio::sync::SetOnce;
 
-/// Empty until the first failure. Looking at it costs next to nothing: every write does.
+/// The first fatal error, if any. Checking it is cheap, because every write does so.
 #[derive(Debug, Default)]
 pub(crate) struct Failure(SetOnce<String>);
 
 impl Failure {
-    /// True if this is the first.
+    /// Records a failure. Returns true if it is the first.
     pub(crate) fn set(&self, reason: &str) -> bool {
         self.0.set(reason.to_owned()).is_ok()
     }

@@ -1,6 +1,8 @@
-//! One replica's consensus and storage.
+//! Raft consensus and storage for a node's replicas. Each shard (a key range) is its own Raft group, and all groups on
+//! a node share one log store, one RocksDB and one transport.
 //!
-//! Not here: which replicas a node holds (kv-node, host), what a request means on the wire (kv-node, services).
+//! Not here: deciding which replicas a node hosts (kv-node, `cluster::host`); the client protocol (kv-node,
+//! `services`).
 
 pub mod replica;
 pub mod transport;

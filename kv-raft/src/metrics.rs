@@ -1,9 +1,9 @@
-//! What this crate counts and times, as Prometheus families.
+//! Prometheus metrics for consensus, replication and storage.
 //!
-//! Invariants: no key, client or shard is a label of a histogram; handles are taken from their family once, so that
-//! counting never takes the family's lock.
+//! Invariants: histograms have no key, client or shard label; each handle is looked up once, so recording never takes
+//! the metric family's lock.
 //!
-//! Not here: per-shard gauges, which kv-node makes from [`ReplicaState`](crate::types::ReplicaState) when it is scraped.
+//! Not here: per-shard gauges, which kv-node derives from [`ReplicaState`](crate::types::ReplicaState) at scrape time.
 
 use std::time::{Duration, Instant};
 
@@ -20,26 +20,26 @@ const STAGE_BUCKETS: u16 = 19;
 
 type StageLabel = [(&'static str, &'static str); 1];
 
-/// The stations of a request inside this crate.
+/// The timed stages of a request in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// A command waits for a free proposal.
+    /// A command waits in the proposal queue.
     Queue,
-    /// From the hand-over of an entry to consensus until all its replies are there.
+    /// From proposing an entry until all its replies are available.
     Propose,
-    /// One synced write of the log, whatever it gathered.
+    /// One group commit of the log: a write and its fsync.
     Fsync,
     /// From sending entries to a follower until it has them on disk.
     Replicate,
-    /// From the hand-over of an entry to consensus until a quorum has it.
+    /// From proposing an entry until a quorum has stored it.
     Commit,
-    /// One chunk of entries through the state machine.
+    /// Applying one chunk of entries.
     Apply,
-    /// From asking for a consistent read to having a view.
+    /// From requesting a read until its view is available.
     Read,
 }
 
-/// The handles; registered once per process.
+/// The crate's metric handles, registered once per process.
 #[derive(Debug)]
 pub struct RaftMetrics {
     queue: Histogram,
@@ -49,35 +49,35 @@ pub struct RaftMetrics {
     commit: Histogram,
     apply: Histogram,
     read: Histogram,
-    /// The latest of what is timed here, one by one.
+    /// Recent individual events, for explaining slow requests.
     pub timeline: Timeline,
-    /// Entries handed to consensus.
+    /// Entries proposed to Raft.
     pub proposals: Counter,
-    /// Commands in them.
+    /// Commands in proposed entries.
     pub commands: Counter,
     /// Commands refused because a queue was full.
     pub overloaded: Counter,
-    /// Quorum rounds run for reads; each serves every read that waited.
+    /// ReadIndex rounds. Each serves all reads that were waiting.
     pub read_rounds: Counter,
-    /// Those of leaders that consensus ran, because the voters' votes alone did not confirm the leader.
+    /// ReadIndex rounds that fell back to openraft because the voters' stored votes did not confirm the leader.
     pub consensus_read_rounds: Counter,
-    /// Links to other nodes that were set up.
+    /// Links established to other nodes.
     pub links_opened: Counter,
     /// Frames sent to other nodes.
     pub frames_sent: Counter,
-    /// Messages they travelled in.
+    /// Transport messages sent, each a batch of frames.
     pub messages_sent: Counter,
     /// Bytes of snapshots sent.
     pub snapshot_bytes_sent: Counter,
     /// Bytes of snapshots received.
     pub snapshot_bytes_received: Counter,
-    /// Streams on which a snapshot that was interrupted went on here.
+    /// Interrupted incoming snapshot transfers that were resumed.
     pub snapshots_resumed: Counter,
     /// Snapshots installed here.
     pub snapshots_installed: Counter,
-    /// Bytes that logs here hold beyond what they keep, for replicas that catch up.
+    /// Log bytes retained beyond the normal limit for replicas that are catching up.
     pub log_bytes_held: Gauge,
-    /// Shards put to sleep by their leader here.
+    /// Shards hibernated by a leader on this node.
     pub hibernations: Counter,
     /// Replicas woken here.
     pub wakes: Counter,
@@ -85,11 +85,11 @@ pub struct RaftMetrics {
     pub expired: Counter,
     /// Elections this node's replicas won.
     pub elections_won: Counter,
-    /// Checksums of replicas' content taken here.
+    /// Replica checksums computed on this node.
     pub checks: Counter,
-    /// Checks judged by leaders here at which all replicas were equal.
+    /// Consistency checks led by this node in which all replicas matched.
     pub checks_equal: Counter,
-    /// Checks judged by leaders here at which replicas differed.
+    /// Consistency checks led by this node in which replicas differed.
     pub checks_differing: Counter,
 }
 
@@ -103,7 +103,7 @@ impl RaftMetrics {
         registry.register_with_unit("kv_stage", "Time spent in each stage of a request", Unit::Seconds, stages.clone());
         let stage = |name| stages.get_or_create(&[("stage", name)]).clone();
         let log_bytes_held = Gauge::default();
-        let help = "Bytes of log held beyond what is kept, for replicas that catch up";
+        let help = "Raft log bytes retained beyond the normal limit for replicas that are catching up";
         registry.register_with_unit("kv_log_held", help, Unit::Bytes, log_bytes_held.clone());
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
@@ -119,41 +119,42 @@ impl RaftMetrics {
             apply: stage("apply"),
             read: stage("read"),
             timeline: Timeline::default(),
-            proposals: counter("kv_proposals", "Entries handed to consensus"),
+            proposals: counter("kv_proposals", "Log entries proposed to Raft"),
             commands: counter("kv_commands", "Commands in proposed entries"),
             overloaded: counter("kv_proposals_overloaded", "Commands refused because a queue was full"),
             read_rounds: counter(
                 "kv_read_rounds",
-                "Rounds run for reads: a leader asks a quorum, a follower its leader",
+                "ReadIndex rounds, in which a leader contacts a quorum or a follower contacts its leader",
             ),
             consensus_read_rounds: counter(
                 "kv_read_rounds_by_consensus",
-                "Rounds that consensus ran for reads, because a majority's votes alone did not confirm the leader",
+                "ReadIndex rounds that fell back to Raft heartbeats because stored votes did not confirm the \
+                 leader",
             ),
-            links_opened: counter("kv_links_opened", "Links to other nodes that were set up"),
+            links_opened: counter("kv_links_opened", "Raft connections established to other nodes"),
             frames_sent: counter("kv_frames_sent", "Raft frames sent to other nodes"),
-            messages_sent: counter("kv_messages_sent", "Messages the frames travelled in"),
+            messages_sent: counter("kv_messages_sent", "Transport messages sent, each a batch of Raft frames"),
             snapshot_bytes_sent: counter("kv_snapshot_sent_bytes", "Bytes of snapshots sent"),
             snapshot_bytes_received: counter("kv_snapshot_received_bytes", "Bytes of snapshots received"),
-            snapshots_resumed: counter("kv_snapshots_resumed", "Streams on which an interrupted snapshot went on"),
+            snapshots_resumed: counter("kv_snapshots_resumed", "Interrupted snapshot transfers that were resumed"),
             snapshots_installed: counter("kv_snapshots_installed", "Snapshots installed"),
             log_bytes_held,
-            hibernations: counter("kv_hibernations", "Shards put to sleep by their leader on this node"),
-            wakes: counter("kv_wakes", "Replicas woken on this node"),
-            expired: counter("kv_keys_expired", "Keys that expired, removed by their leader on this node"),
+            hibernations: counter("kv_hibernations", "Idle shards hibernated by a leader on this node"),
+            wakes: counter("kv_wakes", "Replicas woken from hibernation on this node"),
+            expired: counter("kv_keys_expired", "Expired keys removed by a leader on this node"),
             elections_won: counter("kv_elections_won", "Elections won by replicas of this node"),
-            checks: counter("kv_replica_checks", "Checksums of replicas' content taken on this node"),
-            checks_equal: counter("kv_replica_checks_equal", "Checks that found all replicas of a shard equal"),
-            checks_differing: counter("kv_replica_checks_differing", "Checks that found replicas of a shard differing"),
+            checks: counter("kv_replica_checks", "Replica checksums computed on this node"),
+            checks_equal: counter("kv_replica_checks_equal", "Consistency checks in which all replicas matched"),
+            checks_differing: counter("kv_replica_checks_differing", "Consistency checks in which replicas differed"),
         }
     }
 
-    /// Counts one passage through a stage that began at `since`.
+    /// Records the duration of a stage that started at `since`.
     pub fn observe(&self, stage: Stage, since: Instant) {
         self.observe_duration(stage, since.elapsed());
     }
 
-    /// Counts one passage of this length.
+    /// Records the duration of a stage.
     pub fn observe_duration(&self, stage: Stage, taken: Duration) {
         self.stage(stage).observe(taken.as_secs_f64());
     }

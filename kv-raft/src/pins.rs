@@ -1,8 +1,9 @@
-//! What must not go yet: keys that somebody holds until a guard is dropped.
+//! A reference-counted set of pins. A task pins a value, such as a log index or a timestamp, to keep the data at that
+//! value from being deleted.
 //!
-//! Invariants: a key is held as long as one of its guards lives, and no longer.
+//! Invariants: a value is pinned exactly as long as one of its guards exists.
 //!
-//! Not here: what must not go for a key's sake (data engine, collect; replica, purge).
+//! Not here: the deletions that respect pins (`data_engine::mvcc::gc`, `replica::purge`).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,11 +11,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// How many guards hold each key.
+/// The pinned keys, each with its number of guards.
 #[derive(Debug)]
 pub(crate) struct Holds<K>(Arc<Mutex<BTreeMap<K, usize>>>);
 
-/// Holds a key until it is dropped.
+/// Keeps a key pinned until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Held<K: Copy + Ord> {
     holds: Holds<K>,
@@ -39,7 +40,7 @@ impl<K: Copy + Ord> Holds<K> {
         Held { holds: self.clone(), key }
     }
 
-    /// All that is held, in order.
+    /// Returns the pinned keys in ascending order.
     pub(crate) fn keys(&self) -> Vec<K> {
         self.0.lock().keys().copied().collect()
     }

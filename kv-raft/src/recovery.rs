@@ -1,22 +1,22 @@
-//! Forced recovery of a shard that lost its majority for good: this node's replica becomes the group's only voter.
+//! Forced recovery of a shard that has permanently lost its quorum: this node's replica becomes the only voter.
 //!
-//! Offline only, and the last resort: Raft cannot know what the lost majority acknowledged. What it does: one entry is
-//! appended, in a term of its own above every one this replica saw, that makes this replica the only member, and the
-//! vote is raised to that term. openraft takes the newest membership in the log as the effective one when it starts,
-//! so the replica elects itself, commits its whole log and serves; replicas are then added as to any other shard.
+//! This is an offline last resort, because Raft cannot know which writes the lost majority acknowledged. Recovery
+//! raises the vote to a term above any that the replica has seen, and appends a membership entry that names only this
+//! replica. openraft uses the newest membership in the log at startup, so the replica elects itself, commits its whole
+//! log and serves. More replicas are then added as usual.
 //!
-//! What may be lost or appear:
-//! - Writes that were acknowledged by the lost majority and never reached this replica are lost, silently: after the last entry
-//!   of the report nothing exists. Recover the replica with the highest last log id of all that are left.
-//! - Entries of this replica beyond what it knew committed become committed: writes whose outcome was Unknown, or which
-//!   the lost majority had replaced, may appear.
-//! - Another replica of the group that returns with its old log can still form a quorum of the old membership with others
-//!   that return: two histories. Destroy every other replica of the shard before this node starts.
+//! Risks:
+//! - Acknowledged writes that never reached this replica are lost silently. Recover the surviving replica with the
+//!   highest last log id.
+//! - The replica's uncommitted entries become committed. Writes with an unknown outcome, or that the lost majority had
+//!   replaced, may appear.
+//! - Other replicas that return with their old logs can form a quorum of the old membership (split brain). Destroy
+//!   every other replica of the shard before starting this node.
 //!
-//! Invariants: nothing of the log is removed; repeating it is harmless; it refuses a replica whose data and log do not
-//! belong together.
+//! Invariants: no log entry is removed; recovery is safe to repeat; it fails if the replica's data and log do not
+//! match.
 //!
-//! Not here: the catalog, which must name the new replica set afterwards (kv-node); ordinary membership changes (replica).
+//! Not here: recording the new replica set in the catalog (kv-node); normal membership changes (`replica::membership`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,29 +35,29 @@ use crate::log_store::{LogEngine, LogError, LogStore};
 use crate::transaction::{Step, Unfinished, decode_participants};
 use crate::types::{Entry, LeaderId, LogId, Member, Membership, ShardRaft, Vote};
 
-/// What was found and done.
+/// The state before a forced recovery, and the change that it made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// The shard.
     pub shard: ShardId,
-    /// Its only voter from now on.
+    /// The shard's only voter from now on.
     pub replica: ReplicaId,
-    /// The newest membership this replica's log still held; None if it lies in what was applied and purged.
+    /// The newest membership in the replica's log, or `None` if that entry was already purged.
     pub former: Option<Membership>,
-    /// The last entry applied before.
+    /// The last applied entry before recovery.
     pub applied: Option<LogId>,
-    /// The last entry known committed before; what follows through `last` becomes committed.
+    /// The last entry known to be committed before recovery. The entries after it, through `last`, become committed.
     pub committed: Option<LogId>,
-    /// The last entry before. Acknowledged writes after it are lost.
+    /// The last entry before recovery. Acknowledged writes after it are lost.
     pub last: Option<LogId>,
     /// The entry that makes this replica the only voter.
     pub forced: LogId,
-    /// Transactions over several shards that may have to be ended here.
+    /// Cross-shard transactions that may need resolution on this shard.
     pub unfinished: Vec<Unfinished>,
 }
 
-/// Why the replica is not the only voter. With [`RecoveryError::Log`] and [`RecoveryError::Io`] its log may hold a new vote
-/// already, which the next run goes on from; otherwise nothing was changed.
+/// A failure of forced recovery. After [`RecoveryError::Log`] or [`RecoveryError::Io`], the log may already hold a new
+/// vote, from which the next attempt continues. The other errors change nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// This node holds no data of the shard.
@@ -65,23 +65,23 @@ pub enum RecoveryError {
     NotHeld {
         /// The shard.
         shard: ShardId,
-        /// The shards it holds replicas of, ascending.
+        /// The shards that the node hosts, in ascending order.
         held: Vec<ShardId>,
     },
-    /// The log is another replica's than the data, or there is none.
+    /// The log is missing or belongs to a different replica than the data.
     #[error("the data of shard {shard} belongs to replica {data}, its log to {log:?}")]
     Mixed {
         /// The shard.
         shard: ShardId,
-        /// Whose data.
+        /// The replica that owns the data.
         data: ReplicaId,
-        /// Whose log.
+        /// The replica that owns the log.
         log: Option<ReplicaId>,
     },
-    /// The replica never held anything: an entry of its own would not be the group's history.
+    /// The replica is empty, so a new entry would not continue the group's history.
     #[error("the replica of shard {0} on this node is empty; recover another one")]
     Empty(ShardId),
-    /// Entries were purged that the data does not hold.
+    /// The log was purged beyond the last applied entry.
     #[error("the log of shard {shard} was purged through {purged}, but only {applied:?} is applied")]
     Gap {
         /// The shard.
@@ -97,13 +97,13 @@ pub enum RecoveryError {
     /// The data cannot be read.
     #[error("the data of the replica cannot be read")]
     Data(#[from] DataError),
-    /// The same, as openraft's traits tell it.
+    /// The log cannot be read or written, as reported through openraft's traits.
     #[error("the log of the replica cannot be rewritten")]
     Io(#[from] io::Error),
 }
 
-/// Makes this node's replica the only voter of its shard. Both engines are opened by the caller while no node process runs on
-/// these folders, and closed afterwards. Durable when it returns.
+/// Durably makes this node's replica the only voter of its shard. The caller opens and closes both engines, and no node
+/// process may be using their directories.
 pub async fn force_sole_voter(
     log: &LogEngine,
     data: &DataEngine,
@@ -127,7 +127,8 @@ pub async fn force_sole_voter(
     Ok(RecoveryReport { unfinished, ..report })
 }
 
-/// Those that may not have ended once all of the log is applied; `held` had not when it was applied up to here.
+/// Returns the transactions that may be unresolved after the whole log is applied. `held` lists those that were
+/// unresolved at `applied`.
 async fn unfinished(
     reader: &mut impl RaftLogReader<ShardRaft>,
     applied: Option<LogId>,
@@ -157,12 +158,12 @@ async fn unfinished(
     Ok(all.into_values().collect())
 }
 
-/// As in "but of shards 1, 2 and 3".
+/// Describes the hosted shards, as in "only of shards 1, 2 and 3".
 fn holds(shards: &[ShardId]) -> String {
     match shards {
-        [] => "and none of any other".to_owned(),
-        [only] => format!("but of shard {only}"),
-        several => format!("but of shards {}", list(several)),
+        [] => "nor of any other shard".to_owned(),
+        [only] => format!("only of shard {only}"),
+        several => format!("only of shards {}", list(several)),
     }
 }
 
@@ -186,7 +187,7 @@ async fn force(
     let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
     let leader_id = LeaderId { term, node_id: replica.0 };
     let forced = LogId { leader_id, index: last.index + 1 };
-    // The vote first: alone it is only a term without a leader.
+    // Save the vote first: after a crash, it is only a term without a leader.
     store.save_vote(&Vote { leader_id, committed: true }).await?;
     if bounds.last_log_id < applied {
         // A snapshot was installed and its log not yet purged; openraft would do the same when it starts.
@@ -397,7 +398,7 @@ mod tests {
         let engine = LogEngine::open(&dir.path().join("log"), options()).unwrap();
         let data = DataEngine::open(&dir.path().join("data"), &DataOptions::default()).unwrap();
         let refused = force_sole_voter(&engine, &data, NODE, SHARD).await;
-        assert_eq!(refused.unwrap_err().to_string(), "this node holds no replica of shard 5, and none of any other");
+        assert_eq!(refused.unwrap_err().to_string(), "this node holds no replica of shard 5, nor of any other shard");
         let new = NewReplica {
             shard: SHARD,
             replica: REPLICA,
@@ -407,7 +408,7 @@ mod tests {
         };
         data.create(new).unwrap();
         let refused = force_sole_voter(&engine, &data, NODE, ShardId(6)).await;
-        assert_eq!(refused.unwrap_err().to_string(), "this node holds no replica of shard 6, but of shard 5");
+        assert_eq!(refused.unwrap_err().to_string(), "this node holds no replica of shard 6, only of shard 5");
         let refused = force_sole_voter(&engine, &data, NODE, SHARD).await;
         assert!(matches!(refused, Err(RecoveryError::Mixed { log: None, .. })));
         let mut store = engine.store(SHARD, REPLICA).unwrap();

@@ -1,9 +1,9 @@
-//! Where the simulation (`cfg(kv_sim)`) looks in and reaches in: what happens is told to one [`World`], and the world says
-//! how long disks take and how far a node's clock is off.
+//! Hooks for the deterministic simulation (`cfg(kv_sim)`). Nodes report events to one [`World`], which supplies disk
+//! delays and clock offsets.
 //!
-//! Invariants: what is told has happened just now, on the thread that did it; nothing here changes what a node does.
+//! Invariants: an event is reported immediately, on the thread that caused it; the hooks do not change a node's logic.
 //!
-//! Not here: the world (tests/sim); anything a normal build compiles.
+//! Not here: the simulator (tests/sim). Normal builds do not compile this module.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use kv_proto::ids::{ReplicaId, ShardId};
 use crate::command::Replies;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, Vote};
 
-/// Something a node did.
+/// An event on a simulated node.
 #[derive(Debug)]
 pub enum Event<'a> {
     /// The log of a shard was found on disk when the engine was opened.
     Found {
-        /// Whose.
+        /// The replica that owns the log.
         replica: Option<ReplicaId>,
         /// The vote.
         vote: Option<Vote>,
@@ -27,43 +27,43 @@ pub enum Event<'a> {
         /// The last entry, or the purged one.
         last: Option<LogId>,
     },
-    /// A change of a log is durable; nobody was told yet.
+    /// A log change is durable but not yet acknowledged.
     Written {
-        /// Whose log.
+        /// The replica that owns the log.
         replica: Option<ReplicaId>,
-        /// What changed.
+        /// The change.
         write: Write<'a>,
     },
     /// Consensus knows that everything through an entry is committed.
     Committed(LogId),
-    /// A replica begins to apply after this entry, which survived.
+    /// A replica loaded its state, and resumes applying after `applied`.
     Loaded {
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
         /// The last entry its data holds.
         applied: Option<LogId>,
     },
-    /// The shard was cut off another one, with these members.
+    /// A split created the shard with this membership.
     Born(&'a Membership),
     /// An entry was applied.
     Applied {
         /// The entry.
         entry: &'a Entry,
-        /// What it returned.
+        /// The replies to its commands.
         replies: &'a Replies,
     },
-    /// A snapshot took the place of the state.
+    /// A snapshot replaced the state.
     Installed(&'a SnapshotMeta),
-    /// A replica says that it leads.
+    /// A replica became leader.
     Leads {
-        /// In which term.
+        /// The leader's term.
         term: u64,
     },
     /// A linearizable read was served.
     Served {
-        /// What [`World::read_begins`] returned when it began.
+        /// The result of [`World::read_begins`] at the start of the read.
         floor: u64,
-        /// The index it saw.
+        /// The applied index that the read saw.
         applied: u64,
     },
 }
@@ -79,39 +79,39 @@ pub enum Write<'a> {
     Purged(&'a LogId),
     /// The vote was saved.
     Vote(&'a Vote),
-    /// Everything is gone.
+    /// The log was deleted.
     Destroyed,
 }
 
-/// What a step of the disk is part of.
+/// A point at which the simulation injects disk latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
-    /// Work that would run on a thread of its own.
+    /// Work that would run on a blocking thread.
     Work,
-    /// Before the log's writer writes: what waits is lost in a crash.
+    /// Before the log writer writes. A crash here loses the queued changes.
     BeforeWrite,
-    /// Before it answers: what was written survives a crash, though nobody was told.
+    /// Before the log writer acknowledges. The changes survive a crash here, unacknowledged.
     BeforeAnswer,
 }
 
 /// The simulation.
 pub trait World: Send + Sync {
-    /// A shard of the node that runs now did something.
+    /// Reports an event of a shard on the current node.
     fn saw(&self, shard: ShardId, event: Event<'_>);
-    /// The node that runs now has begun. A process that ends takes its memory along; what replicas of a simulated one
-    /// hold of each other goes when this is called.
+    /// Reports that the current node has started. `forget` breaks the reference cycles of its replicas, to free the
+    /// memory that a real process frees by exiting.
     fn began(&self, forget: Box<dyn FnOnce() + Send>);
-    /// The index a linearizable read that begins now must not be behind.
+    /// Returns the minimum index that a linearizable read starting now must see.
     fn read_begins(&self, shard: ShardId) -> u64;
-    /// How long a step of the disk of the node that runs now takes.
+    /// Returns the disk latency of the current node at `step`.
     fn delay(&self, step: Disk) -> Duration;
-    /// How far the wall clock of the node that runs now is ahead, in milliseconds.
+    /// Returns how far the current node's wall clock is ahead, in milliseconds.
     fn clock_offset_ms(&self) -> i64;
 }
 
 static WORLD: OnceLock<Box<dyn World>> = OnceLock::new();
 
-/// Begins the simulation; without it nothing is told and nothing takes time.
+/// Installs the simulation. Until then, events are discarded and there are no delays.
 pub fn begin(world: Box<dyn World>) {
     assert!(WORLD.set(world).is_ok(), "a process simulates once");
 }

@@ -1,8 +1,8 @@
-//! What happened lately that a request may have waited for: the way of each entry, elections, stalls.
+//! A record of recent events that can explain a slow request: the timing of each log entry, elections and stalls.
 //!
-//! Invariants: nothing is noted for a single command; memory is bounded, and stalls never push elections out.
+//! Invariants: nothing is recorded per command; memory is bounded, and stalls never evict elections.
 //!
-//! Not here: which of it explains a request (kv-node, activity).
+//! Not here: matching events to a request (kv-node, `observe::activity`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,31 +12,31 @@ use kv_proto::pb::admin::v1::{Event, EventKind};
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 
-/// A healthy disk or neighbour answers sooner.
+/// The minimum duration of a stall. A healthy disk or peer responds sooner.
 const STALL: Duration = Duration::from_millis(10);
-/// Stalls of one kind are joined for so long, or a disk that is always slow would fill the list within a minute.
+/// Stalls of one kind within this window are coalesced. Otherwise a slow disk would fill the list within a minute.
 const JOINED_US: u64 = 1_000_000;
-/// An hour of one thing that stalls all the time.
+/// Enough for an hour of continuous stalls from one source.
 const EVENTS_MAX: usize = 4096;
-/// An entry is looked up when its commands are answered, a moment after it was applied.
+/// Few timings are needed, because an entry is looked up right after it is applied.
 const PASSAGES_MAX: usize = 512;
 
-/// The way of one entry through its leader.
+/// The timing of one log entry on its leader.
 #[derive(Clone, Copy, Debug)]
 pub struct Passage {
-    /// Whose log it is in.
+    /// The entry's shard.
     pub shard: ShardId,
-    /// The shard's last commit timestamp after it.
+    /// The shard's last commit timestamp after the entry.
     pub last_commit: Timestamp,
-    /// Handed to consensus.
+    /// When the entry was proposed to Raft.
     pub proposed: Instant,
-    /// On the disks of a majority.
+    /// When a majority had stored the entry.
     pub committed: Instant,
-    /// Its replies are there.
+    /// When the replies were available.
     pub applied: Instant,
 }
 
-/// One for each node.
+/// A node's recent entry timings, stalls and elections.
 #[derive(Debug, Default)]
 pub struct Timeline {
     passages: Mutex<VecDeque<Passage>>,
@@ -49,7 +49,7 @@ impl Timeline {
         keep(&mut self.passages.lock(), passage, PASSAGES_MAX);
     }
 
-    /// The entry of a write that arrived then, and was answered just now with this commit timestamp.
+    /// Returns the entry timing of a write that arrived at `arrived` and has just committed at `commit`.
     #[must_use]
     pub fn passage(&self, shard: ShardId, arrived: Instant, commit: Timestamp) -> Option<Passage> {
         let passages = self.passages.lock();
@@ -62,14 +62,14 @@ impl Timeline {
         keep(&mut self.elections.lock(), event(EventKind::Election, shard.0, Duration::ZERO), EVENTS_MAX);
     }
 
-    /// Notes something that has just ended, if it took long.
+    /// Records an operation that has just finished, if it was slow enough to be a stall.
     pub(crate) fn took(&self, kind: EventKind, subject: u64, taken: Duration) {
         if taken >= STALL {
             join(&mut self.stalls.lock(), event(kind, subject, taken));
         }
     }
 
-    /// What went on at any time between two moments.
+    /// Returns the events that overlap the given interval.
     #[must_use]
     pub fn events(&self, since_us: u64, until_us: u64) -> Vec<Event> {
         let (elections, stalls) = (self.elections.lock(), self.stalls.lock());
@@ -101,7 +101,7 @@ fn join(stalls: &mut VecDeque<Event>, new: Event) {
     }
 }
 
-/// Adds to a list of the latest so many.
+/// Appends `item`, evicting the oldest item if the list already has `most`.
 #[inline]
 pub fn keep<T>(latest: &mut VecDeque<T>, item: T, most: usize) {
     if latest.len() >= most {
@@ -110,14 +110,14 @@ pub fn keep<T>(latest: &mut VecDeque<T>, item: T, most: usize) {
     latest.push_back(item);
 }
 
-/// In whole microseconds.
+/// Converts a duration to whole microseconds, saturating.
 #[inline]
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1_000_000).saturating_add(duration.subsec_micros().into())
 }
 
-/// Microseconds since 1970.
+/// Returns the Unix time in microseconds.
 #[must_use]
 pub fn now_us() -> u64 {
     micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())

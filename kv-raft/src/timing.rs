@@ -1,49 +1,50 @@
-//! The times and sizes a node's replicas share.
+//! Raft timeouts, intervals and log size limits that all replicas of a node share.
 //!
-//! Invariants: three heartbeats fit into the shortest election timeout; see [`Timing::check`].
+//! Invariants: the minimum election timeout is at least three heartbeat intervals; see [`Timing::check`].
 //!
-//! Not here: limits of single queues, which stand beside them.
+//! Not here: the limits of individual queues, which are defined next to them.
 
 use std::time::Duration;
 
-/// What openraft counts in.
+/// openraft's time resolution.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// A heartbeat may be on its way for at least so long: from one side of the Earth to the other and back.
+/// The lower bound of the heartbeat timeout: a round trip to the other side of the Earth.
 const ANSWER_MIN: Duration = Duration::from_millis(300);
 
-/// And for so long at most, also by way of a satellite.
+/// The upper bound of the heartbeat timeout, enough for a satellite link.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// Times and sizes, the same for all replicas of a node.
+/// The timeouts, intervals and size limits of a node's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How often a leader and a node say that they are alive.
+    /// The interval between heartbeats, of both leaders and nodes.
     pub heartbeat: Duration,
-    /// Shortest silence after which a follower stands for election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// Longest; also the leader's lease, and how long after its start a process grants no vote.
+    /// The maximum election timeout. It is also the leader lease, and the time after startup in which a process grants
+    /// no vote.
     pub election_max: Duration,
     /// How long a shard must be idle to hibernate; None never hibernates.
     pub hibernate_after: Option<Duration>,
     /// How often applied data is made durable, so that the log can be purged.
     pub flush_interval: Duration,
-    /// The same, once this many bytes went into the log.
+    /// Applied data is also flushed after this many bytes were appended to the log.
     pub flush_log_bytes: u64,
     /// Entries kept in the log although they are durably applied: a follower that is less than this behind is served
     /// from the log, not by a snapshot.
     pub log_entries_kept: u64,
-    /// The same in bytes, about: whichever is reached first. A snapshot of a shard that writes this much is not dearer
-    /// than its log, and the logs of a node's shards share its disk.
+    /// The approximate limit in bytes on the kept entries; the lower limit wins. Beyond it a snapshot costs no more
+    /// than the log, and the logs of all shards share one disk.
     pub log_bytes_kept: u64,
-    /// What all logs of the node may hold beyond that, in bytes, for replicas that catch up; an eighth of the disk at most. What
-    /// is written while a snapshot of the largest shard is on its way must fit, or its receiver needs another one.
+    /// The extra bytes that all logs together may retain for replicas that are catching up, capped at an eighth of the
+    /// disk. It must cover the writes during the largest snapshot transfer, or the receiver needs another snapshot.
     pub log_bytes_held: u64,
     /// Bytes per second of all snapshots a node sends together; 0 sets no limit.
     pub snapshot_bytes_per_second: u64,
-    /// How often the replicas of a shard that was written to compare their content; None only on demand.
+    /// The interval between consistency checks of a shard that has had writes. `None` checks only on demand.
     pub check_interval: Option<Duration>,
-    /// Bytes per second a node reads for it; 0 sets no limit.
+    /// The read rate limit of consistency checks on a node; 0 sets no limit.
     pub check_bytes_per_second: u64,
 }
 
@@ -67,7 +68,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// What is wrong with the values, if anything.
+    /// Validates the values.
     pub fn check(&self) -> Result<(), String> {
         if self.heartbeat < MILLISECOND {
             return Err(format!("the heartbeat interval of {:?} is below a millisecond", self.heartbeat));
@@ -80,37 +81,37 @@ impl Timing {
         }
         if self.heartbeat * 3 > self.election_min {
             return Err(format!(
-                "three heartbeats of {:?} do not fit into the shortest election timeout of {:?}",
+                "three heartbeat intervals of {:?} exceed the shortest election timeout of {:?}",
                 self.heartbeat, self.election_min
             ));
         }
         if self.election_min + MILLISECOND > self.election_max {
             return Err(format!(
-                "the longest election timeout, {:?}, must exceed the shortest, {:?}, by a millisecond at least",
+                "the longest election timeout, {:?}, must exceed the shortest, {:?}, by at least a millisecond",
                 self.election_max, self.election_min
             ));
         }
         if self.hibernate_after.is_some_and(|after| after < self.election_max) {
-            return Err("a shard cannot hibernate within an election timeout".to_owned());
+            return Err("the idle time before hibernation must be at least the longest election timeout".to_owned());
         }
         Ok(())
     }
 
-    /// How long a heartbeat may be on its way, there and back: as long as a vote may, or else leaders could be elected at a
-    /// distance at which they cannot lead.
+    /// Returns the timeout of a heartbeat round trip. It matches that of a vote, or a replica could be elected at a
+    /// latency at which it cannot lead.
     #[must_use]
     pub fn heartbeat_answer(&self) -> Duration {
         (self.election_min / 2).clamp(ANSWER_MIN.min(self.election_min - MILLISECOND), ANSWER_MAX)
     }
 
-    /// How long a replica waits for a peer to answer entries that were sent: a follower's fsync may be slow, and a
-    /// peer that has gone is noticed earlier by its link.
+    /// Returns the timeout of an append. It is long because a follower's fsync may be slow, and the link detects a dead
+    /// peer sooner.
     #[must_use]
     pub fn append_answer(&self) -> Duration {
         self.election_max * 3
     }
 
-    /// A peer that was silent for this long is taken for dead.
+    /// Returns the time without messages after which a peer counts as unreachable.
     #[must_use]
     pub fn silence(&self) -> Duration {
         self.election_max

@@ -1,18 +1,21 @@
-//! Transactions over several shards: what each of them is told.
+//! Cross-shard transactions: two-phase commit that is committed once every participant has prepared, like CockroachDB's
+//! Parallel Commits. This module defines the messages.
 //!
-//! Every shard that takes part first **prepares** its part: if the conditions hold it locks the keys and holds the changes back,
-//! in one entry of its log. Once all have prepared, the transaction is committed, at the latest of the timestamps that they
-//! gave, and its caller may be told. The first participant, its **home**, then logs that, before any other applies its part, and
-//! remembers it until all have. So whoever finds a part that was left behind can find out what became of the whole: if one
-//! participant has not prepared it is told never to do so, and the transaction is given up.
+//! Each participating shard **prepares** in one log entry: it checks its conditions, locks its keys and stores the
+//! writes without applying them. Once all have prepared, the transaction is committed at the highest of their
+//! timestamps, and the client can be acknowledged. The first participant, the **primary shard**, then logs the decision
+//! before any other applies its writes, and keeps that record until all have.
 //!
-//! One that has something to do also if a condition does not hold is prepared in any case. Which of the two is applied follows from what all
-//! participants say of their conditions.
+//! Any node can therefore resolve an abandoned transaction by querying the participants. A participant that has not
+//! prepared by then promises never to do so, which aborts the transaction.
 //!
-//! Invariants: a participant that refused, or was told not to prepare, never prepares; no participant but the home applies
-//! its part before the home has; what is prepared counts only for the participants it was prepared with.
+//! A transaction with a failure branch prepares even if a condition fails. The results of all participants select the
+//! branch.
 //!
-//! Not here: what a step does to a shard (state machine, steps); who sends steps (kv-node, transact).
+//! Invariants: a participant that has refused, or promised not to prepare, never prepares; the primary shard applies
+//! its part first; a prepared part is valid only for the participant list that it was prepared with.
+//!
+//! Not here: applying a step (`state_machine::steps`); the coordinator (kv-node, `serve::txn`).
 
 use std::fmt;
 
@@ -21,12 +24,12 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_proto::ids::{ClientId, Sequence, ShardId};
 use kv_proto::timestamp::Timestamp;
 
-/// A transaction is a write of its client.
+/// Identifies a transaction by its client and sequence number, like any other write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId {
     /// The client.
     pub client: ClientId,
-    /// The write.
+    /// The write's sequence number.
     pub sequence: Sequence,
 }
 
@@ -36,52 +39,53 @@ impl fmt::Display for TransactionId {
     }
 }
 
-/// That a transaction has committed.
+/// The decision to commit a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Commit {
-    /// When.
+    /// The commit timestamp.
     pub at: Timestamp,
-    /// A condition did not hold, at whichever participant, and all do what was to be done then.
+    /// Whether a condition failed on any participant, so that all apply the failure branch.
     pub otherwise: bool,
 }
 
-/// What a participant says of a part that it has prepared.
+/// A participant's reply to a successful prepare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prepared {
     /// The transaction commits at this timestamp at the earliest.
     pub commit: Timestamp,
-    /// A condition does not hold: the transaction commits all the same, to what is to be done then.
+    /// Whether a condition failed, so that the transaction commits its failure branch.
     pub otherwise: bool,
-    /// How many deletes will find a key if all conditions hold.
+    /// The number of keys that the success branch will delete.
     pub deleted: u32,
-    /// And if one does not.
+    /// The number of keys that the failure branch will delete.
     pub deleted_otherwise: u32,
 }
 
-/// What one participant is told. The command that holds it says by its session which transaction it is of.
+/// A two-phase commit message to one participant. The session tag of its command identifies the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Step<'a> {
-    /// To lock the keys of the command, and to hold its other operations back, if all conditions hold.
+    /// Locks the command's keys and stores its other operations unapplied, if all conditions hold.
     Prepare {
-        /// As [`encode_participants`] has them.
+        /// The output of [`encode_participants`].
         participants: &'a [u8],
-        /// When its caller tried first: who waits for a younger one for long ends it.
+        /// The time of the client's first attempt. A transaction that waits long for a younger one aborts it
+        /// (wound-wait).
         began: Timestamp,
-        /// The latest timestamp at which it may commit, lest one clock that is far ahead drags all shards along.
+        /// The latest permitted commit timestamp, so that one fast clock cannot advance the timestamps of all shards.
         latest: Timestamp,
     },
-    /// To say whether it has prepared; if it has not, it never will.
+    /// Queries whether the participant has prepared. If it has not, it never will.
     Inquire,
-    /// To apply what it holds back, as of a timestamp, or to drop it. What the home was told first is final.
+    /// Commits or aborts the prepared part. The first decision that reaches the primary shard is final.
     Finish {
-        /// None to drop it.
+        /// `None` aborts.
         commit: Option<Commit>,
     },
-    /// All others have finished: the home may forget it.
+    /// Deletes the primary shard's transaction record after all other participants have finished.
     Forget,
 }
 
-/// The shards that take part, the home first.
+/// Encodes the participating shards, with the primary shard first.
 #[must_use]
 pub fn encode_participants(shards: &[ShardId]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(shards.len() * 8);
@@ -96,18 +100,18 @@ pub fn decode_participants(bytes: &[u8]) -> Vec<ShardId> {
     shards.iter().map(|shard| ShardId(u64::from_be_bytes(*shard))).collect()
 }
 
-/// A transaction that has not ended at a shard.
+/// A transaction that a shard has not fully resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unfinished {
-    /// Which.
+    /// The transaction's id.
     pub id: TransactionId,
-    /// The shards that take part, the home first.
+    /// The participating shards, with the primary shard first.
     pub participants: Vec<ShardId>,
-    /// When its caller tried first.
+    /// The time of the client's first attempt.
     pub began: Timestamp,
-    /// At its home, once it has committed. The others may not know yet.
+    /// The decision, on the primary shard of a committed transaction. Other participants may not know it yet.
     pub committed: Option<Commit>,
-    /// It changes nothing, so that its parts may be dropped at any time.
+    /// Whether the transaction only pins a snapshot. It writes nothing, so it may be aborted at any time.
     pub is_snapshot: bool,
 }
 

@@ -42,25 +42,26 @@ pub type LogId = openraft::alias::LogIdOf<ShardRaft>;
 pub type Entry = openraft::alias::EntryOf<ShardRaft>;
 /// A vote as it is stored and sent.
 pub type Vote = openraft::alias::VoteOf<ShardRaft>;
-/// Voters and learners, with the log id that made them so.
+/// Voters and learners, with the log id of their membership entry.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<ShardRaft>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;
-/// What a snapshot covers.
+/// A snapshot's last log id and membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<ShardRaft>;
 
-/// How a replica came to be whose shard was cut off another one.
+/// The split that created a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Birth {
-    /// The shard that it was part of.
+    /// The shard that was split.
     pub parent: ShardId,
-    /// Its range epoch, and its parent's, right after the split.
+    /// The range epoch of both shards right after the split.
     pub range_epoch: u64,
-    /// The replica that is to lead it first.
+    /// The replica that should be the first leader.
     pub leader: ReplicaId,
 }
 
-/// What a newborn replica has applied: what it was born with, in the place of the entry that begins any other group.
+/// The applied log id of a new split child. It stands for the inherited state, and replaces the initial entry of other
+/// groups.
 pub(crate) const BIRTH: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
 
 /// The leader of a shard as a replica knows it.
@@ -74,7 +75,7 @@ pub struct LeaderInfo {
     pub term: u64,
 }
 
-/// What a replica is in its group.
+/// A replica's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Leads.
@@ -85,12 +86,12 @@ pub enum Role {
     Candidate,
     /// Follows without a vote.
     Learner,
-    /// Its consensus has ended.
+    /// Raft has stopped.
     Down,
 }
 
 impl Role {
-    /// As the admin API spells it.
+    /// Returns the role's name in the admin API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -103,12 +104,12 @@ impl Role {
     }
 }
 
-/// How far another replica is, as the leader knows it.
+/// A follower's replication progress, as known to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerState {
-    /// Which.
+    /// The follower.
     pub replica: ReplicaId,
-    /// Where; 0 if the membership no longer says.
+    /// The follower's node, or 0 if it is no longer a member.
     pub node: NodeId,
     /// Last index it is known to have on disk.
     pub matched: u64,
@@ -116,37 +117,37 @@ pub struct FollowerState {
     pub lag: u64,
 }
 
-/// What a replica cost its node lately, as averages a second that follow a change with a time constant of a minute.
+/// A replica's recent load, as exponential moving averages per second with a time constant of one minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ReplicaLoad {
     /// Commands that it applied as leader.
     pub writes: f64,
-    /// Requests that it read for.
+    /// Read requests served.
     pub reads: f64,
-    /// Bytes of both.
+    /// Bytes written and read.
     pub bytes: f64,
-    /// Its part of the node's processor time, in cores.
+    /// The replica's share of the node's CPU time, in cores.
     pub cores: f64,
-    /// The same with a time constant of ten minutes.
+    /// Like `cores`, with a time constant of ten minutes.
     pub cores_long: f64,
 }
 
-/// A replica's account of itself.
+/// A replica's status report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaState {
     /// The shard.
     pub shard: ShardId,
-    /// Where its range ends, encoded, and how often that was changed.
+    /// The encoded end key of the range, and the range epoch.
     pub range_end: (Bytes, u64),
-    /// It serves nothing: another shard is taking its keys over.
+    /// Whether the shard has stopped serving because a merge is moving its keys.
     pub frozen: bool,
     /// The replica.
     pub replica: ReplicaId,
-    /// What it is.
+    /// The Raft role.
     pub role: Role,
     /// Its term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<LeaderInfo>,
     /// Last index in its log; 0 if none.
     pub last: u64,
@@ -156,9 +157,9 @@ pub struct ReplicaState {
     pub applied: u64,
     /// Applied index that would survive a power cut without the log.
     pub durable: u64,
-    /// Index up to which the log was dropped.
+    /// Last purged index.
     pub purged: u64,
-    /// On the leader: the others, in order of their id.
+    /// On the leader, the other replicas, ordered by id.
     pub followers: Vec<FollowerState>,
     /// Voters with their nodes, in order of their id.
     pub voters: Vec<(ReplicaId, NodeId)>,
@@ -166,11 +167,11 @@ pub struct ReplicaState {
     pub learners: Vec<(ReplicaId, NodeId)>,
     /// Whether a change of voters is half done (joint consensus).
     pub joint: bool,
-    /// It leads, and no majority of the voters answers it.
+    /// Whether the replica is a leader that cannot reach a quorum.
     pub no_quorum: bool,
-    /// Whether it sleeps.
+    /// Whether the replica is hibernated.
     pub hibernated: bool,
-    /// Index of the last entry at which its content was compared with its peers', since the process began.
+    /// The log index of the last consistency check since the process started.
     pub checked: u64,
     /// Its content differs from that of the majority: it serves nothing until it is replaced.
     pub quarantined: bool,
@@ -178,8 +179,8 @@ pub struct ReplicaState {
     pub timestamps_ahead: Option<Duration>,
     /// Bytes of data, estimated.
     pub data_bytes: u64,
-    /// What it cost lately; None if that is nothing.
+    /// The recent load, or `None` if the replica is idle.
     pub load: Option<ReplicaLoad>,
-    /// Of the transactions over several shards that keep keys locked, the one that was begun first, and how long ago that was.
+    /// The oldest cross-shard transaction that holds locks, and its age.
     pub oldest_lock: Option<(Unfinished, Duration)>,
 }

@@ -1,11 +1,13 @@
-//! A digest of a replica's state that is the same on all replicas that applied the same entries.
+//! Computes a checksum of a replica's data, which is equal on all replicas that applied the same entries.
 //!
-//! The way it is computed is numbered ([`CHECKSUM_ALGORITHM`](crate::command::CHECKSUM_ALGORITHM)): replicas compare it.
+//! Replicas compare it to detect corruption, so the algorithm is versioned
+//! ([`CHECKSUM_ALGORITHM`](crate::command::CHECKSUM_ALGORITHM)).
 //!
-//! Invariants: covers what a read, a retry or a watch can see, and nothing that differs between replicas: not the
-//! extent, and not old versions before the safepoint, which each replica collects in its own time.
+//! Invariants: the checksum covers everything that a read, a retry or a watch can observe. It excludes local details:
+//! key prefixes, and obsolete versions, which each replica garbage-collects independently.
 //!
-//! Not here: who compares it (replica, checks); checksums of stored blocks (RocksDB) and of snapshot files (state machine, sink).
+//! Not here: the comparison (`replica::checks`); checksums of blocks (RocksDB) and of snapshot files
+//! (`state_machine::sink`).
 
 use std::sync::Arc;
 
@@ -22,7 +24,7 @@ use super::replica_state::{Holding, Progress};
 use super::rows::MembershipRow;
 use super::store::{Pinned, Store};
 
-/// Bytes read between two looks at the pace.
+/// The bytes read between calls to the rate limiter.
 const PACED_BYTES: usize = 256 << 10;
 
 /// FNV-1a, 64 bits.
@@ -55,18 +57,19 @@ impl CheckView {
         Ok(Self { pinned, progress, _held: held })
     }
 
-    /// The entry it shows.
+    /// Returns the view's applied index.
     pub(crate) fn index(&self) -> u64 {
         self.progress.applied.map_or(0, |applied| applied.index)
     }
 
-    /// The checksum; None if `pace`, which is told of bytes read, says no. Blocking; reads everything.
+    /// Computes the checksum. `pace` receives the number of bytes read, and cancels by returning false, which yields
+    /// `None`. Blocking; reads the whole replica.
     pub(crate) fn digest(&self, pace: &mut dyn FnMut(usize) -> bool) -> Result<Option<u64>, DataError> {
         of(self.pinned.borrow_owner(), &self.pinned, &self.progress, pace)
     }
 }
 
-/// The view that waits to be compared. Only the newest check counts, so a view takes the place of one nobody took yet.
+/// The slot for the next view to checksum. Only the newest check matters, so a new view replaces a waiting one.
 #[derive(Default)]
 pub(crate) struct NewestView {
     view: Mutex<Option<CheckView>>,
@@ -80,7 +83,7 @@ impl NewestView {
         self.came.notify_one();
     }
 
-    /// Waits for one. For a single task.
+    /// Waits for a view and removes it. Supports one consumer.
     pub(crate) async fn take(&self) -> CheckView {
         loop {
             let waiting = self.view.lock().take();
@@ -112,7 +115,7 @@ fn of(
     Ok(Some(digest.0))
 }
 
-/// False if it was told to end.
+/// Adds the rows of one kind to the digest. Returns false if `pace` cancelled.
 fn add_rows(
     part: Part,
     (store, pinned, progress): (&Store, &Pinned, &Progress),
@@ -133,7 +136,7 @@ fn add_rows(
         rows
     };
     let mut areas: Vec<_> = part.bounds(progress).into_iter().map(open).collect();
-    // In the order that they have in a replica whose rows lie in one extent.
+    // Merge the rows into the order that they would have in a single extent.
     let place = |rows: &DBRawIterator<'_>| part.content(rows.key().unwrap_or_default()).to_vec();
     let mut read = 0;
     loop {

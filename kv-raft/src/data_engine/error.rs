@@ -1,9 +1,9 @@
-//! What can go wrong between the data engine and its disk.
+//! Errors of the data engine, which stores replica data in RocksDB.
 //!
-//! Invariants: a refusal is never one of these; whatever is here is fatal for the replica or the node, except where a
-//! variant says that the caller asked for what is not there.
+//! Invariants: an error is fatal for the replica or the node, unless its variant describes a request for unavailable
+//! data.
 //!
-//! Not here: refusals of commands (command, `Reply`).
+//! Not here: refused commands, which are ordinary replies (`command::Reply`).
 
 use std::io;
 use std::path::PathBuf;
@@ -13,52 +13,53 @@ use kv_proto::timestamp::Timestamp;
 
 use crate::transaction::TransactionId;
 
-/// Why the data folder does not open. One that is in use or of a later build is left as it is.
+/// A failure to open the data directory. A directory that is in use or was written by a newer build is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
-    #[error("data folder {} is in use by another process", dir.display())]
+    /// Another process has locked the directory.
+    #[error("data directory {} is in use by another process", dir.display())]
     Locked {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// A file is missing, cut short or altered.
-    #[error("data folder {} is damaged: {what}", dir.display())]
+    /// A file is missing, truncated or corrupt.
+    #[error("data directory {} is damaged: {what}", dir.display())]
     Damaged {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// Names the file, as RocksDB reports it.
+        /// RocksDB's description, which names the file.
         what: String,
     },
     /// Written by another version of this program.
-    #[error("data folder {} has format {found}, this program reads format {known}", dir.display())]
+    #[error("data directory {} has format {found}, but this build supports format {known}", dir.display())]
     Format {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// As found.
+        /// The directory's format.
         found: u32,
-        /// What this program writes.
+        /// The format that this build writes.
         known: u32,
     },
-    /// Used by a build that knows more feature levels, after the cluster was raised to one of them.
+    /// The directory was used at a feature level that this build does not support.
     #[error(
-        "data folder {} was used at feature level {found}, this build knows levels up to {known}: start a newer build",
+        "data directory {} was used at feature level {found}, but this build supports levels up to {known}: \
+         start a newer build",
         dir.display()
     )]
     Level {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// As found.
+        /// The directory's feature level.
         found: u32,
-        /// The newest that this build knows.
+        /// The highest level that this build supports.
         known: u32,
     },
-    /// The folder cannot be read or written.
-    #[error("data folder {} cannot be opened", dir.display())]
+    /// The directory cannot be read or written.
+    #[error("data directory {} cannot be opened", dir.display())]
     Io {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -67,37 +68,38 @@ pub enum OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DataError {
     /// The disk failed or a file is damaged. The engine is unusable from then on.
+    /// kv-node's log filter matches the text "data engine failed".
     #[error("data engine failed: {0}")]
     Failed(String),
     /// No replica of this shard is held here, or it was destroyed meanwhile.
     #[error("shard {0} has no replica here")]
     NotHeld(ShardId),
-    /// The timestamp lies before what is kept.
-    #[error("timestamp {asked} is before {oldest}, the oldest that is readable")]
+    /// The timestamp is older than the retained history.
+    #[error("timestamp {asked} is before the oldest readable timestamp, {oldest}")]
     TooOld {
-        /// As asked.
+        /// The requested timestamp.
         asked: Timestamp,
-        /// The oldest readable one.
+        /// The oldest readable timestamp.
         oldest: Timestamp,
     },
-    /// The key is not one the replica holds.
+    /// The key is outside the replica's range.
     #[error("key {key} is not in this shard")]
     OutsideRange {
         /// The encoded key, escaped.
         key: String,
     },
-    /// The shard was split or joined with another one after the view was taken: to be read again from a new one.
-    #[error("the range of the shard was changed meanwhile")]
+    /// The shard was split or merged after the view was taken. Retry with a new view.
+    #[error("the shard was split or merged during the read")]
     RangeChanged,
-    /// Transactions may have changed what is read, and have not done so here yet: to be read again once they have ended.
-    #[error("locked by {} transactions that have not ended", .0.len())]
+    /// These prepared transactions may have committed writes to the keys. Retry after they are resolved.
+    #[error("locked by {} unresolved transactions", .0.len())]
     Locked(Vec<TransactionId>),
-    /// What was received is not the snapshot that was announced.
+    /// The received snapshot does not match its announcement.
     #[error("snapshot refused: {0}")]
     BadSnapshot(String),
 }
 
-/// Why a replica is not created.
+/// A failure to create a replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CreateError {
     /// This node holds a replica of the shard already.
@@ -108,14 +110,14 @@ pub enum CreateError {
         /// The replica that is here.
         replica: ReplicaId,
     },
-    /// A replica with this id, or a later one, was destroyed here: an id never comes back.
+    /// A replica with this id or a higher one was destroyed on this node. Ids are never reused.
     #[error("replica {replica} of shard {shard} is refused: replica {destroyed} was destroyed here")]
     Destroyed {
         /// The shard.
         shard: ShardId,
-        /// As asked.
+        /// The requested replica.
         replica: ReplicaId,
-        /// The highest one destroyed here.
+        /// The highest replica id destroyed on this node.
         destroyed: ReplicaId,
     },
     /// The disk failed.

@@ -1,11 +1,11 @@
-//! Keys that have expired and are still stored: finding them, and when to look.
+//! Finds expired keys that are still stored, using an index that is sorted by expiry time.
 //!
-//! Marks lie in the order of their times. Those that were removed are walked over until they are compacted, so a look begins with the
-//! first mark that the last one found.
+//! A scan has to skip deleted index entries until RocksDB compacts them, so each scan starts at the first live entry of
+//! the previous scan.
 //!
-//! Invariants: while a mark is there whose time has come, [`NextExpiry::is_due`] says so.
+//! Invariants: [`NextExpiry::is_due`] is true whenever an index entry is due.
 //!
-//! Not here: when a key has expired (state machine, decide); removing what is left of it (replica, expiry).
+//! Not here: deciding that a key has expired (`state_machine::decide`); deleting it (`replica::expiry`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,18 +21,18 @@ use super::options::Table;
 use super::read::ReadView;
 use super::rows::damaged;
 
-/// When the next key of a replica expires, or earlier. At first nothing is known, so that the marks are looked at once.
+/// A lower bound on a replica's next expiry time. It starts at zero, which forces an initial scan.
 #[derive(Debug, Default)]
 pub(crate) struct NextExpiry {
     due: AtomicU64,
-    /// The first of the marks that came since the last look.
+    /// The earliest expiry added since the last scan.
     came: AtomicU64,
-    /// There is no mark before this one but those that came since.
+    /// The first index entry, apart from those added since the last scan.
     first: Mutex<(Timestamp, Bytes)>,
 }
 
 impl NextExpiry {
-    /// A key was written that expires then.
+    /// Records the expiry time of a newly written key.
     pub(crate) fn came(&self, expires: Timestamp) {
         self.came.fetch_min(expires.0, Ordering::AcqRel);
         self.due.fetch_min(expires.0, Ordering::AcqRel);
@@ -43,7 +43,7 @@ impl NextExpiry {
         self.due.load(Ordering::Acquire) <= now.0
     }
 
-    /// Where a look begins; what comes from now on counts for the next one.
+    /// Starts a scan and returns its first index key. Expiries added from now on count for the next scan.
     fn begin(&self) -> (Timestamp, Bytes) {
         self.due.store(u64::MAX, Ordering::Release);
         let came = Timestamp(self.came.swap(u64::MAX, Ordering::AcqRel));
@@ -54,7 +54,7 @@ impl NextExpiry {
         first.clone()
     }
 
-    /// The first mark that a look found.
+    /// Records the first index entry that a scan found.
     fn found(&self, expires: Timestamp, key: Bytes) {
         self.due.fetch_min(expires.0, Ordering::AcqRel);
         *self.first.lock() = (expires, key);
@@ -62,13 +62,14 @@ impl NextExpiry {
 }
 
 impl ReadView {
-    /// Whether a mark is that of what its key holds: a put that does not expire leaves the one before it behind. Blocking.
+    /// Returns whether an index entry matches the key's current version. A put without expiry leaves a stale entry.
+    /// Blocking.
     pub(crate) fn is_marked(&self, key: &[u8], expires: Timestamp) -> bool {
         let row = self.latest_row(key, &ReadOptions::default());
         row.ok().flatten().flatten().is_some_and(|row| row.ends.at() == Some(expires))
     }
 
-    /// The first keys that have expired by now, at most so many, each with the time since when. Blocking.
+    /// Returns up to `most` keys that have expired by `now`, with their expiry times. Blocking.
     pub(crate) fn expired(&self, now: Timestamp, most: usize) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
         let expiries = &self.holding().expiries;
         let (since, from) = expiries.begin();
@@ -82,11 +83,11 @@ impl ReadView {
             let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
             marks.seek(start);
             while let Some(mark) = marks.key() {
-                let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("mark of a key that expires"))?;
+                let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
                 let key = Bytes::copy_from_slice(key);
-                // Others are of a shard that was cut off this one, or of the one that this was cut off.
+                // Skip the entries of other shards that share the extent after a split.
                 if self.range().contains(&key) && self.areas().of(&key) == extent {
-                    // Until it is removed it is to be found again.
+                    // The next scan must find the entry again unless it has been removed.
                     first = first.into_iter().chain([(expires, key.clone())]).min();
                     if expires > now || expired.len() >= most {
                         break;

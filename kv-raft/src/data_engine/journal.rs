@@ -10,7 +10,7 @@
 //!
 //! Invariants: each timestamp is returned once, with each of its keys once.
 //!
-//! Not here: the values of those keys (changes); journals shared with a parent shard (past).
+//! Not here: the values of those keys (`changes::catch_up`); journals shared with a parent (`changes::inherited`).
 
 use std::collections::BinaryHeap;
 

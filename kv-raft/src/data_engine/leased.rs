@@ -1,11 +1,11 @@
-//! Keys that live by a lease: which there are, as the leader of their shard knows them.
+//! The leader's in-memory index of a shard's leases and of the keys that are attached to leases.
 //!
-//! They are marked like keys that expire, all under one time. A leader reads the marks once, and hears of what is written since, so that
-//! leases which are renewed cost no look at the disk.
+//! On disk, these keys are in the expiry index under one reserved timestamp. A new leader loads them once and then
+//! tracks applied writes, so monitoring leases needs no disk reads.
 //!
-//! Invariants: once they are known none is missing, and none that was deleted is left.
+//! Invariants: once loaded, the index contains every such key and no deleted key.
 //!
-//! Not here: when a lease has ended (state machine, decide); having keys deleted (replica, leases).
+//! Not here: deciding that a lease has ended (`state_machine::decide`); proposing the deletions (`replica::leases`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use super::read::ReadView;
 use super::rows::{damaged, read_version};
 use crate::command::{Ends, LEASED, NO_OWNER};
 
-/// See the module. None while this replica does not lead, or has not looked yet.
+/// A shard's leases and attached keys. It is `None` on followers, and on a leader that has not started loading it.
 #[derive(Debug, Default)]
 pub(crate) struct Leased(Mutex<Option<Known>>);
 
@@ -30,11 +30,11 @@ pub(crate) struct Leased(Mutex<Option<Known>>);
 struct Known {
     /// When each lease ends, by the session clock.
     leases: BTreeMap<Bytes, u64>,
-    /// Of every other key the lease that it lives as long as, ...
+    /// The lease of each attached key.
     with: BTreeMap<Bytes, LeaseId>,
-    /// ... and the other way round. The lease may be another shard's.
+    /// The keys attached to each lease. The lease itself may be in another shard.
     kept: BTreeMap<LeaseId, BTreeSet<Bytes>>,
-    /// Keys that were written or deleted while it is read what there was before.
+    /// The keys written or deleted during the initial load.
     meanwhile: Option<BTreeSet<Bytes>>,
 }
 
@@ -66,7 +66,7 @@ impl Known {
 }
 
 impl Leased {
-    /// These keys end so from now on, or are found to.
+    /// Records the new expiry of each key.
     pub(crate) fn came(&self, keys: Vec<(Bytes, Ends)>) {
         if keys.is_empty() {
             return;
@@ -76,12 +76,12 @@ impl Leased {
         }
     }
 
-    /// What is written from now on is heard of; what was there before has to be read.
+    /// Starts tracking writes. The caller then loads the existing keys and passes them to [`Leased::found`].
     pub(crate) fn begin(&self) {
         *self.0.lock() = Some(Known { meanwhile: Some(BTreeSet::new()), ..Known::default() });
     }
 
-    /// What was read since [`Leased::begin`]. What was heard of meanwhile is newer.
+    /// Adds the keys loaded since [`Leased::begin`]. Writes tracked during the load take precedence.
     pub(crate) fn found(&self, keys: Vec<(Bytes, Ends)>) {
         let mut known = self.0.lock();
         let Some(known) = known.as_mut() else { return };
@@ -95,7 +95,7 @@ impl Leased {
         self.0.lock().is_some()
     }
 
-    /// Whoever leads next, or holds other keys, looks again.
+    /// Discards the index, so that it is reloaded after a change of leader or range.
     pub(crate) fn forget(&self) {
         *self.0.lock() = None;
     }
@@ -105,14 +105,14 @@ impl Leased {
         self.0.lock().as_ref().is_some_and(|known| !known.leases.is_empty())
     }
 
-    /// Leases that have ended when the session clock shows this.
+    /// Returns the leases that have expired at the session time `lived`.
     pub(crate) fn ended(&self, lived: u64) -> Vec<Bytes> {
         let known = self.0.lock();
         let leases = known.iter().flat_map(|known| &known.leases);
         leases.filter(|(_, until)| **until <= lived).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Leases that something here lives as long as.
+    /// Returns the leases that have keys in this shard.
     pub(crate) fn keeping(&self) -> Vec<LeaseId> {
         self.0.lock().as_ref().map(|known| known.kept.keys().copied().collect()).unwrap_or_default()
     }
@@ -128,7 +128,7 @@ impl Leased {
         }
     }
 
-    /// What lives as long as a lease.
+    /// Returns the keys attached to `lease`.
     pub(crate) fn kept(&self, lease: LeaseId) -> Vec<Bytes> {
         let known = self.0.lock();
         known.iter().filter_map(|known| known.kept.get(&lease)).flatten().cloned().collect()
@@ -136,7 +136,7 @@ impl Leased {
 }
 
 impl ReadView {
-    /// All keys that live by a lease. What has a mark and does not any more is told as a lease that has ended. Blocking.
+    /// Loads all leases and attached keys. A stale index entry is reported as an expired lease. Blocking.
     pub(crate) fn leased(&self) -> Result<Vec<(Bytes, Ends)>, DataError> {
         let (snapshot, mut leased) = (self.snapshot()?, Vec::new());
         for extent in self.areas().extents() {
@@ -145,7 +145,7 @@ impl ReadView {
             let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
             marks.seek(keys::meta_expiry(extent, LEASED, &[]));
             while let Some(mark) = marks.key() {
-                let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("mark of a key that expires"))?;
+                let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
                 if self.range().contains(key) && self.areas().of(key) == extent {
                     leased.push((Bytes::copy_from_slice(key), self.ends_by_lease(&snapshot, key)?));
                 }

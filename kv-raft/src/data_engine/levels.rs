@@ -1,9 +1,10 @@
-//! The feature levels of a data folder: see [`kv_proto::levels`].
+//! Persists the feature level, the cluster version that gates new formats ([`kv_proto::levels`]), in the data
+//! directory.
 //!
-//! Invariants: a level is in force here only after it was noted for good, and builds refuse folders with a level that they do
-//! not know; neither ever falls.
+//! Invariants: a level becomes active only after it is persisted; a build rejects a directory with a level that it does
+//! not support; neither the persisted nor the active level ever decreases.
 //!
-//! Not here: the folder's format, which says how it is laid out (migrate).
+//! Not here: the version of the directory's layout (`layout::migrate`).
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -15,9 +16,9 @@ use super::keys;
 use super::options::Table;
 use super::store::Store;
 
-/// See the module.
+/// The supported, persisted and active feature levels.
 pub(super) struct Levels {
-    /// The newest that this process knows.
+    /// The highest level that this process supports.
     known: u32,
     noted: AtomicU32,
     in_force: AtomicU32,
@@ -30,7 +31,7 @@ impl Levels {
 }
 
 impl Store {
-    /// Refuses a folder that was used at a level which this process does not know.
+    /// Fails if the directory was used at a level that this process does not support.
     pub(super) fn check_level(&self) -> Result<(), OpenError> {
         let levels = self.levels();
         let (known, found) = (levels.known, self.number(keys::META_LEVEL, "feature level")?.unwrap_or(FIRST));
@@ -38,23 +39,23 @@ impl Store {
         if found <= known { Ok(()) } else { Err(OpenError::Level { dir: self.dir().to_owned(), found, known }) }
     }
 
-    /// The level in force: nothing newer is stored or sent.
+    /// Returns the active level. No newer format is stored or sent.
     pub(crate) fn level(&self) -> u32 {
         self.levels().in_force.load(Ordering::Acquire)
     }
 
-    /// Whether this process knows a level.
+    /// Returns whether this process supports `level`.
     #[cfg(kv_sim)]
     pub(crate) fn knows_level(&self, level: u32) -> bool {
         self.levels().known >= level
     }
 
-    /// The level up to which the folder may be used.
+    /// Returns the persisted level, up to which the directory may be used.
     pub(crate) fn noted_level(&self) -> u32 {
         self.levels().noted.load(Ordering::Acquire)
     }
 
-    /// Notes for good that the folder may be used up to a level.
+    /// Durably records that the directory may be used up to `level`.
     pub(crate) fn note_level(&self, level: u32) -> Result<(), DataError> {
         let Levels { known, noted, .. } = self.levels();
         if level <= self.noted_level() {
@@ -62,7 +63,8 @@ impl Store {
         }
         if level > *known {
             return Err(DataError::Failed(format!(
-                "the cluster is at feature level {level}, this build knows levels up to {known}: start a newer build"
+                "the cluster is at feature level {level}, but this build supports levels up to {known}: start \
+                 a newer build"
             )));
         }
         let mut batch = WriteBatch::default();
@@ -73,7 +75,7 @@ impl Store {
         Ok(())
     }
 
-    /// The level is in force from now on, as far as it was noted.
+    /// Activates `level`, capped at the persisted level.
     pub(crate) fn set_level(&self, level: u32) {
         self.levels().in_force.fetch_max(level.min(self.noted_level()), Ordering::AcqRel);
     }

@@ -1,13 +1,14 @@
-//! The data of all replicas of a node in one RocksDB without a write-ahead log: the committed Raft log is the log.
+//! The data engine stores the data of all replicas of a node in one RocksDB. RocksDB's write-ahead log is disabled,
+//! because the Raft log serves that purpose.
 //!
-//! What is applied gathers in memory and is written to RocksDB many rows at once (unwritten). After a crash every table
-//! is as of the last flush, together with the applied log id of each replica, and consensus applies the rest of the log
-//! again. Each replica's data lies under an extent of its own; a snapshot is installed under a new one.
+//! Applied changes collect in a write buffer and reach RocksDB in batches. After a crash, all data and each replica's
+//! applied log id revert to the last flush, and Raft replays the rest of the log. A replica's rows are stored under a
+//! key prefix called an extent, and a snapshot is installed under a new one.
 //!
-//! Invariants: tables are flushed together; a replica is durable when `create` returns, and a destroyed replica's id
-//! never comes back; what no record names is deleted at open; after the first failure nothing is written.
+//! Invariants: column families are flushed atomically; a replica is durable when `create` returns; a destroyed
+//! replica's id is never reused; unreferenced rows are deleted at startup; nothing is written after the first failure.
 //!
-//! Not here: what an entry does (state machine); the log (log store).
+//! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
 mod changes;
 pub(crate) mod checksum;
@@ -78,10 +79,10 @@ pub(crate) use self::txn::prepared::{Held, accesses, ranges};
 pub(crate) use self::write_buffer::{Changed, LatestRow};
 use crate::types::{LogId, StoredMembership};
 
-/// Files on their way in or out lie here, and go at open.
+/// The subdirectory for snapshot files in transit. It is emptied at startup.
 const SCRATCH: &str = "scratch";
 
-/// What a new replica is.
+/// The parameters of a new replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewReplica {
     /// Its shard.
@@ -90,7 +91,7 @@ pub struct NewReplica {
     pub replica: ReplicaId,
     /// The encoded keys it holds.
     pub range: KeyRange,
-    /// How often that was changed.
+    /// The version of the range.
     pub range_epoch: u64,
     /// How long overwritten versions stay readable; zero keeps none.
     pub retention: Duration,
@@ -105,22 +106,22 @@ struct Inner {
     safepoints: Arc<Safepoints>,
     extents: Extents,
     holdings: RwLock<BTreeMap<ShardId, Arc<Holding>>>,
-    /// How often any of their ranges was changed.
+    /// Counts range changes across all replicas.
     ranges: watch::Sender<u64>,
     lease_ends: LeaseEnds,
-    /// One creation or destruction at a time.
+    /// Serializes the creation and destruction of replicas.
     roster: Mutex<()>,
-    /// One flush at a time; those that wait find their work done.
+    /// Serializes flushes. A waiting caller often finds that its data was flushed meanwhile.
     flushing: Mutex<()>,
     /// Held during a compaction on demand, which closing the engine waits for.
     compacting: Mutex<()>,
-    /// Writes out what all replicas gathered.
+    /// Drains the write buffers of all replicas.
     background: background::Thread,
-    /// Held while that is asked of it or goes on; closed with the engine.
+    /// Held while a background drain is queued or running. Closed when the engine closes.
     writing_out: Arc<tokio::sync::Semaphore>,
 }
 
-/// A data folder that this build can use. Nothing that it holds was changed: a build of before still opens it.
+/// A data directory that was validated but not yet modified, so an older build can still open it.
 pub struct Checked {
     store: Arc<Store>,
     safepoints: Arc<Safepoints>,
@@ -128,7 +129,7 @@ pub struct Checked {
 }
 
 impl Checked {
-    /// Brings the folder to today's format and deletes what no replica record names. Blocking.
+    /// Migrates the directory to the current format and deletes unreferenced rows. Blocking.
     pub fn open(self) -> Result<DataEngine, OpenError> {
         let Self { store, safepoints, format } = self;
         store.begin(format)?;
@@ -139,7 +140,7 @@ impl Checked {
         let holdings = load_holdings(&store, &extents).map_err(damaged)?;
         let deleted = extents.collect_all(&store).map_err(damaged)?;
         if deleted > 0 {
-            tracing::info!(extents = deleted, "deleted what unfinished snapshots and destroyed replicas left behind");
+            tracing::info!(extents = deleted, "deleted leftover data of unfinished snapshots and destroyed replicas");
         }
         let scratch = dir.join(SCRATCH);
         let cleared = if scratch.exists() { std::fs::remove_dir_all(&scratch) } else { Ok(()) };
@@ -165,7 +166,7 @@ impl Checked {
 }
 
 impl DataEngine {
-    /// Opens the folder, or creates it, as far as that changes nothing. Blocking.
+    /// Opens or creates the directory and validates it, without modifying existing data. Blocking.
     pub fn check(dir: &Path, options: &DataOptions) -> Result<Checked, OpenError> {
         let safepoints = Arc::<Safepoints>::default();
         let (store, format) = Store::open(dir, options, &safepoints)?;
@@ -178,39 +179,39 @@ impl DataEngine {
         &self.0.lease_ends
     }
 
-    /// Opens or creates the folder. Blocking.
+    /// Opens or creates the data directory. Blocking.
     pub fn open(dir: &Path, options: &DataOptions) -> Result<Self, OpenError> {
         Self::check(dir, options)?.open()
     }
 
-    /// The feature level in force: nothing newer is sent, or stored as an entry of the log says.
+    /// Returns the active feature level. No newer format is sent, or stored by applying the log.
     #[must_use]
     pub fn level(&self) -> u32 {
         self.0.store.level()
     }
 
-    /// The feature level up to which the folder may be used: builds that do not know it refuse it.
+    /// Returns the persisted feature level. Builds that do not support it reject the directory.
     #[must_use]
     pub fn noted_level(&self) -> u32 {
         self.0.store.noted_level()
     }
 
-    /// Notes for good that the folder may be used up to a feature level. Blocking.
+    /// Durably records that the directory may be used up to a feature level. Blocking.
     pub fn note_level(&self, level: u32) -> Result<(), DataError> {
         self.0.store.note_level(level)
     }
 
-    /// A feature level that was noted is in force from now on; it never falls.
+    /// Activates a persisted feature level. The active level never decreases.
     pub fn set_level(&self, level: u32) {
         self.0.store.set_level(level);
     }
 
-    /// The folder.
+    /// Returns the data directory.
     pub(crate) fn dir(&self) -> &Path {
         self.0.store.dir()
     }
 
-    /// The replicas held here, by shard.
+    /// Returns this node's replicas, ordered by shard.
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaRecord> {
         self.0.holdings.read().values().map(|holding| holding.record()).collect()
@@ -256,14 +257,13 @@ impl DataEngine {
         Ok(record)
     }
 
-    /// Destroys the replica and leaves a tombstone; both are durable when this returns. Its data goes once nobody
-    /// reads it. Blocking.
+    /// Durably replaces the replica with a tombstone. Its data is deleted after the last reader finishes. Blocking.
     pub fn destroy(&self, shard: ShardId) -> Result<(), DataError> {
         let _roster = self.0.roster.lock();
         let holding = self.holding(shard)?;
         let destroyed = self.tombstone(shard)?.map_or(holding.replica, |before| before.max(holding.replica));
         let mut writer = holding.writer();
-        // For those that still read it, and lest it is written after this.
+        // Drain the write buffer for remaining readers, and so that it is not written after the tombstone.
         holding.write_out(&self.0.store)?;
         let meta = self.0.store.table(Table::Meta);
         let mut batch = WriteBatch::default();
@@ -284,7 +284,7 @@ impl DataEngine {
         self.collect_extents()
     }
 
-    /// The highest replica of the shard that was destroyed here.
+    /// Returns the highest replica id of the shard that was destroyed on this node.
     pub(crate) fn tombstone(&self, shard: ShardId) -> Result<Option<ReplicaId>, DataError> {
         let store = &self.0.store;
         let row = store.checked(store.db().get_cf(store.table(Table::Meta), keys::meta_tombstone(shard)))?;
@@ -292,21 +292,20 @@ impl DataEngine {
         row.map(decode).transpose().map(|id| id.map(ReplicaId))
     }
 
-    /// Makes everything applied so far durable and tells up to where that is, for each shard that applied anything.
+    /// Makes all applied entries durable. Returns the durable log id of each shard that has applied an entry.
     pub async fn flush(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
         let engine = self.clone();
         let flushed = crate::blocking::spawn_blocking(move || engine.flush_now()).await;
         flushed.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
     }
 
-    /// As [`DataEngine::flush`]. Blocking.
+    /// The blocking form of [`DataEngine::flush`].
     pub(crate) fn flush_now(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
         let _turn = self.0.flushing.lock();
         self.flush_in_turn()
     }
 
-    /// Flushes unless the replica's state is durable through `applied` already. Those that wait for one another's
-    /// flush need none of their own. Blocking.
+    /// Flushes unless the replica is already durable through `applied`, so concurrent callers share a flush. Blocking.
     pub(crate) fn flush_through(&self, holding: &Holding, applied: Option<LogId>) -> Result<(), DataError> {
         let _turn = self.0.flushing.lock();
         if holding.durable().applied < applied { self.flush_in_turn().map(|_| ()) } else { Ok(()) }
@@ -335,8 +334,8 @@ impl DataEngine {
         Ok(durable)
     }
 
-    /// Whenever something was applied: writes out what all replicas gathered, in the background, if that is due and not
-    /// under way. Its failure is the engine's.
+    /// Starts a background drain of all write buffers if one is due and none is running. Call it after applying. A
+    /// failed drain fails the engine.
     pub(crate) fn write_out_if_due(&self) {
         if !self.0.store.unwritten().is_due() {
             return;
@@ -348,11 +347,11 @@ impl DataEngine {
             drop((engine, turn));
         });
         if !begins {
-            self.0.store.fail("the thread that writes out what is applied has panicked".to_owned());
+            self.0.store.fail("the thread that drains write buffers has panicked".to_owned());
         }
     }
 
-    /// Writes out what a replica gathered. Blocking.
+    /// Drains a replica's write buffer into RocksDB. Blocking.
     pub(crate) fn write_out(&self, shard: ShardId) -> Result<(), DataError> {
         self.holding(shard)?.write_out(&self.0.store)
     }
@@ -366,7 +365,8 @@ impl DataEngine {
         }
     }
 
-    /// Nothing is written out in the background until this is dropped. None while it is, or once the engine is closed.
+    /// Blocks background drains until the permit is dropped. Returns `None` during a drain or after the engine has
+    /// closed.
     #[cfg(test)]
     pub(crate) fn hold_write_out(&self) -> Option<tokio::sync::OwnedSemaphorePermit> {
         Arc::clone(&self.0.writing_out).try_acquire_owned().ok()
@@ -382,13 +382,13 @@ impl DataEngine {
         self.0.safepoints.publish(durable.map(|durable| (durable.ids(), durable.safepoint)));
     }
 
-    /// What is applied, to read from.
+    /// Returns a read view of the replica's applied state.
     pub fn view(&self, shard: ShardId) -> Result<ReadView, DataError> {
         Ok(ReadView::new(Arc::clone(&self.0.store), self.holding(shard)?))
     }
 
-    /// A deterministic digest of the replica's state and the entry it belongs to: replicas that applied the same
-    /// entries have the same. Blocking; reads everything.
+    /// Returns the applied log id and a checksum of the state, which is equal on replicas that applied the same
+    /// entries. Blocking; reads the whole replica.
     pub fn checksum(&self, shard: ShardId) -> Result<(Option<LogId>, u64), DataError> {
         let holding = self.holding(shard)?;
         let view = CheckView::take(self, &holding)?;
@@ -396,7 +396,8 @@ impl DataEngine {
         Ok((view.progress.applied, digest.ok_or(DataError::NotHeld(shard))?))
     }
 
-    /// A view of the whole database with the progress it shows, and what keeps old versions in it.
+    /// Returns a RocksDB snapshot, the matching progress, and a guard that protects its old versions from garbage
+    /// collection.
     pub(crate) fn pin(&self, holding: &Holding) -> Result<(Pinned, Arc<Progress>, HeldSafepoint), DataError> {
         let _writer = holding.writer();
         holding.write_out(&self.0.store)?;
@@ -405,8 +406,8 @@ impl DataEngine {
         Ok((Pinned::take(&self.0.store), progress, held))
     }
 
-    /// Bytes on disk of the replica's data, roughly; 0 if it is not held here. Without the marks of keys that expire: they lie in the order
-    /// of their times, and are also those of other shards that were cut off the same one.
+    /// Estimates the replica's size on disk, or returns 0 if it is not on this node. It excludes the expiry index,
+    /// which is sorted by time and shared between shards after a split.
     #[must_use]
     pub fn estimated_bytes(&self, shard: ShardId) -> u64 {
         let Ok(holding) = self.holding(shard) else { return 0 };
@@ -420,18 +421,18 @@ impl DataEngine {
         Part::ALL.into_iter().filter(|part| *part != Part::Expiries).map(size).sum()
     }
 
-    /// Waits until the engine failed and says why: the process must end.
+    /// Waits for the engine to fail and returns the reason. The process must then exit.
     pub async fn failed(&self) -> String {
         self.0.store.failed().await
     }
 
-    /// Flushes and stops background work. Call when nothing applies any more.
+    /// Flushes and stops background work. Call it after all replicas have stopped applying.
     pub async fn close(&self) {
         failpoint!("data.close");
         if let Err(error) = self.flush().await {
-            tracing::error!(%error, "the last flush failed: what it lacks is applied again from the log");
+            tracing::error!(%error, "the final flush failed; the next start replays the missing entries from the log");
         }
-        // What is under way ends first, and nothing more begins: the process may end at any time after this.
+        // Wait for a running drain and prevent new ones, because the process may exit right after this call.
         drop(self.0.writing_out.acquire().await);
         self.0.writing_out.close();
         let engine = self.clone();
@@ -452,38 +453,38 @@ impl DataEngine {
         &self.0.store
     }
 
-    /// A new extent and its journal.
+    /// Allocates an extent and its journal.
     pub(crate) fn allot(&self) -> Result<(Extent, Journal), DataError> {
         self.0.extents.allot(&self.0.store)
     }
 
-    /// A journal for a replica whose rows stay where they are.
+    /// Allocates a journal for a split child, which shares its parent's extents.
     pub(crate) fn allot_journal(&self) -> Result<Journal, DataError> {
         self.0.extents.allot_journal(&self.0.store)
     }
 
-    /// Takes in a replica that was born of another one here.
+    /// Registers a replica that a local split created.
     pub(crate) fn adopt(&self, child: Holding) {
         self.0.holdings.write().insert(child.shard, Arc::new(child));
     }
 
-    /// Tells whoever follows which replicas are here that the range of one was changed.
+    /// Notifies the receivers of [`DataEngine::watch_ranges`].
     pub(crate) fn note_ranges(&self) {
         self.0.ranges.send_modify(|changes| *changes += 1);
     }
 
-    /// Rises whenever the range of a replica held here was changed, by which another one may have come to be.
+    /// Returns a counter that increases whenever a local replica's range changes, which may also create a replica.
     #[must_use]
     pub fn watch_ranges(&self) -> watch::Receiver<u64> {
         self.0.ranges.subscribe()
     }
 
-    /// Deletes what nobody claims any more.
+    /// Deletes the rows that no replica or reader refers to.
     pub(crate) fn collect_extents(&self) -> Result<(), DataError> {
         self.0.extents.collect(&self.0.store).map(drop)
     }
 
-    /// Where files on their way in or out lie.
+    /// Returns the directory for snapshot files in transit.
     pub(crate) fn scratch(&self) -> PathBuf {
         self.0.store.dir().join(SCRATCH)
     }

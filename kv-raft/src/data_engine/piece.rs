@@ -1,8 +1,9 @@
-//! The first keys of a replica's range with all that belongs to them, for the shard that takes them over.
+//! Reads the next piece of a shard merge: the first keys of the source shard, with their old versions, sessions and
+//! changes.
 //!
-//! Invariants: a piece fits one entry of a log; no key's rows are parted.
+//! Invariants: a piece fits in one Raft log entry; all rows of a key are in the same piece.
 //!
-//! Not here: what becomes of it (state machine, merge).
+//! Not here: applying a piece to the target shard (`state_machine::merge`).
 
 use std::sync::Arc;
 
@@ -21,10 +22,11 @@ use super::store::{Pinned, Store};
 use super::{DataEngine, keys};
 use crate::admin_command::{Piece, PieceJournal};
 
-/// Bytes of the latest state in a piece, unless one key has more: so much is copied while nobody is served.
+/// The limit on latest versions in a piece, unless a single key is larger. The source shard is unavailable during the
+/// copy.
 const LATEST_BYTES: usize = 2 << 20;
 
-/// Bytes of old versions in a piece. With all sessions, which take 3 MiB at most, it fits a message between nodes.
+/// The limit on old versions in a piece. Together with all sessions (at most 3 MiB), a piece fits in one message.
 const HISTORY_BYTES: usize = 1 << 20;
 
 /// The most changed keys that are read from the journal for one piece. The shard is frozen meanwhile, and every piece reads them again.
@@ -33,7 +35,7 @@ const JOURNAL_KEYS_MAX: usize = 100_000;
 /// An upper bound on the bytes that encoding adds to a journal entry: its timestamp and its length.
 const JOURNAL_ENTRY_OVERHEAD: usize = 14;
 
-/// Rows without the id they lie under.
+/// Rows without their extent or journal prefix.
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The encoded key of an old version.
@@ -48,7 +50,8 @@ struct Reader {
 }
 
 impl DataEngine {
-    /// The next piece of a frozen replica for a shard at a range epoch; None if what has to go together is too much. Blocking.
+    /// Reads the next piece of a frozen replica, for a target shard at `range_epoch`. Keys that share their first
+    /// `together` bytes stay in one piece. Returns `None` if they do not fit. Blocking.
     pub(crate) fn piece(&self, shard: ShardId, range_epoch: u64, together: usize) -> Result<Option<Piece>, DataError> {
         let holding = self.holding(shard)?;
         let (pinned, progress, _held) = self.pin(&holding)?;
@@ -120,7 +123,7 @@ impl DataEngine {
 }
 
 impl Reader {
-    /// As many rows as fit, and the key after them if there is one.
+    /// Returns the latest versions that fit, and the next key if there is one.
     fn latest(&self) -> Result<(Rows, Option<Bytes>), DataError> {
         let (mut bytes, mut next, mut rows) = (0, None, Vec::new());
         for stretch in Part::Latest.bounds(&self.progress) {
@@ -140,7 +143,7 @@ impl Reader {
         Ok((rows, next))
     }
 
-    /// Old versions of some keys, and the first key whose do not fit, if there is one.
+    /// Returns the old versions of `keys` that fit, and the first key whose versions do not.
     fn history(&self, keys: &KeyRange) -> Result<(Rows, Option<Vec<u8>>), DataError> {
         let (mut bytes, mut rows) = (0, Vec::new());
         for (extent, keys) in self.progress.areas.within(keys) {
@@ -162,7 +165,7 @@ impl Reader {
         Ok((rows, None))
     }
 
-    /// Rows within bounds, as long as they are taken.
+    /// Returns the rows within the bounds until `takes` returns false.
     fn rows(
         &self,
         part: Part,

@@ -1,13 +1,13 @@
-//! Reading keys of what is applied: the latest state, or the state at a timestamp.
+//! Point reads of a replica's applied state, either the latest version or the version at a timestamp (MVCC).
 //!
-//! The version of a key at T is the latest one if that was committed by T, else the one in history whose end is the
-//! first after T, if it began by T. A point read of the latest state finds its row unwritten or remembered, or is one Get
-//! behind a filter; one at a timestamp is at most one Seek more.
+//! The version at T is the latest version if that was committed by T. Otherwise it is the first old version that ended
+//! after T, provided that it began by T. A read of the latest version tries the write buffer, the row cache and then
+//! one RocksDB Get. A read at a timestamp needs at most one additional Seek.
 //!
-//! Invariants: each call reads one consistent state; a read at a timestamp fails if what it needs may have been
-//! collected, also while it ran.
+//! Invariants: each call reads one consistent state; a read at a timestamp fails if its versions may have been
+//! garbage-collected, even during the read.
 //!
-//! Not here: many keys in order (scan); whether the state is recent enough for the caller (replica, read).
+//! Not here: range scans (`scan`); ensuring that the state is recent enough (`replica::reads`).
 
 use std::sync::Arc;
 
@@ -37,9 +37,9 @@ pub struct ReadView {
     store: Arc<Store>,
     holding: Arc<Holding>,
     progress: Arc<Progress>,
-    /// Whether reads of many keys fail while a transaction may have changed some of them.
+    /// Whether multi-key reads fail on keys that a prepared transaction has locked for writing.
     heeds_locks: bool,
-    /// What expires by then has expired.
+    /// The time against which expiry is evaluated.
     now: Timestamp,
 }
 
@@ -49,15 +49,15 @@ impl ReadView {
         Self { store, holding, now: progress.last_commit, progress, heeds_locks: false }
     }
 
-    /// The same, in which also that has expired which the log has not come to: for those who take any state, of a replica that may hear
-    /// nothing any more.
+    /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be
+    /// partitioned.
     #[must_use]
     pub fn as_of(self, now: Timestamp) -> Self {
         Self { now: self.now.max(now), ..self }
     }
 
-    /// The same, from which many keys are read as of one moment also where transactions over several shards are going on: while
-    /// such a one may have changed some of the keys and has not here, they are [`DataError::Locked`].
+    /// Makes multi-key reads atomic with respect to cross-shard transactions: they fail with [`DataError::Locked`]
+    /// while a prepared transaction may have committed a write to one of the keys.
     #[must_use]
     pub fn heeding_locks(self) -> Self {
         Self { heeds_locks: true, ..self }
@@ -79,10 +79,10 @@ impl ReadView {
         self.progress.last_commit
     }
 
-    /// Whether all that was read from it until now is of the state in which it was taken.
+    /// Returns whether all reads so far saw exactly the state at which the view was taken.
     #[must_use]
     pub fn is_latest(&self) -> bool {
-        // Rows can be read a moment before their progress is published.
+        // Rows become readable slightly before their progress is published.
         self.holding.unwritten.read().last_commit().max(self.holding.progress().last_commit) == self.last_commit()
     }
 
@@ -102,25 +102,26 @@ impl ReadView {
         &self.progress.range
     }
 
-    /// The latest version of a key.
+    /// Returns the latest version of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Versioned>, DataError> {
         Ok(self.latest_row(key, &ReadOptions::default())?.flatten().filter(|row| self.is_alive(row)))
     }
 
-    /// The same if memory tells, which never blocks; None if the disk must be asked.
+    /// Like [`ReadView::get`], but never blocks. The outer `None` means that the read needs the disk.
     pub fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Versioned>>, DataError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
         Ok(self.latest_row(key, &options)?.map(|row| row.filter(|row| self.is_alive(row))))
     }
 
-    /// Whether a row of the latest state exists that may be one of a later state than this view's. By the view's own time: in a later
-    /// state the key may have been written again before it expired.
+    /// Returns whether a row, which may be newer than the view, is unexpired. It uses the view's time, because in a
+    /// later state the key may have been rewritten before it expired.
     fn is_alive(&self, row: &Versioned) -> bool {
         row.ends.is_alive(self.now)
     }
 
-    /// The row that is not written yet, or the one that is remembered, or what RocksDB finds; None if the options keep it from asking the disk.
+    /// Reads a row from the write buffer, the row cache or RocksDB. The outer `None` means that `options` forbid the
+    /// necessary disk read.
     pub(super) fn latest_row(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Option<Versioned>>, DataError> {
         self.within(key)?;
         let key = self.latest_key(key);
@@ -131,7 +132,8 @@ impl ReadView {
         if let Some(row) = self.store.rows().get(&key) {
             return Ok(Some(Some(row)));
         }
-        // Before it is known that the key is still this replica's: what another one reads and writes since is not to be remembered here.
+        // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
+        // from here.
         let ticket = self.holding.gate.ticket().filter(|_| self.is_current());
         let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
@@ -143,7 +145,7 @@ impl ReadView {
         Ok(Some(row))
     }
 
-    /// The version of a key at a timestamp.
+    /// Returns the version of a key at a timestamp.
     pub fn get_at(&self, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
         self.within(key)?;
         self.readable(at)?;
@@ -153,8 +155,8 @@ impl ReadView {
         Ok(found)
     }
 
-    /// Several keys of one state, the latest or that at a timestamp, in the order asked. Reading stops once those that are
-    /// there are larger than `bytes_max` with their values, which leaves the answer shorter than `keys`.
+    /// Reads several keys from one state, the latest or that at `at`, in request order. It stops when the keys found
+    /// and their values exceed `bytes_max`, so the result can be shorter than `keys`.
     pub fn get_many(
         &self,
         keys: &[&[u8]],
@@ -193,7 +195,7 @@ impl ReadView {
         Ok(found)
     }
 
-    /// Fails if a transaction may have changed keys of this range that it has not changed in a state of RocksDB.
+    /// Fails if `snapshot` contains a prepared transaction with a write lock in `range`.
     pub(super) fn check_locks(&self, snapshot: &Snapshot<'_>, range: &KeyRange) -> Result<(), DataError> {
         if !self.heeds_locks || self.holding.locks.is_unused() {
             return Ok(());
@@ -216,7 +218,7 @@ impl ReadView {
         if writers.is_empty() { Ok(()) } else { Err(DataError::Locked(writers)) }
     }
 
-    /// RocksDB with all that was applied before.
+    /// Drains the write buffer and returns a RocksDB snapshot.
     pub(super) fn snapshot(&self) -> Result<Snapshot<'_>, DataError> {
         self.holding.write_out(&self.store)?;
         let snapshot = self.store.db().snapshot();
@@ -229,13 +231,14 @@ impl ReadView {
         self.holding.progress().range_epoch == self.progress.range_epoch
     }
 
-    /// After a state was taken that shows several keys: some may be another replica's by then, and it shows them as of another moment.
+    /// Fails if the range has changed or is frozen. Call it after taking a snapshot: keys that have moved to another
+    /// replica would be inconsistent with the rest.
     fn check_current(&self) -> Result<(), DataError> {
         if self.is_current() && !self.progress.frozen { Ok(()) } else { Err(DataError::RangeChanged) }
     }
 
-    /// RocksDB, and what of these keys it may not hold yet, of one moment: nothing is added before both are taken, and a row
-    /// leaves only when RocksDB holds it.
+    /// Returns a RocksDB snapshot and the buffered rows of `keys`. They are consistent, because the lock blocks new
+    /// rows and a row leaves the buffer only after RocksDB has it.
     fn latest_state(&self, keys: &[&[u8]]) -> (Snapshot<'_>, Vec<Option<Option<Bytes>>>) {
         let unwritten = self.holding.unwritten.read();
         let rows = keys.iter().map(|key| unwritten.get(&self.latest_key(key))).collect();

@@ -2,7 +2,7 @@
 //!
 //! RocksDB compacts by its own rules, under which a few large deleted values can stay on disk indefinitely.
 //!
-//! Not here: which replicas are compacted, and when (kv-node, tenants); which old versions a compaction drops (collect).
+//! Not here: which replicas are compacted, and when (kv-node, tenants); dropping old versions (`mvcc::gc`).
 
 use std::sync::atomic::Ordering;
 

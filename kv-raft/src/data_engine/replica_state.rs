@@ -1,9 +1,10 @@
-//! One replica as the engine holds it: where its data lies and how far it is.
+//! The data engine's in-memory state for one replica: its key range, storage location, applied progress, buffers and
+//! locks.
 //!
-//! Invariants: a [`Progress`] is published after what makes it true can be read, except for its safepoint,
-//! whose [`Holding::floor`] rises before; whoever changes a replica holds its writer lock.
+//! Invariants: a [`Progress`] is published only after its data is readable, except that [`Holding::floor`] rises to the
+//! new safepoint beforehand; every change to a replica happens under its writer lock.
 //!
-//! Not here: how entries change it (state machine, apply).
+//! Not here: applying entries (`state_machine::apply`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,22 +37,22 @@ use super::write_buffer::Unwritten;
 use crate::clock::millis;
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
 
-/// What a replica is, for others.
+/// The public description of a stored replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRecord {
     /// Its shard.
     pub shard: ShardId,
     /// Its id.
     pub replica: ReplicaId,
-    /// Where its data lies, or the first of it.
+    /// The extent that stores the start of the range.
     pub extent: ExtentId,
     /// The encoded keys it holds.
     pub range: KeyRange,
-    /// How often that was changed.
+    /// The version of the range.
     pub range_epoch: u64,
-    /// It serves nothing: another shard is taking its keys over.
+    /// Whether the shard has stopped serving because a merge is moving its keys.
     pub frozen: bool,
-    /// If its shard was cut off another one, and it was there.
+    /// The split that created this replica, if any.
     pub birth: Option<Birth>,
     /// How long overwritten versions stay readable.
     pub retention: Duration,
@@ -64,20 +65,20 @@ pub struct ReplicaRecord {
 }
 
 impl ReplicaRecord {
-    /// Whether it has applied nothing since it was born: then it may have no log yet.
+    /// Returns whether this is a split child that has applied no entry, and so may have no log yet.
     pub(crate) fn is_newborn(&self) -> bool {
         self.birth.is_some() && self.applied == Some(BIRTH)
     }
 }
 
-/// How far a replica is. Invariant: `safepoint <= last_commit`.
+/// A replica's metadata as of one applied entry. Invariant: `safepoint <= last_commit`.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) areas: Areas,
     pub(crate) journal: Journal,
     pub(crate) range: KeyRange,
     pub(crate) range_epoch: u64,
-    /// Nothing is served: another shard is taking the keys over.
+    /// Whether the shard has stopped serving because a merge is moving its keys.
     pub(crate) frozen: bool,
     pub(crate) birth: Option<Birth>,
     pub(crate) applied: Option<LogId>,
@@ -86,7 +87,7 @@ pub(crate) struct Progress {
     pub(crate) safepoint: Timestamp,
     pub(crate) session_clock: SessionClock,
     pub(crate) cuts: Cuts,
-    /// What changed before the shard was cut off another one.
+    /// The changes inherited through splits.
     pub(crate) past: Past,
     /// The journal may lack changes up to this timestamp, because a merge did not carry them over.
     pub(crate) joined_at: Timestamp,
@@ -95,7 +96,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Of its extents and its journal.
+    /// Returns the ids of the replica's extents and journals.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.areas
             .extents()
@@ -131,42 +132,43 @@ impl Progress {
     }
 }
 
-/// A replica held here.
+/// The data engine's state for one local replica.
 pub(crate) struct Holding {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     /// How long old versions stay readable, in milliseconds. Changed by the log alone.
     retention_ms: AtomicU64,
-    /// As of which epoch of the keyspace that was changed last.
+    /// The keyspace epoch of the last retention change.
     retention_epoch: AtomicU64,
     progress: ArcSwap<Progress>,
-    /// What is on disk for certain.
+    /// The progress that is known to be on disk.
     durable: ArcSwap<Progress>,
-    /// Where rows lay since, before they lay elsewhere. A flush that was under way may have left the folder naming any of these.
+    /// Superseded progress values with other extents. A concurrent flush may have persisted any of them, so their
+    /// claims must stay.
     replaced: Mutex<Vec<Arc<Progress>>>,
     floor: AtomicU64,
     /// Index of the check at which the content differed from that of the other replicas.
     quarantined: watch::Sender<Option<u64>>,
-    /// Of rows read lately.
+    /// Coordinates the row cache with this replica's writes.
     pub(crate) gate: Gate,
     /// When the next key expires.
     pub(crate) expiries: Arc<NextExpiry>,
-    /// Keys that live by a lease.
+    /// The leases and their attached keys.
     pub(crate) leased: Arc<Leased>,
-    /// Of transactions that have not ended.
+    /// The locks of unresolved transactions.
     pub(crate) locks: Arc<Locks>,
-    /// Applied, and not in RocksDB.
+    /// Applied changes that are not yet in RocksDB.
     pub(crate) unwritten: Unwritten,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
     pub(super) deletions: AtomicU64,
-    /// What was changed lately, while somebody follows.
+    /// Recent changes, buffered while there are watchers.
     pub(crate) tail: Arc<Tail>,
     writer: Mutex<Writer>,
 }
 
-/// Whoever holds it may change the replica.
+/// The state behind the writer lock, which every change to the replica must hold.
 pub(crate) struct Writer {
-    /// Nothing is written any more.
+    /// Once set, no further writes are allowed.
     pub(crate) destroyed: bool,
 }
 
@@ -194,7 +196,7 @@ impl Holding {
         }
     }
 
-    /// From the rows of a shard.
+    /// Loads a replica from its metadata rows.
     pub(crate) fn load(store: &Store, extents: &Extents, shard: ShardId, record: &[u8]) -> Result<Self, DataError> {
         let row = |key: Vec<u8>| store.checked(store.db().get_cf(store.table(Table::Meta), key));
         let record: RecordRow = rows::decode(record, "replica record")?;
@@ -238,7 +240,7 @@ impl Holding {
         self.progress.load_full()
     }
 
-    /// Of the last command applied.
+    /// Returns the commit timestamp of the last applied command.
     pub(crate) fn last_commit(&self) -> Timestamp {
         self.progress.load().last_commit
     }
@@ -247,7 +249,7 @@ impl Holding {
         self.durable.load_full()
     }
 
-    /// Index of the check at which the content differed from that of the other replicas; it stays for ever.
+    /// Subscribes to the log index of the check that quarantined the replica. Quarantine is permanent.
     pub(crate) fn watch_quarantine(&self) -> watch::Receiver<Option<u64>> {
         self.quarantined.subscribe()
     }
@@ -256,7 +258,7 @@ impl Holding {
         self.quarantined.borrow().is_some()
     }
 
-    /// After the mark was written; the first check stays.
+    /// Quarantines the replica, after the marker was written. The first failed check is kept.
     pub(crate) fn quarantine(&self, checked: u64) {
         self.quarantined.send_if_modified(|mark| {
             let first = mark.is_none();
@@ -265,7 +267,7 @@ impl Holding {
         });
     }
 
-    /// Puts the mark that keeps the replica in quarantine over a restart into a batch.
+    /// Adds the persistent quarantine marker to `batch`.
     pub(crate) fn put_quarantine(&self, store: &Store, checked: u64, batch: &mut WriteBatch) {
         batch.put_cf(store.table(Table::Meta), keys::meta_quarantine(self.shard), checked.to_be_bytes());
     }
@@ -275,7 +277,7 @@ impl Holding {
         Duration::from_millis(self.retention_ms.load(Ordering::Relaxed))
     }
 
-    /// By an entry of the log, or the snapshot that stands for it.
+    /// Sets the retention. Only applying a log entry or a snapshot may change it.
     pub(crate) fn set_retention(&self, retention_ms: u64, epoch: u64) {
         self.retention_ms.store(retention_ms, Ordering::Relaxed);
         self.retention_epoch.store(epoch, Ordering::Relaxed);
@@ -285,27 +287,28 @@ impl Holding {
         self.retention_epoch.load(Ordering::Relaxed)
     }
 
-    /// Whether versions are kept that a commit ends.
+    /// Returns whether a write at `commit` must keep the versions that it replaces.
     pub(crate) fn keeps_history(&self, cuts: &Cuts, commit: Timestamp) -> bool {
         !self.retention().is_zero() || cuts.first(commit).is_some()
     }
 
-    /// The safepoint as of a commit, never falling: what is older than the retention and than every moment that is to stay readable.
+    /// Returns the safepoint after `commit`: the start of the retention or the oldest pinned snapshot, but never less
+    /// than `before`.
     pub(crate) fn safepoint_at(&self, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
         safepoint(self.retention(), cuts, commit, before)
     }
 
-    /// Timestamps before this one are not readable, or may cease to be while they are read.
+    /// Returns the oldest timestamp that is safe to read. Older versions may disappear during a read.
     pub(crate) fn floor(&self) -> Timestamp {
         Timestamp(self.floor.load(Ordering::Acquire))
     }
 
-    /// Before what moves the safepoint can be read.
+    /// Raises the floor. Call it before the write that advances the safepoint becomes readable.
     pub(crate) fn raise_floor(&self, safepoint: Timestamp) {
         self.floor.fetch_max(safepoint.0, Ordering::AcqRel);
     }
 
-    /// After what makes it true can be read.
+    /// Publishes new progress. Call it after the matching data has become readable.
     pub(crate) fn publish(&self, progress: Arc<Progress>) {
         let areas = progress.areas.clone();
         let before = self.progress.swap(progress);
@@ -314,12 +317,12 @@ impl Holding {
         }
     }
 
-    /// What a flush that begins now makes the folder forget: to be dropped after it.
+    /// Takes the superseded progress values. Call it before a flush, and drop the result afterwards.
     pub(crate) fn take_replaced(&self) -> Vec<Arc<Progress>> {
         std::mem::take(&mut self.replaced.lock())
     }
 
-    /// Of a replica that was born in memory: on disk there is nothing of it.
+    /// Marks the replica as a new split child, which has no durable state yet.
     pub(crate) fn born(self, before: &Progress) -> Self {
         let Progress { areas, journal, .. } = Progress::clone(&self.progress());
         let durable = Progress { areas, journal, applied: None, ..before.clone() };
@@ -328,7 +331,7 @@ impl Holding {
         self
     }
 
-    /// After a flush that began when `progress` was published already.
+    /// Records `progress` as durable. Call it after a flush that started after `progress` was published.
     pub(crate) fn note_durable(&self, progress: Arc<Progress>) {
         self.durable.store(progress);
     }
@@ -350,7 +353,7 @@ impl Holding {
         }
     }
 
-    /// Puts all rows of the replica into a batch.
+    /// Adds all of the replica's metadata rows to `batch`.
     pub(crate) fn put_rows(&self, store: &Store, progress: &Progress, batch: &mut WriteBatch) {
         let meta = store.table(Table::Meta);
         let record = RecordRow {
@@ -377,14 +380,14 @@ impl Holding {
         batch.put_cf(store.table(Table::Meta), keys::meta_membership(self.shard), rows::encode(&row));
     }
 
-    /// Puts how far the replica is into a batch.
+    /// Adds the applied state to `batch`.
     pub(crate) fn put_applied(&self, store: &Store, progress: &Progress, batch: &mut WriteBatch) {
         let row = rows::encode(&progress.applied_row());
         batch.put_cf(store.table(Table::Meta), keys::meta_applied(self.shard), row);
     }
 }
 
-/// The safepoint by a retention, as of a commit.
+/// Returns the safepoint after `commit` for the given retention and pinned snapshots.
 pub(crate) fn safepoint(retention: Duration, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
     let own = match retention {
         Duration::ZERO => commit,

@@ -1,13 +1,12 @@
-//! Rows of the latest state that were read lately: a point read that finds one here searches neither memtables nor
-//! blocks.
+//! A cache of recently read latest versions. A hit saves a point read the search of RocksDB's memtables and blocks.
 //!
-//! Whoever writes to RocksDB closes the replica's [`Gate`], forgets the rows it is about to change, writes, and opens the gate again.
-//! What is read while a gate is closed is not remembered, nor what was read before it closed last. So a row that is found
-//! is the one that a read of RocksDB would have found at that moment.
+//! A writer closes the replica's [`Gate`], invalidates the rows that it will change, writes to RocksDB and reopens the
+//! gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
 //!
-//! Invariants: a row found here is RocksDB's, at every moment; all rows together weigh at most what the cache was given.
+//! Invariants: a cached row always equals the row in RocksDB; the total weight stays within the capacity.
 //!
-//! Not here: blocks of files (options); what a read answers (read); what is applied and not written yet (unwritten).
+//! Not here: the block cache (`options`); the read path (`read`); changes that have not reached RocksDB
+//! (`write_buffer`).
 
 use std::collections::hash_map::RandomState;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,22 +17,23 @@ use quick_cache::{OptionsBuilder, Weighter};
 
 use crate::command::Versioned;
 
-/// What a row takes beside its key and value: its place in the cache, and that of one forgotten lately.
+/// The bytes per row besides its key and value: its cache slot, and the slot of a recently evicted row.
 const ROW_OVERHEAD: u64 = 256;
 
-/// A larger one is not remembered: copying it costs as much as finding it.
+/// Larger rows are not cached, because copying them costs as much as finding them.
 const ROW_BYTES_MAX: usize = 16 << 10;
 
-/// Rows of usual size, by which the cache is laid out; it may hold more or fewer.
+/// The typical row size, used only to estimate the number of entries.
 const ROW_BYTES_USUAL: u64 = ROW_OVERHEAD + 128;
 
-/// Independently locked parts, the same on every machine; fewer only of a cache for a few hundred rows.
+/// The minimum number of independently locked partitions, the same on every machine. Only a cache of a few hundred rows
+/// has fewer.
 const PARTS_MIN: usize = 16;
 
-/// More parts, so that none holds more than this: making room in one may look at all its rows under its lock.
+/// The maximum size of a partition, because eviction may scan all its rows under its lock.
 const PART_BYTES_MAX: usize = 2 << 20;
 
-/// A key as the table holds it.
+/// A key with its extent prefix.
 type TableKey = Box<[u8]>;
 
 #[derive(Clone, Debug)]
@@ -45,32 +45,32 @@ impl Weighter<TableKey, Versioned> for Weight {
     }
 }
 
-/// The rows of all replicas of a node.
+/// The row cache that all replicas of a node share.
 pub(crate) struct RowCache(Cache<TableKey, Versioned, Weight, RandomState>);
 
-/// Whether what is read of one replica may be remembered.
+/// Keeps a replica's reads from filling the cache while they overlap a write.
 #[derive(Debug, Default)]
 pub(crate) struct Gate(RwLock<Writes>);
 
 #[derive(Debug, Default)]
 struct Writes {
-    /// Begun and ended: odd while one is under way.
+    /// Incremented at the start and end of each write, so it is odd during a write.
     turns: u64,
-    /// Whether any row of the replica was ever remembered; if not, there is nothing to forget.
+    /// Whether any row of the replica was ever cached. If not, writes skip invalidation.
     remembers: AtomicBool,
 }
 
-/// A moment at which the gate was open.
+/// The gate's write counter at the start of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket(u64);
 
 impl Gate {
-    /// Rows may be remembered that another replica read: they are to be forgotten like its own.
+    /// Enables invalidation for a split child, whose rows its parent may have cached.
     pub(crate) fn expect_rows(&self) {
         self.0.read().remembers.store(true, Ordering::Relaxed);
     }
 
-    /// To be taken before RocksDB is read; None while a write is under way.
+    /// Returns a ticket, or `None` during a write. Take it before reading RocksDB.
     pub(crate) fn ticket(&self) -> Option<Ticket> {
         let turns = self.0.read().turns;
         turns.is_multiple_of(2).then_some(Ticket(turns))
@@ -85,7 +85,7 @@ pub(crate) struct Writing<'a> {
 }
 
 impl RowCache {
-    /// With so many bytes for all rows.
+    /// Creates a cache with a capacity of `bytes`.
     pub(crate) fn new(bytes: usize) -> Self {
         let usual = bytes / usize::try_from(ROW_BYTES_USUAL).unwrap_or(1);
         let options = OptionsBuilder::new()
@@ -93,21 +93,21 @@ impl RowCache {
             .estimated_items_capacity(usual)
             .shards(PARTS_MIN.max(bytes.div_ceil(PART_BYTES_MAX)))
             .build()
-            .expect("all that is needed is set");
+            .expect("all required options are set");
         Self(Cache::with_options(options, Weight, RandomState::new(), DefaultLifecycle::default()))
     }
 
-    /// The row under a key of the table of the latest state, if it is remembered.
+    /// Returns the cached row for a key of the `latest` table.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Versioned> {
         self.0.get(key)
     }
 
-    /// Remembers a row that was read since the ticket was taken, unless a write began meanwhile.
+    /// Caches a row that was read after the ticket was taken, unless a write has started since.
     pub(crate) fn remember(&self, gate: &Gate, ticket: Option<Ticket>, key: &[u8], row: &Versioned) {
         if key.len() + row.value.len() > ROW_BYTES_MAX {
             return;
         }
-        // Held until the row is in: a write that begins now finds it, and forgets it.
+        // Hold the lock until the row is inserted, so that the next write invalidates it.
         let writes = gate.0.read();
         if ticket.is_some_and(|Ticket(turns)| turns == writes.turns) {
             writes.remembers.store(true, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl RowCache {
 }
 
 impl Writing<'_> {
-    /// For each row that is changed, before the write.
+    /// Invalidates a row. Call it for each changed row before the write.
     pub(crate) fn forget(&self, key: &[u8]) {
         if self.forgets {
             self.cache.0.remove(key);

@@ -1,11 +1,11 @@
-//! Reading what is applied in key order, page by page: the latest state, or the state at a timestamp.
+//! Paginated range scans of a replica's applied state, either the latest state or the state at a timestamp.
 //!
-//! One walk serves a page however many stretches of keys it takes: where keys lie that are not wanted, it seeks over
-//! them, so stretches that never held any cost nothing.
+//! One pass serves a page even if it covers many subranges. The scan seeks past unwanted keys, so empty subranges cost
+//! nothing.
 //!
-//! Invariants: those of reads; a page shows one state.
+//! Invariants: those of point reads (`read`); each page shows one consistent state.
 //!
-//! Not here: which keys are wanted (kv-node, scan).
+//! Not here: choosing which keys a request needs (kv-node, `scan`).
 
 use std::ops::ControlFlow;
 
@@ -23,12 +23,12 @@ use super::rows::{Stamp, damaged, read_version};
 use super::store::Store;
 use crate::command::Versioned;
 
-/// What a scan returns.
+/// The parameters of a scan.
 #[derive(Clone, Debug)]
 pub struct ScanSpec {
-    /// Encoded keys; cut to the replica's range.
+    /// The encoded key range. It is clipped to the replica's range.
     pub range: KeyRange,
-    /// Most entries of the page; at least one is returned if there is one.
+    /// The maximum number of entries. A page has at least one if any key matches.
     pub limit_entries: usize,
     /// The page ends once keys and values reach this many bytes.
     pub limit_bytes: usize,
@@ -36,7 +36,7 @@ pub struct ScanSpec {
     pub keys_only: bool,
     /// The state at this timestamp instead of the latest.
     pub at: Option<Timestamp>,
-    /// From the end of the range down.
+    /// Scans in descending order.
     pub reverse: bool,
 }
 
@@ -54,34 +54,35 @@ pub struct ScanEntry {
 pub struct ScanPage {
     /// In key order, descending if the scan is reverse.
     pub entries: Vec<ScanEntry>,
-    /// Bound of what may be left: the next range's start, or its (exclusive) end if the scan is reverse. None if nothing
-    /// is left.
+    /// Where to continue: the next range's start, or its exclusive end for a reverse scan. `None` if the scan is
+    /// complete.
     pub next: Option<Bytes>,
 }
 
-/// What a scan does at a key that it comes to.
+/// A scan filter's decision about one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// Returns it.
+    /// Includes the key.
     Take,
-    /// Leaves it out.
+    /// Omits the key.
     Leave,
-    /// Leaves out all keys from it to this bound, which must lie further on: the first key to look at, or in a reverse
-    /// scan the key after the first to look at.
+    /// Seeks to this bound, which must be further in scan order. It is inclusive in a forward scan and exclusive in a
+    /// reverse scan.
     Skip(Bytes),
-    /// Ends the page; the next one begins at this bound, which is as one to skip to, or the key itself.
+    /// Ends the page. The next page starts at this bound, which is like that of `Skip` or the key itself.
     Pause(Bytes),
-    /// Leaves out all that is left.
+    /// Ends the scan.
     End,
 }
 
 impl ReadView {
-    /// One page of all keys in the range.
+    /// Returns one page of the range.
     pub fn scan(&self, spec: &ScanSpec) -> Result<ScanPage, DataError> {
         self.scan_some(spec, &mut |_| Turn::Take)
     }
 
-    /// One page of the keys that `turn` takes. It is asked for keys in scan order, some of which the state may not hold.
+    /// Returns one page of the keys that `turn` accepts. It is called in scan order, possibly also for keys that are
+    /// not visible.
     pub fn scan_some(&self, spec: &ScanSpec, turn: &mut dyn FnMut(&Bytes) -> Turn) -> Result<ScanPage, DataError> {
         let Some(range) = spec.range.intersection(self.range()) else { return Ok(ScanPage::default()) };
         let snapshot = self.snapshot()?;
@@ -125,7 +126,7 @@ impl ReadView {
         self.store().checked(rows.rows.status())
     }
 
-    /// Walks both tables side by side; the next key is the nearer of the two.
+    /// Scans at a timestamp by merging the `latest` and `history` tables.
     fn scan_at(
         &self,
         snapshot: &Snapshot<'_>,
@@ -165,13 +166,13 @@ impl ReadView {
                 page.add(key, stamp, &value);
             }
         }
-        // Also of a page that ended before them: the other table may have gone on alone after one failed.
+        // Check both iterators even if the page ended early: one may have continued after the other failed.
         self.store().checked(latest.rows.status())?;
         self.store().checked(old.rows.status())
     }
 }
 
-/// The rows of keys that lie in one extent, from the first in scan order on.
+/// Returns an iterator over a range in one extent, at its first row in scan order.
 fn walk<'s>(
     (store, snapshot, table): (&Store, &'s Snapshot<'s>, Table),
     (extent, range): &(ExtentId, KeyRange),
@@ -193,16 +194,16 @@ fn walk<'s>(
     rows
 }
 
-/// A place in a table, in scan order.
+/// An iterator over one table that crosses extents in scan order.
 struct Cursor<'s> {
     store: &'s Store,
     snapshot: &'s Snapshot<'s>,
     table: Table,
     reverse: bool,
     rows: DBRawIterator<'s>,
-    /// Where those are.
+    /// The extent and range that `rows` covers.
     here: (ExtentId, KeyRange),
-    /// What comes after them, the next one last.
+    /// The remaining subranges, with the next one last.
     left: Vec<(ExtentId, KeyRange)>,
 }
 
@@ -212,7 +213,7 @@ impl<'s> Cursor<'s> {
         if !reverse {
             left.reverse();
         }
-        let here = left.pop().expect("a range within the replica's lies somewhere");
+        let here = left.pop().expect("a subrange of the replica has an extent");
         let store = view.store();
         let rows = walk((store, snapshot, table), &here, reverse);
         let mut cursor = Self { store, snapshot, table, reverse, rows, here, left };
@@ -225,13 +226,13 @@ impl<'s> Cursor<'s> {
         self.here = there;
     }
 
-    /// Whether all of this stretch comes before a key, in scan order.
+    /// Returns whether the whole current subrange precedes `key` in scan order.
     fn is_before(&self, key: &Bytes) -> bool {
         let (_, keys) = &self.here;
         if self.reverse { keys.start() >= key } else { !keys.end().is_empty() && keys.end() <= key }
     }
 
-    /// Goes on in the next extent once this one has no more.
+    /// Advances to the next extent while the current one is exhausted.
     fn settle(&mut self) {
         while !self.rows.valid() && self.rows.status().is_ok() {
             let Some(next) = self.left.pop() else { return };
@@ -248,7 +249,8 @@ impl<'s> Cursor<'s> {
         self.settle();
     }
 
-    /// To the first row at or after a key, or the last one before it; stays where it is if that is beyond the key.
+    /// Seeks to the first row at or after `to`, or in reverse to the last row before it. Never moves backward in scan
+    /// order.
     fn skip(&mut self, to: &Bytes) {
         while self.is_before(to)
             && let Some(next) = self.left.pop()
@@ -290,13 +292,13 @@ impl<'s> Cursor<'s> {
     }
 }
 
-/// How a walk goes on.
+/// The next move of a scan.
 enum Move {
-    /// With this key in the page.
+    /// Adds the key to the page.
     Add,
-    /// Without it.
+    /// Omits the key.
     Pass,
-    /// At a bound.
+    /// Seeks to a bound.
     To(Bytes),
 }
 
@@ -309,7 +311,7 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// What to do at a key, or that the page ends.
+    /// Returns the move for `key`, or `Break` if the page ends.
     fn turn(&mut self, key: &Bytes) -> ControlFlow<(), Move> {
         let reverse = self.spec.reverse;
         match (self.turn)(key) {
@@ -318,7 +320,7 @@ impl Page<'_> {
             Turn::Leave => ControlFlow::Continue(Move::Pass),
             Turn::Skip(to) if self.is_full() => self.end(to),
             Turn::Skip(to) => {
-                assert!(if reverse { to <= *key } else { to > *key }, "a scan moves on");
+                assert!(if reverse { to <= *key } else { to > *key }, "a scan must advance");
                 ControlFlow::Continue(Move::To(to))
             }
             Turn::Pause(at) => self.end(at),
@@ -326,7 +328,7 @@ impl Page<'_> {
         }
     }
 
-    /// Ends the page; the next one begins here.
+    /// Ends the page, to be continued at `next`.
     fn end(&mut self, next: Bytes) -> ControlFlow<(), Move> {
         self.page.next = Some(next);
         ControlFlow::Break(())
@@ -344,7 +346,7 @@ impl Page<'_> {
     }
 }
 
-/// The first of all keys after a key.
+/// Returns the smallest key that is greater than `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -1,24 +1,25 @@
-//! The clock that sessions age by.
+//! The replicated clock by which a shard expires client sessions and leases.
 //!
-//! It belongs to the state: it goes by the stamps of the entries applied, so every replica reads the same. One entry
-//! moves it by at most [`STEP_MAX_MS`], so a leader whose wall clock leaps forward does not make sessions old at once;
-//! it follows stamps as they are rather than commit timestamps, which stand still until the time leapt over has passed.
+//! It advances with the leader timestamps (stamps) of applied entries, so all replicas agree on it. One entry advances
+//! it by at most [`STEP_MAX_MS`], so a forward jump of a leader's wall clock does not expire all sessions. It uses
+//! stamps rather than commit timestamps, which after such a jump stall until real time catches up.
 //!
-//! Invariants: never runs backward; no entry moves it by more than a step; depends on the entries applied only.
+//! Invariants: the clock never goes backward, advances by at most one step per entry, and depends only on applied
+//! entries.
 //!
-//! Not here: how old a session may get (state machine, session).
+//! Not here: the session timeout (`state_machine::session`).
 
 use bincode::{Decode, Encode};
 use kv_proto::timestamp::Timestamp;
 
-/// By how much one entry moves the clock at most. A shard written to less often ages its sessions more slowly.
+/// The maximum advance per entry. Sessions age more slowly on a shard that is written less often.
 pub(crate) const STEP_MAX_MS: u64 = 10_000;
 
-/// A reading of the clock: milliseconds since the shard began, less what was leapt over or nobody wrote in.
+/// Milliseconds since the shard's creation, excluding clock jumps and long idle periods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct SessionTime(pub(crate) u64);
 
-/// See the module.
+/// A deterministic clock that log entries advance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct SessionClock {
     now: SessionTime,
@@ -27,7 +28,7 @@ pub(crate) struct SessionClock {
 }
 
 impl SessionClock {
-    /// From what [`SessionClock::now`] and [`SessionClock::last_stamp`] said.
+    /// Restores a clock from [`SessionClock::now`] and [`SessionClock::last_stamp`].
     pub(crate) fn new(now: u64, last_stamp: u64) -> Self {
         Self { now: SessionTime(now), last_stamp }
     }
@@ -41,13 +42,13 @@ impl SessionClock {
         self.now
     }
 
-    /// What it would show after an entry that is stamped so.
+    /// Returns the time that the clock would show after an entry with this stamp.
     pub(crate) fn at(mut self, stamp: Timestamp) -> SessionTime {
         self.advance(stamp);
         self.now
     }
 
-    /// An entry stamped so by its leader is applied.
+    /// Advances the clock for an applied entry with this stamp.
     pub(crate) fn advance(&mut self, stamp: Timestamp) {
         let step = stamp.millis().saturating_sub(self.last_stamp).min(STEP_MAX_MS);
         self.now.0 = self.now.0.saturating_add(step);

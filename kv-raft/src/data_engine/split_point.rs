@@ -1,6 +1,6 @@
-//! Where to cut a replica's data so that both halves are equally large.
+//! Chooses a split key that divides a replica's data into halves of about equal size.
 //!
-//! Not here: by load (replica, load).
+//! Not here: choosing a split key by load (`replica::load`).
 
 use bytes::Bytes;
 use kv_proto::key_range::KeyRange;
@@ -12,20 +12,20 @@ use super::options::Table;
 use super::read::ReadView;
 use super::scan::ScanSpec;
 
-/// Looks at most: each halves what is left between two keys.
+/// The maximum number of bisection steps.
 const LOOKS_MAX: usize = 256;
 
-/// Keys that are counted one by one where tables cannot tell, because what they hold is small or not flushed yet.
+/// The maximum number of keys to count when the data is too small or too recent for RocksDB's size estimates.
 const COUNTED_MAX: usize = 100_000;
 
-/// How far apart both halves may be in size, as a part of the whole.
+/// The halves may differ in size by 1/N of the total.
 const GOOD_ENOUGH: u64 = 16;
 
-/// After every key of a replica whose range has no end.
+/// An upper bound on the keys of an unbounded range.
 const LAST: [u8; 8] = [u8::MAX; 8];
 
 impl ReadView {
-    /// A key that has about half of the data before it; None if there are fewer than two keys. Blocking.
+    /// Returns a key with about half of the data before it, or `None` if there are fewer than two keys. Blocking.
     pub(crate) fn middle(&self) -> Result<Option<Bytes>, DataError> {
         let found = match self.by_tables()? {
             Some(found) => Some(found),
@@ -38,7 +38,7 @@ impl ReadView {
         Ok(found.filter(|key| key != self.range().start()))
     }
 
-    /// By what RocksDB knows of its tables: halves the distance between two keys, taken as numbers, until the sizes are alike.
+    /// Bisects the key range, treating keys as numbers, until RocksDB estimates similar sizes for both halves.
     fn by_tables(&self) -> Result<Option<Bytes>, DataError> {
         let whole = self.size(self.range());
         let (mut low, mut high) = (self.range().start().to_vec(), self.range().end().to_vec());
@@ -70,7 +70,7 @@ impl ReadView {
         self.store().db().get_approximate_sizes_cf(self.store().table(Table::Latest), &ranges).into_iter().sum()
     }
 
-    /// The first keys from one on.
+    /// Returns up to `limit_entries` keys from `start` on.
     fn keys_from(&self, start: Bytes, limit_entries: usize) -> Result<Vec<Bytes>, DataError> {
         let Some(range) = KeyRange::new(start, self.range().end().clone()) else { return Ok(Vec::new()) };
         let (limit_bytes, keys_only, at, reverse) = (usize::MAX, true, None, false);
@@ -79,7 +79,7 @@ impl ReadView {
     }
 }
 
-/// A key about halfway between two, as numbers of equal length.
+/// Returns the midpoint of two keys, treated as numbers of equal length.
 fn halfway(low: &[u8], high: &[u8]) -> Vec<u8> {
     let length = low.len().max(high.len()) + 1;
     let digit = |key: &[u8], at: usize| u16::from(key.get(at).copied().unwrap_or(0));

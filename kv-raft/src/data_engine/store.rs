@@ -1,10 +1,11 @@
-//! The RocksDB below the data engine: opening it, writing without a write-ahead log, and its one failure.
+//! The RocksDB wrapper: opens and validates the database, writes without a write-ahead log, and latches the first
+//! failure.
 //!
-//! Invariants: every write goes through [`Store::write`], which never uses the write-ahead log; rows of a replica in the
-//! latest state change only inside of a [`Writing`](super::row_cache::Writing), or what is remembered of them would stay; after the
-//! first failure every write is refused, and the failure is told to whoever waits for it.
+//! Invariants: every write goes through [`Store::write`]; a replica's latest versions change only under a
+//! [`Writing`](super::row_cache::Writing), or the row cache would become stale; the first failure wakes all waiters,
+//! and every later write fails.
 //!
-//! Not here: what is written (engine, state machine).
+//! Not here: the contents of writes (`write_buffer`, `state_machine`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ use super::write_buffer::UnwrittenBytes;
 use crate::failure::Failure;
 use crate::{direct, failpoint};
 
-/// The database with its failure.
+/// The database, with its caches, memory budgets and failure state.
 pub(crate) struct Store {
     db: DB,
     dir: PathBuf,
@@ -38,7 +39,7 @@ pub(crate) struct Store {
 }
 
 self_cell::self_cell! {
-    /// A consistent view of the whole database that keeps it open.
+    /// A RocksDB snapshot that keeps the database open.
     pub(crate) struct Pinned {
         owner: Arc<Store>,
         #[covariant]
@@ -53,7 +54,7 @@ impl Pinned {
 }
 
 impl Store {
-    /// Opens a folder and finds its format. Nothing that it holds is changed yet.
+    /// Opens a directory and returns its format, without modifying existing data.
     pub(crate) fn open(
         dir: &Path,
         options: &DataOptions,
@@ -62,10 +63,10 @@ impl Store {
         let io = |source| OpenError::Io { dir: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(io)?;
         let is_new = is_new(dir)?;
-        // RocksDB may have begun another one by the time it finds that tables are missing.
+        // Read the manifest's name first: RocksDB may start a new manifest before it notices missing files.
         let manifest = std::fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
         options::start_threads(options).map_err(io)?;
-        // In the simulation the way through the page cache is the shorter one.
+        // In the simulation, buffered I/O is faster.
         let direct = !cfg!(kv_sim) && direct::takes_direct_writes(dir);
         let database = options::database(options, is_new, direct);
         let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints))
@@ -80,7 +81,7 @@ impl Store {
         Ok((store, format))
     }
 
-    /// Begins to change a folder that was found in order, in this format.
+    /// Migrates a validated directory from `format` and enables compactions.
     pub(crate) fn begin(&self, format: u32) -> Result<(), OpenError> {
         migrate(self, format).map_err(|error| self.unchanged(&error))?;
         #[cfg(not(kv_sim))]
@@ -88,7 +89,7 @@ impl Store {
         Ok(())
     }
 
-    /// A row that does not decode is damage, a write that fails is not.
+    /// Classifies an error during opening: an undecodable row is corruption, and a failed write is an I/O error.
     fn unchanged(&self, error: &DataError) -> OpenError {
         match self.is_whole() {
             Ok(()) => self.damaged(error.to_string()),
@@ -100,12 +101,12 @@ impl Store {
         OpenError::Damaged { dir: self.dir.clone(), what }
     }
 
-    /// The folder's format, which is today's if it is new.
+    /// Returns the directory's format. A new directory gets the current format.
     fn check_format(&self) -> Result<u32, OpenError> {
         match self.number(keys::META_FORMAT, "format")? {
             Some(found) if (1..=FORMAT).contains(&found) => Ok(found),
             Some(found) => Err(OpenError::Format { dir: self.dir.clone(), found, known: FORMAT }),
-            None if self.live_bytes() > 0 => Err(self.damaged("it holds data but no format".to_owned())),
+            None if self.live_bytes() > 0 => Err(self.damaged("it contains data but no format version".to_owned())),
             None => {
                 let mut batch = WriteBatch::default();
                 put_format(self, &mut batch);
@@ -115,15 +116,15 @@ impl Store {
         }
     }
 
-    /// A number of the folder as a whole.
+    /// Reads a database-wide number from the meta table.
     pub(super) fn number(&self, key: &[u8], what: &str) -> Result<Option<u32>, OpenError> {
         let found = self.db.get_cf(self.table(Table::Meta), key).map_err(|error| opening(&self.dir, &error))?;
         let decode = |bytes: Vec<u8>| bytes.as_slice().try_into().map(u32::from_be_bytes);
-        found.map(decode).transpose().map_err(|_| self.damaged(format!("its {what} does not decode")))
+        found.map(decode).transpose().map_err(|_| self.damaged(format!("cannot decode its {what}")))
     }
 
-    /// Reads everything if it is short, else the meta table only: each block's checksum is compared. Damage elsewhere
-    /// is found when it is read, and is fatal then.
+    /// Verifies block checksums: of all tables in a small database, otherwise of the meta table only. Other corruption
+    /// is detected when it is read, and is fatal.
     fn verify(&self, whole_up_to: u64) -> Result<(), rocksdb::Error> {
         let whole = self.live_bytes() <= whole_up_to;
         for table in Table::ALL {
@@ -139,7 +140,7 @@ impl Store {
         Ok(())
     }
 
-    /// A damaged folder is left as it is: nothing is rewritten before it is checked.
+    /// Enables compactions. They are off until validation, so that a corrupt directory is not rewritten.
     #[cfg(not(kv_sim))]
     fn begin_compactions(&self) -> Result<(), rocksdb::Error> {
         let mut tables = Table::ALL.into_iter();
@@ -151,7 +152,7 @@ impl Store {
         files.iter().map(|file| u64::try_from(file.size).unwrap_or(u64::MAX)).sum()
     }
 
-    /// The folder.
+    /// Returns the data directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -161,7 +162,7 @@ impl Store {
         &self.db
     }
 
-    /// Rows read lately.
+    /// Returns the row cache.
     pub(crate) fn rows(&self) -> &RowCache {
         &self.rows
     }
@@ -170,12 +171,12 @@ impl Store {
         &self.levels
     }
 
-    /// What is applied and not written yet.
+    /// Returns the memory budget of the write buffers.
     pub(crate) fn unwritten(&self) -> &UnwrittenBytes {
         &self.unwritten
     }
 
-    /// The memory for changes that somebody follows.
+    /// Returns the memory budget of the change buffers.
     pub(crate) fn tails(&self) -> &Arc<TailSpace> {
         &self.tails
     }
@@ -184,23 +185,23 @@ impl Store {
         self.db.cf_handle(table.name()).expect("opened with all tables")
     }
 
-    /// Remembers a failure: nothing is written from then on.
+    /// Converts a RocksDB result. An error fails the store permanently.
     pub(crate) fn checked<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, DataError> {
         result.map_err(|error| self.fail(format!("{}: {error}", self.dir.display())))
     }
 
-    /// See [`Store::checked`].
+    /// Fails the store permanently, so that it rejects all further writes.
     pub(crate) fn fail(&self, why: String) -> DataError {
         self.failure.set(&why);
         DataError::Failed(why)
     }
 
-    /// Refuses after a failure.
+    /// Returns an error if the store has failed.
     pub(crate) fn is_whole(&self) -> Result<(), DataError> {
         self.failure.reason().map_or(Ok(()), |why| Err(DataError::Failed(why)))
     }
 
-    /// Applies a batch at once; durable after the next flush.
+    /// Applies a batch atomically. It is durable after the next flush.
     pub(crate) fn write(&self, batch: WriteBatch) -> Result<(), DataError> {
         self.is_whole()?;
         failpoint!("data.write", self.fail("a failpoint".to_owned()));
@@ -209,8 +210,8 @@ impl Store {
         self.checked(self.db.write_opt(batch, &options))
     }
 
-    /// Makes all that is written durable, all tables together. After a failure nothing is: a disk that failed once may
-    /// say that it wrote what it lost. Blocking.
+    /// Flushes all tables atomically. It refuses after any failure, because a disk that has failed may report lost
+    /// writes as successful. Blocking.
     pub(crate) fn flush(&self) -> Result<(), DataError> {
         self.is_whole()?;
         failpoint!("data.flush", self.fail("a failpoint".to_owned()));
@@ -222,8 +223,7 @@ impl Store {
         Ok(())
     }
 
-    /// What compaction in the background does elsewhere: when that runs, and so whether a read finds its block in
-    /// memory, would be of real time.
+    /// Replaces background compaction in the simulation. Its timing, and thus cache hits, would depend on real time.
     #[cfg(kv_sim)]
     fn compact_in_line(&self) -> Result<(), DataError> {
         let first_level = rocksdb::properties::num_files_at_level(0);
@@ -241,9 +241,11 @@ impl Store {
     }
 }
 
-/// Whether nothing was ever stored here: there are no tables. The format is the first row, and in a table before the engine
-/// is opened, so whatever else lies here is of a start that was cut short, which may have left a `CURRENT` file without all
-/// column families. If tables were lost instead, the manifest names them, and RocksDB refuses.
+/// Returns whether the directory has no SST files, and so never stored data.
+///
+/// The format row is flushed before the engine opens, so any other files come from an interrupted first start, which
+/// may have left a `CURRENT` file without all column families. If SST files were lost instead, the manifest lists them
+/// and RocksDB fails to open.
 fn is_new(dir: &Path) -> Result<bool, OpenError> {
     let io = |source| OpenError::Io { dir: dir.to_owned(), source };
     for entry in std::fs::read_dir(dir).map_err(io)? {
@@ -253,7 +255,7 @@ fn is_new(dir: &Path) -> Result<bool, OpenError> {
             if current.try_exists().map_err(io)? {
                 return Ok(false);
             }
-            let what = format!("{} is missing, but tables are there", current.display());
+            let what = format!("{} is missing, but SST files exist", current.display());
             return Err(OpenError::Damaged { dir: dir.to_owned(), what });
         }
     }
@@ -277,7 +279,7 @@ impl OpenError {
     }
 }
 
-/// RocksDB tells its errors apart by kind and by text only.
+/// Classifies a RocksDB error by its kind and text, which is all that RocksDB provides.
 fn opening(dir: &Path, error: &rocksdb::Error) -> OpenError {
     let (dir, what) = (dir.to_owned(), error.to_string());
     let says = |part: &str| what.contains(part);

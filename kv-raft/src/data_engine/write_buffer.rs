@@ -1,16 +1,16 @@
-//! What is applied and not yet written to RocksDB: rows gather here by key, and are written many at once, in key order.
+//! The write buffer collects a replica's applied changes in memory, and drains them into RocksDB in sorted batches.
 //!
-//! A memtable's place for a row among its neighbours' is found in a fraction of the time that a random one takes, and what is
-//! overwritten meanwhile is never written. Nothing is lost by a crash but what the log holds: see the data engine.
+//! Sorted memtable inserts are several times faster than random ones, and rows that are overwritten in the buffer are
+//! never written. After a crash, the Raft log restores the lost rows.
 //!
-//! Each replica gathers for itself. What is being written stays readable here until RocksDB holds it, while
-//! the next rows gather. A read looks here first; one that walks keys in order has what is gathered written out before.
+//! A batch stays readable here until RocksDB has it, while the next batch collects. Point reads check the buffer first,
+//! and scans drain it first.
 //!
-//! Invariants: what is written out together is all that was gathered, with the progress it belongs to, so RocksDB shows the
-//! state of some applied entry; a row leaves when RocksDB holds it and what was remembered in its place is forgotten; all
-//! replicas together gather no more than a budget and what one chunk of each adds.
+//! Invariants: a batch holds all buffered changes and their progress, so RocksDB always shows the state at some applied
+//! entry; a row leaves the buffer only after RocksDB has it and the row cache is invalidated; all buffers together
+//! exceed their budget by at most one chunk of entries per replica.
 //!
-//! Not here: who decides what a row is (state machine, apply).
+//! Not here: producing the rows (`state_machine::apply`).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashSet};
@@ -33,13 +33,14 @@ use super::store::Store;
 use super::{keys, rows};
 use crate::command::{Ends, LEASED};
 
-/// What a row takes beside its key and value: its place in the table, what allocations round up to, and its place in key order.
+/// The bytes per row besides its key and value: its hash slot, allocator rounding and its slot during sorting.
 const ROW_OVERHEAD: usize = 144;
 
-/// What the table of the latest state is to hold under a key. In one piece: rows are made on one thread and freed on another.
+/// A pending change to the `latest` table. It is a single allocation, because one thread creates it and another frees
+/// it.
 #[derive(Clone, Debug)]
 pub(crate) struct LatestRow {
-    /// The key, then the row; or when the key was deleted.
+    /// The key, followed by the row or by the deletion timestamp.
     bytes: Bytes,
     key_bytes: u32,
     kind: Kind,
@@ -48,25 +49,25 @@ pub(crate) struct LatestRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Written,
-    /// The version is that of before.
+    /// A lease renewal, which keeps the commit timestamp.
     Renewed,
     Deleted,
 }
 
 impl LatestRow {
-    /// Of a key that was written.
+    /// Creates the row for a put.
     pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (Stamp, &[u8])) -> Self {
         let row_bytes = rows::version_bytes(stamp, value);
         Self::made((extent, key), (Kind::Written, row_bytes), |bytes| rows::write_version(bytes, stamp, value))
     }
 
-    /// Of one that a command deleted which committed then.
+    /// Creates the row for a deletion at `commit`.
     pub(crate) fn deleted(extent: ExtentId, key: &[u8], commit: Timestamp) -> Self {
         let commit = commit.0.to_be_bytes();
         Self::made((extent, key), (Kind::Deleted, commit.len()), |bytes| bytes.extend_from_slice(&commit))
     }
 
-    /// Of a lease that lasts longer: nobody who follows the key is told.
+    /// Creates the row for a lease renewal, which watchers do not see.
     pub(crate) fn renewed(extent: ExtentId, key: &[u8], version: (Stamp, &[u8])) -> Self {
         Self { kind: Kind::Renewed, ..Self::new(extent, key, version) }
     }
@@ -83,7 +84,7 @@ impl LatestRow {
         self.kind == Kind::Renewed
     }
 
-    /// When it was deleted, if it was.
+    /// Returns the commit timestamp if this is a deletion.
     pub(super) fn deleted_at(&self) -> Option<Timestamp> {
         let commit = self.parts().1.first_chunk().filter(|_| self.kind == Kind::Deleted);
         commit.map(|commit| Timestamp(u64::from_be_bytes(*commit)))
@@ -101,7 +102,7 @@ impl LatestRow {
         self.bytes.slice(..self.key_bytes as usize)
     }
 
-    /// Of key and row.
+    /// Returns the size of the key and the row.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -136,27 +137,27 @@ impl Hash for LatestRow {
     }
 }
 
-/// What a chunk of entries changes.
+/// The writes of one chunk of entries.
 #[derive(Debug, Default)]
 pub(crate) struct Changed {
-    /// The latest state, in the order of the changes.
+    /// Changes to the `latest` table, in order.
     pub(crate) latest: Vec<LatestRow>,
-    /// Rows that nobody reads before they are written out, in the order of the changes; None for those that are removed.
+    /// Rows that are not read until they are in RocksDB, in order. `None` deletes the row.
     pub(crate) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
-    /// When the first of the keys written expires that do.
+    /// The earliest expiry time among the written keys.
     pub(crate) first_expiry: Option<Timestamp>,
-    /// Encoded keys that live by a lease, and what ends them.
+    /// The changed leases and attached keys, with their new expiry.
     pub(crate) leased: Vec<(Bytes, Ends)>,
-    /// None for those that are forgotten.
+    /// The changed sessions. `None` deletes the session.
     pub(crate) sessions: Vec<(ClientId, Option<Vec<u8>>)>,
-    /// Whether the membership did.
+    /// Whether the membership changed.
     pub(crate) membership: bool,
-    /// The first check that found the content different.
+    /// The log index of the first check that quarantined the replica.
     pub(crate) quarantined: Option<u64>,
 }
 
 impl Changed {
-    /// A key was written that ends so.
+    /// Records a written key if it is a lease or attached to one.
     pub(crate) fn note_leased(&mut self, key: &[u8], ends: Ends) {
         if ends.marked() == Some(LEASED) {
             self.leased.push((Bytes::copy_from_slice(key), ends));
@@ -164,7 +165,7 @@ impl Changed {
     }
 }
 
-/// What several chunks changed.
+/// The combined writes of several chunks.
 #[derive(Default)]
 struct Gathered {
     latest: HashSet<LatestRow, RandomState>,
@@ -172,7 +173,7 @@ struct Gathered {
     sessions: BTreeMap<ClientId, Option<Vec<u8>>>,
     membership: bool,
     quarantined: Option<u64>,
-    /// As of the last chunk; None if there was none.
+    /// The progress after the last chunk, or `None` if the batch is empty.
     progress: Option<Arc<Progress>>,
     bytes: usize,
 }
@@ -203,9 +204,9 @@ impl Gathered {
         self.progress = Some(progress);
     }
 
-    /// All of it, sorted where it is much.
+    /// Builds the RocksDB batch, with the rows of the `latest` table sorted.
     fn batch(&self, store: &Store, holding: &Holding, progress: &Progress) -> WriteBatch {
-        // A little more than it takes: growing would copy all of it.
+        // Overestimate slightly, because growing would copy the whole batch.
         let mut batch = WriteBatch::with_capacity_bytes(self.bytes);
         let latest = store.table(Table::Latest);
         let mut deletions = 0;
@@ -233,8 +234,8 @@ impl Gathered {
     }
 }
 
-/// Rows in key order. Keys lie apart in memory, and most of them differ in the first bytes that are not common to all: those are
-/// looked at once for each key, not once for each comparison.
+/// Sorts rows by key. Keys are scattered in memory, and most differ soon after their common prefix, so those bytes are
+/// read once per key instead of once per comparison.
 fn in_key_order(rows: &HashSet<LatestRow, RandomState>) -> impl Iterator<Item = &LatestRow> {
     let any = rows.iter().next().map_or(&[][..], LatestRow::key);
     let equal = |row: &LatestRow| any.iter().zip(row.key()).take_while(|(one, other)| one == other).count();
@@ -246,18 +247,18 @@ fn in_key_order(rows: &HashSet<LatestRow, RandomState>) -> impl Iterator<Item = 
     sorted.into_iter().map(|(_, row)| row)
 }
 
-/// The first bytes as a number that sorts as they do; those of shorter keys as if zeros followed.
+/// Returns the first 16 bytes, padded with zeros, as a number with the same sort order.
 fn head(key: &[u8]) -> u128 {
     let mut head = [0; 16];
     head.iter_mut().zip(key).for_each(|(to, from)| *to = *from);
     u128::from_be_bytes(head)
 }
 
-/// What a replica has not written. See the module.
+/// A replica's applied changes that are not yet in RocksDB.
 #[derive(Default)]
 pub(crate) struct Unwritten {
     rows: RwLock<Rows>,
-    /// Held by whoever writes out.
+    /// Serializes drains.
     turn: Mutex<()>,
 }
 
@@ -265,11 +266,11 @@ pub(crate) struct Unwritten {
 struct Rows {
     gathering: Gathered,
     writing: Option<Arc<Gathered>>,
-    /// How many gatherings began to be written.
+    /// The number of drains started.
     begun: u64,
-    /// How many rows the last one had: the next one is laid out for as many, since growing looks at all keys again.
+    /// The row count of the last batch. The next batch reserves as many, to avoid rehashing.
     usual: usize,
-    /// Of the last chunk that was taken.
+    /// The commit timestamp of the last added chunk.
     last_commit: Timestamp,
 }
 
@@ -279,17 +280,16 @@ impl Rows {
     }
 }
 
-/// Nothing changes meanwhile: not for long.
+/// A read lock on the write buffer. It blocks applying, so hold it briefly.
 pub(crate) struct Unchanging<'a>(RwLockReadGuard<'a, Rows>);
 
 impl Unchanging<'_> {
-    /// No row that can be read is of a later commit, unless a snapshot brought it.
+    /// Returns an upper bound on the commit timestamps of readable rows, except those installed from a snapshot.
     pub(crate) fn last_commit(&self) -> Timestamp {
         self.0.last_commit
     }
 
-    /// The row that the table of the latest state is to hold under its key, if RocksDB may not hold it yet; None in it if the
-    /// key is deleted.
+    /// Returns the buffered row for a key of the `latest` table. `Some(None)` is a buffered deletion.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let Rows { gathering, writing, .. } = &*self.0;
         let row = gathering.latest.get(key).or_else(|| writing.as_ref()?.latest.get(key))?;
@@ -302,7 +302,7 @@ impl Unwritten {
         Unchanging(self.rows.read())
     }
 
-    /// Takes what a chunk changed. For one caller at a time, in the order of the chunks.
+    /// Adds the writes of a chunk. Calls must be serialized and in log order.
     pub(crate) fn add(&self, store: &Store, changed: Changed, progress: Arc<Progress>) {
         let mut rows = self.rows.write();
         let before = rows.gathering.bytes;
@@ -315,7 +315,7 @@ impl Unwritten {
         store.unwritten().changed(before, rows.gathering.bytes);
     }
 
-    /// What is to be written now. What could not be written stays: the engine has failed then.
+    /// Returns the batch to write. If the write fails, the engine fails and the batch stays readable.
     fn begin(&self) -> Option<Arc<Gathered>> {
         let mut rows = self.rows.write();
         if rows.writing.is_none() && rows.gathering.progress.is_some() {
@@ -328,7 +328,7 @@ impl Unwritten {
 }
 
 impl Holding {
-    /// Writes what is gathered to RocksDB: when this returns, that holds all that was applied before. Blocking.
+    /// Drains the write buffer. On return, RocksDB contains everything that was applied before the call. Blocking.
     pub(crate) fn write_out(&self, store: &Store) -> Result<(), DataError> {
         let begun = {
             let rows = self.unwritten.rows.read();
@@ -343,7 +343,7 @@ impl Holding {
             rows.begun
         };
         let _turn = self.unwritten.turn.lock();
-        // Whoever had the turn may have written what was gathered then.
+        // The previous lock holder may have written these rows already.
         let written_meanwhile = {
             let rows = self.unwritten.rows.read();
             rows.begun > begun && rows.writing.is_none()
@@ -355,7 +355,7 @@ impl Holding {
         self.write(store, &writing)?;
         let written = self.unwritten.rows.write().writing.take();
         store.unwritten().changed(writing.bytes, 0);
-        // Freed without the lock.
+        // Free the rows outside the lock.
         drop((written, writing));
         Ok(())
     }
@@ -363,19 +363,19 @@ impl Holding {
     fn write(&self, store: &Store, gathered: &Gathered) -> Result<(), DataError> {
         let Some(progress) = &gathered.progress else { return Ok(()) };
         let batch = gathered.batch(store, self, progress);
-        // Until RocksDB holds all of it: what is read meanwhile is not remembered.
+        // Keep readers from filling the row cache until RocksDB has the batch.
         let writing = store.rows().begin_write(&self.gate);
         gathered.latest.iter().for_each(|row| writing.forget(row.key()));
         store.write(batch)
     }
 }
 
-/// How much all replicas of a node have not written.
+/// The memory budget that all write buffers of a node share.
 #[derive(Debug)]
 pub(crate) struct UnwrittenBytes {
     bytes: AtomicUsize,
-    /// A third of the budget: that much is written out at once, as much is the batch made of it, and the rest is for what is
-    /// applied meanwhile.
+    /// A third of the budget. One third holds the rows being drained, one their RocksDB batch, and one the rows applied
+    /// meanwhile.
     third: usize,
 }
 
@@ -392,17 +392,17 @@ impl UnwrittenBytes {
         }
     }
 
-    /// How much that is.
+    /// Returns the total buffered bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether it is time to write out for all.
+    /// Returns whether a background drain should start.
     pub(crate) fn is_due(&self) -> bool {
         self.bytes() >= self.third
     }
 
-    /// Whether whoever adds more writes out first.
+    /// Returns whether a replica must drain its buffer before adding to it.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes() >= self.third * 2
     }

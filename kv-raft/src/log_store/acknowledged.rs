@@ -1,16 +1,18 @@
-//! The file `ACKNOWLEDGED`: how far the log was synced before anything was acknowledged.
+//! The `ACKNOWLEDGED` file: a high-water mark of the synced Raft log, which detects the loss of acknowledged writes.
 //!
-//! After each fsync, and before any callback, the writer notes the last record's sequence here. The note itself is
-//! not synced each time (that would double the cost of a write): the kernel keeps it when the process dies, and it is
-//! synced whenever the writer was idle. A log that ends before what the note says lost acknowledged writes, and does
-//! not open; without the note a rotten last record could not be told from a torn one. What remains is a power cut in
-//! a busy moment together with rot of exactly the last record.
+//! After each fsync and before any callback, the writer stores the last record's sequence number here. A log that ends
+//! before this mark has lost acknowledged writes, and fails to open. Without the mark, a corrupt last record would look
+//! like a harmless torn write.
 //!
-//! Two slots are written in turn, so that a torn note leaves the one before it.
+//! Syncing the mark every time would double the cost of a write, so it is synced when the writer is idle. It survives a
+//! process crash in the page cache. The only undetected case is a power loss under load combined with corruption of
+//! exactly the last record.
 //!
-//! Invariants: never ahead of what is durable; the open file is locked, so a folder has one engine.
+//! Two slots are written alternately, so a torn write leaves the previous mark intact.
 //!
-//! Not here: damage before the last record (replay).
+//! Invariants: the mark is never ahead of the durable log; the open file is locked, so a directory has one engine.
+//!
+//! Not here: detecting corruption before the last record (`replay`).
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,13 +26,13 @@ use super::record::FORMAT;
 use super::segment;
 use crate::codec;
 
-/// Its name.
+/// The file's name.
 pub(super) const FILE: &str = "ACKNOWLEDGED";
-/// A file of format 1, which was a RocksDB.
+/// A file that identifies log format 1, which used RocksDB.
 const FORMAT_1: &str = "CURRENT";
-/// Distance of the two slots: no sector and no page holds both.
+/// The distance between the two slots, so that they share no sector or page.
 const SLOT_BYTES: u64 = 4096;
-/// checksum, turn, sequence.
+/// The size of a mark: checksum, write counter and sequence number.
 const NOTE_BYTES: usize = 20;
 
 /// The open, locked file.
@@ -44,7 +46,7 @@ pub(super) struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Opens and locks the file of a folder, or creates it in an empty one.
+    /// Opens and locks the file, or creates it if the directory has no segments.
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
         let is_old = dir.join(FORMAT_1).try_exists().map_err(OpenError::io(dir))?;
@@ -54,7 +56,7 @@ impl Acknowledged {
         let is_empty = segment::segments(dir).map_err(OpenError::io(dir))?.is_empty();
         if !path.try_exists().map_err(OpenError::io(&path))? {
             if !is_empty {
-                return Err(OpenError::damaged(&path, "the file is missing beside segments of a log"));
+                return Err(OpenError::damaged(&path, "the file is missing, but log segments exist"));
             }
             create(dir, &path).map_err(OpenError::io(&path))?;
         }
@@ -67,14 +69,14 @@ impl Acknowledged {
         let newest =
             [0, 1].into_iter().filter_map(|slot| read(&file, slot).transpose()).collect::<io::Result<Vec<_>>>();
         let newest = newest.map_err(OpenError::io(&path))?.into_iter().max();
-        let (turn, sequence) = newest.ok_or_else(|| OpenError::damaged(&path, "neither of its two notes is whole"))?;
+        let (turn, sequence) = newest.ok_or_else(|| OpenError::damaged(&path, "both of its slots are corrupt"))?;
         if sequence > 0 && is_empty {
             return Err(OpenError::damaged(dir, "it holds no segment, but writes were acknowledged"));
         }
         Ok(Self { file, path, turn, sequence, synced: true })
     }
 
-    /// Everything through the record of this sequence was acknowledged.
+    /// Returns the sequence number of the last acknowledged record.
     pub(super) fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -83,7 +85,7 @@ impl Acknowledged {
         &self.path
     }
 
-    /// Notes that the log is durable through a record. Call between the fsync and the callbacks.
+    /// Records that the log is durable through `sequence`. Call it between the fsync and the callbacks.
     pub(super) fn note(&mut self, sequence: u64) -> io::Result<()> {
         let turn = self.turn + 1;
         self.file.write_all_at(&encode(turn, sequence), turn % 2 * SLOT_BYTES)?;
@@ -91,7 +93,7 @@ impl Acknowledged {
         Ok(())
     }
 
-    /// Makes the last note survive a power cut.
+    /// Makes the last mark survive a power loss.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if !self.synced {
             self.file.sync_data()?;
@@ -120,7 +122,7 @@ fn encode(turn: u64, sequence: u64) -> Bytes {
     out.freeze()
 }
 
-/// The note of a slot; None if it is not whole.
+/// Reads the mark in a slot. Returns `None` if it is truncated or corrupt.
 fn read(file: &File, slot: u64) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = BytesMut::zeroed(NOTE_BYTES);
     match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {

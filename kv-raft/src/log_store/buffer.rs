@@ -1,15 +1,15 @@
-//! What is written at once: whole blocks that begin where direct writes want them in memory.
+//! The log writer's output buffer, which is aligned and padded to whole blocks as direct I/O requires.
 //!
-//! Not here: what is put into it (record, disk).
+//! Not here: the buffer's contents (`record`, `disk`).
 
 use bytes::{BufMut, BytesMut};
 
 use super::record::{self, BLOCK_BYTES, RECORD_HEADER_BYTES};
 
-/// More than this is given back after a large write.
+/// Capacity beyond this is freed after a large write.
 const KEPT_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// A reusable block-aligned buffer.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     bytes: BytesMut,
@@ -17,7 +17,7 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    /// Empties it for about so many bytes.
+    /// Clears the buffer and reserves about `expected` bytes.
     pub(super) fn begin(&mut self, expected: usize) {
         let wanted = record::blocks(expected) + 2 * BLOCK_BYTES;
         self.bytes.clear();
@@ -28,18 +28,18 @@ impl Buffer {
         self.bytes.put_bytes(0, self.start);
     }
 
-    /// The same, for a record: leaves room for its header.
+    /// Like [`Buffer::begin`], but leaves space for a record header.
     pub(super) fn begin_record(&mut self, expected: usize) {
         self.begin(RECORD_HEADER_BYTES + expected);
         self.bytes.put_bytes(0, RECORD_HEADER_BYTES);
     }
 
-    /// Where to put what is to be written.
+    /// Returns the buffer to append to.
     pub(super) fn out(&mut self) -> &mut BytesMut {
         &mut self.bytes
     }
 
-    /// Bytes of whole blocks that what was put takes.
+    /// Returns the length in bytes, rounded up to whole blocks.
     pub(super) fn blocks(&self) -> usize {
         record::blocks(self.bytes.len() - self.start)
     }
@@ -56,12 +56,12 @@ impl Buffer {
         }
     }
 
-    /// What was put, and zeros to the end of its last block.
+    /// Pads the contents with zeros to a block boundary and returns them.
     pub(super) fn finish(&mut self) -> &[u8] {
         let length = self.bytes.len() - self.start;
         self.bytes.put_bytes(0, self.blocks() - length);
         if self.bytes.as_ptr().wrapping_add(self.start).align_offset(BLOCK_BYTES) != 0 {
-            // More was put than expected, and it lies elsewhere now.
+            // The buffer outgrew its estimate and lost its alignment when it was reallocated.
             let moved = self.bytes.split_off(self.start);
             self.begin(moved.len());
             self.bytes.put_slice(&moved);
@@ -69,7 +69,7 @@ impl Buffer {
         self.written()
     }
 
-    /// What [`Buffer::finish`] returned.
+    /// Returns the last result of [`Buffer::finish`].
     pub(super) fn written(&self) -> &[u8] {
         self.bytes.get(self.start..).unwrap_or_default()
     }

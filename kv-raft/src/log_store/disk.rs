@@ -1,14 +1,15 @@
-//! The disk side of the log: writes gathered changes as one record with one fsync, begins segments, and cleans up old ones.
+//! Writes the Raft log's segment files: appends each batch as one record with one fsync, rotates segments and reclaims
+//! old ones.
 //!
-//! A segment goes as soon as it is the oldest and holds no entry that is needed; its file is kept for a later one. Shards that
-//! are idle would hold old segments for ever: when segments take much more than the entries that are needed, the oldest one's
-//! are written once more, some with each record, and it goes.
+//! The oldest segment is recycled once it has no live entries. Idle shards would pin old segments forever, so when the
+//! segments are much larger than the live entries, each write also rewrites some entries of the oldest segment until it
+//! is free.
 //!
 //! Invariants:
-//! - Nothing is told of a record ([`Kept`], places) before it is synced and noted.
-//! - Segments go oldest first, so those that are left are numbered in a row.
+//! - A record is added to the index ([`Kept`]) only after it is synced and recorded in `ACKNOWLEDGED`.
+//! - Segments are removed oldest first, so the remaining numbers are consecutive.
 //!
-//! Not here: when to write and whom to answer (writer); what is read at start (replay).
+//! Not here: batching and callbacks (`writer`); recovery at startup (`replay`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -31,18 +32,21 @@ use super::shard_index::Kept;
 use crate::codec;
 use crate::failpoint;
 
-/// Files kept to be used again: a purge frees some for each flush of the data, which come every 64 MiB of entries.
+/// The maximum files kept for reuse. A purge frees several after each data flush, which happens every 64 MiB of
+/// entries.
 pub(super) const SPARES_MAX: usize = 12;
-/// So many bytes of entries are written once more with a record, or as many as its changes take, and no more stretches than this:
-/// each is a read.
-const MOVED: (usize, usize) = (256 << 10, 32);
-/// Segments may take this many times the bytes of the entries that are needed, and so many segments more, before the oldest is
-/// cleaned. Entries of a lone caller take a block each, which is many times their bytes.
-const SLACK: (u64, u64) = (4, 16);
-/// What a shard's pointers take, about.
+/// The bytes of old entries rewritten with each record, or the size of the record's changes if that is larger.
+const REWRITE_BYTES: usize = 256 << 10;
+/// The maximum runs of old entries rewritten with each record, because each costs a read.
+const REWRITE_RUNS_MAX: usize = 32;
+/// Rewriting starts when the segments exceed this multiple of the live entries' size, plus [`SLACK_SEGMENTS`].
+/// A single client's entries take a block each, which is many times their size.
+const SPACE_AMPLIFICATION_MAX: u64 = 4;
+const SLACK_SEGMENTS: u64 = 16;
+/// The approximate encoded size of a shard's pointers.
 const POINTERS_BYTES: usize = 160;
 
-/// See the module.
+/// The log's segment files and their index, owned by the writer thread.
 #[derive(Debug)]
 pub(super) struct Disk {
     dir: PathBuf,
@@ -50,24 +54,24 @@ pub(super) struct Disk {
     acknowledged: Acknowledged,
     files: Arc<Files>,
     active: Active,
-    /// Number and bytes of the segments before it, oldest first.
+    /// The number and size of each completed segment, oldest first.
     sealed: VecDeque<(u64, u64)>,
-    /// Bytes of all of them.
+    /// The total size of the completed segments.
     sealed_bytes: u64,
     spares: Vec<PathBuf>,
-    /// Of the next record.
+    /// The sequence number of the next record.
     sequence: u64,
     kept: BTreeMap<ShardId, Kept>,
     live: Live,
     buffer: Buffer,
-    /// Shards with entries in the segment that is cleaned.
+    /// The shards with live entries in the segment that is being reclaimed.
     cleaning: Vec<ShardId>,
     /// Fsyncs of segments.
     #[cfg(test)]
     pub(super) syncs: Arc<std::sync::atomic::AtomicUsize>,
 }
 
-/// What was found in a folder, or begun in an empty one.
+/// The log's state after recovery, or after initializing an empty directory.
 pub(super) struct Found {
     pub(super) sizes: Sizes,
     pub(super) acknowledged: Acknowledged,
@@ -79,7 +83,7 @@ pub(super) struct Found {
     pub(super) live: Live,
 }
 
-/// Entries of the oldest segment that are written once more.
+/// Entries that are being rewritten from the oldest segment.
 struct Moved {
     shard: ShardId,
     entries: Range<u64>,
@@ -113,12 +117,12 @@ impl Disk {
         }
     }
 
-    /// Writes changes in order, synced and noted when it returns; the bytes written. After an error nobody knows what the
-    /// disk holds.
+    /// Durably writes `changes` in order, and returns the bytes written. After an error, the contents of the disk are
+    /// unknown.
     pub(super) fn write(&mut self, changes: &[Change]) -> Result<usize, String> {
         let kib: usize = changes.iter().map(|change| change.kib).sum();
         self.buffer.begin_record(kib << 10);
-        // Before the changes, since it is of what the shard holds before them.
+        // Rewritten entries come first, because they reflect the log before these changes.
         let moved = self.put_moved(kib << 10)?;
         let mut operations = Vec::with_capacity(changes.len());
         for change in changes {
@@ -127,7 +131,7 @@ impl Disk {
         }
         let bytes = self.buffer.blocks();
         if bytes > record::BYTES_MAX {
-            return Err(format!("a record of {bytes} bytes is larger than any may be"));
+            return Err(format!("a record of {bytes} bytes exceeds the size limit"));
         }
         if self.active.is_full(bytes, self.sizes) {
             self.begin_segment()?;
@@ -153,7 +157,7 @@ impl Disk {
         self.sequence - 1
     }
 
-    /// Makes the last note survive a power cut.
+    /// Syncs the `ACKNOWLEDGED` file.
     pub(super) fn sync_note(&mut self) -> Result<(), String> {
         failpoint!("log.note");
         self.acknowledged.sync().map_err(failed(self.acknowledged.path()))
@@ -163,7 +167,7 @@ impl Disk {
         self.acknowledged.note(self.position()).map_err(failed(self.acknowledged.path()))
     }
 
-    /// Writes the record in the buffer; where its first operation is.
+    /// Writes the buffered record, and returns the location of its first operation.
     fn write_record(&mut self) -> Result<At, String> {
         let header = self.active.segment.header;
         self.buffer.seal(self.sequence, header.salt);
@@ -179,7 +183,7 @@ impl Disk {
         self.active.sync().map_err(failed(&self.active.segment.path))
     }
 
-    /// The next segment, beginning with the pointers of all shards. The record in the buffer stays.
+    /// Starts the next segment with the pointers of all shards. The buffered record is preserved.
     fn begin_segment(&mut self) -> Result<(), String> {
         let waiting = std::mem::take(&mut self.buffer);
         let (number, spare) = (self.active.segment.header.number + 1, self.spares.pop());
@@ -194,9 +198,9 @@ impl Disk {
             record::put_pointers(self.buffer.out(), *shard, &kept.pointers);
         }
         self.write_record()?;
-        // A record is whole on the disk before the next one is written.
+        // Each record must be durable before the next is written.
         self.sync()?;
-        // Also after a power cut: a segment whose header rots would be taken for one that was not begun.
+        // Sync the mark too. After a power loss, a segment with a corrupt header would otherwise look unused.
         self.note()?;
         self.sync_note()?;
         self.files.add(Arc::clone(&self.active.segment));
@@ -204,7 +208,7 @@ impl Disk {
         Ok(())
     }
 
-    /// What a change that is durable did.
+    /// Updates the index for a durable change.
     fn tell(&mut self, Change { shard: log, action, .. }: &Change, at: At) {
         let live = &mut self.live;
         if let Action::Destroy { .. } = action {
@@ -230,7 +234,7 @@ impl Disk {
         }
     }
 
-    /// The oldest segments go while nothing in them is needed.
+    /// Recycles or deletes the oldest segments that have no live entries.
     fn drop_dead(&mut self) -> Result<(), String> {
         while let Some((number, bytes)) = self.sealed.front().copied().filter(|(number, _)| self.live.is_dead(*number))
         {
@@ -253,7 +257,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Puts entries of the oldest segment into the record, beside changes of so many bytes, if that segment must go.
+    /// Copies entries of the oldest segment into the record if that segment must be reclaimed. `changed` is the size of
+    /// the record's changes.
     fn put_moved(&mut self, changed: usize) -> Result<Vec<Moved>, String> {
         let (mut moved, mut stretches) = (Vec::new(), 0);
         let Some((oldest, _)) = self.sealed.front().copied().filter(|_| self.takes_too_much()) else {
@@ -265,7 +270,7 @@ impl Disk {
             };
             self.cleaning = self.kept.iter().filter_map(holds).collect();
         }
-        let (bytes_max, stretches_max) = (MOVED.0.max(changed), MOVED.1);
+        let (bytes_max, stretches_max) = (REWRITE_BYTES.max(changed), REWRITE_RUNS_MAX);
         while self.buffer.operations() < bytes_max && stretches < stretches_max {
             let Some(shard) = self.cleaning.last().copied() else { break };
             let done = moved.iter().filter(|moved: &&Moved| moved.shard == shard).map(|moved| moved.entries.end).max();
@@ -296,10 +301,10 @@ impl Disk {
     }
 
     fn takes_too_much(&self) -> bool {
-        self.sealed_bytes > self.live.bytes() * SLACK.0 + self.sizes.segment * SLACK.1
+        self.sealed_bytes > self.live.bytes() * SPACE_AMPLIFICATION_MAX + self.sizes.segment * SLACK_SEGMENTS
     }
 
-    /// The first stretches in a row of a shard in a segment, of entries from an index on.
+    /// Returns a shard's first consecutive runs of entries in a segment, starting at index `from`.
     fn row_in(&self, shard: ShardId, number: u64, from: u64, most: usize) -> Result<Vec<Stretch>, String> {
         let Some((kept, reader)) = self.kept.get(&shard).zip(self.files.reader(number)) else { return Ok(Vec::new()) };
         let reader = reader.map_err(failed(&segment::path(&self.dir, number)))?;
@@ -310,7 +315,7 @@ impl Disk {
 }
 
 impl Found {
-    /// An empty log in an empty folder, durably.
+    /// Durably creates an empty log in an empty directory.
     pub(super) fn begin(
         dir: &Path,
         mut acknowledged: Acknowledged,

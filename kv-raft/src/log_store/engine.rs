@@ -1,8 +1,9 @@
-//! The log engine of a node: opens and verifies the folder, hands out the logs of replicas, fails for good, closes.
+//! The handle to a node's shared Raft log: opens and verifies the directory, provides each replica's log, reports
+//! failure and closes.
 //!
-//! Invariants: one engine per folder; a failure is sticky and wakes everyone who waits.
+//! Invariants: a directory has one engine; a failure is permanent and wakes all waiters.
 //!
-//! Not here: the calls openraft makes (store).
+//! Not here: openraft's storage interface (`store`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,12 +30,12 @@ use crate::failpoint;
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 
-/// How a log engine is opened.
+/// The options for opening a log engine.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// Memory for recent entries, what is written and where entries lie, together, in bytes; at least 1 MiB is taken.
+    /// The total memory for cached entries, the output buffer and the entry index, in bytes. At least 1 MiB is used.
     pub memory_bytes: usize,
-    /// Where it counts.
+    /// The metrics to update.
     pub metrics: Arc<LogMetrics>,
 }
 
@@ -48,7 +49,7 @@ struct Inner {
     writer: Mutex<Option<Running>>,
 }
 
-/// What the handles and the writer share.
+/// The state that the handles share with the writer thread.
 pub(super) struct Shared {
     pub(super) queue: Queue,
     pub(super) metrics: Arc<LogMetrics>,
@@ -90,12 +91,12 @@ impl Cached {
 }
 
 impl Shared {
-    /// Why nothing is accepted any more, if so.
+    /// Returns the reason if the engine has failed.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.reason()
     }
 
-    /// Fails for good; the first reason stays.
+    /// Fails the engine permanently. The first reason is kept.
     pub(super) fn poison(&self, reason: &str) {
         self.failure.set(reason);
         self.shards.lock().values().for_each(|shard| shard.wake());
@@ -109,7 +110,7 @@ impl Shared {
         self.shards.lock().get(&shard).cloned()
     }
 
-    /// Queues a change that has an answer and waits for it.
+    /// Queues a change and waits until it is durable.
     pub(super) async fn answered<'q>(
         &'q self,
         shard: &Arc<ShardLog>,
@@ -145,7 +146,7 @@ impl Shared {
 }
 
 impl LogEngine {
-    /// Opens a folder, creating it if it does not exist, and verifies it. Blocking: reads the whole log once.
+    /// Opens or creates a log directory and verifies it. Blocking: reads the whole log once.
     pub fn open(dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
         let sizes = Sizes::of(options.memory_bytes);
         Self::open_sized(dir, options, sizes)
@@ -175,8 +176,7 @@ impl LogEngine {
         Ok(Self(Arc::new(Inner { dir: dir.to_owned(), shared, writer: Mutex::new(Some(writer)) })))
     }
 
-    /// The log of a replica: the one on disk if it is this replica's, else an empty one. Refused while the log of
-    /// another incarnation of the replica lies there.
+    /// Returns a replica's existing log, or an empty one. Fails while the shard's log belongs to another replica.
     pub fn store(&self, shard: ShardId, replica: ReplicaId) -> Result<LogStore, LogError> {
         let shared = &self.0.shared;
         shared.check()?;
@@ -190,7 +190,8 @@ impl LogEngine {
             Some(held) if held != replica => return Err(LogError::OtherReplica { shard, held, asked: replica }),
             Some(_) => None,
             None => {
-                // Nobody waits for it: it is durable with the first vote or entry, before which there is nothing to own.
+                // No need to wait: the owner becomes durable with the first vote or entry, and the log is empty until
+                // then.
                 let due = shared.queue.push(Change::unhurried(&log, Action::SaveOwner(replica)))?;
                 state.owner = Some(replica);
                 Some(due)
@@ -200,33 +201,34 @@ impl LogEngine {
         Ok(LogStore::new(self.clone(), log))
     }
 
-    /// The shards whose logs this folder holds, with the replicas they belong to.
+    /// Returns the shards that have a log, each with the replica that owns it.
     #[must_use]
     pub fn shards(&self) -> BTreeMap<ShardId, ReplicaId> {
         let shards = self.0.shared.shards.lock();
         shards.iter().filter_map(|(shard, log)| Some((*shard, log.lock().owner?))).collect()
     }
 
-    /// The folder.
+    /// Returns the log directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0.dir
     }
 
-    /// How far the log is on the disk: a number that rises with every change of it and never goes back, whatever happens to
-    /// the process.
+    /// Returns the durable position: a counter that increases with every write and never decreases, even across
+    /// crashes.
     #[must_use]
     pub fn position(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.0.shared.position)
     }
 
-    /// The index through which a shard's log must be purged to hold about this many bytes; None if it holds no more.
+    /// Returns the index through which a shard's log must be purged to fit in about `budget` bytes, or `None` if it
+    /// fits.
     #[must_use]
     pub fn excess(&self, shard: ShardId, budget: u64) -> Option<u64> {
         self.0.shared.shard(shard)?.lock().excess(budget)
     }
 
-    /// About how many bytes the entries of a shard's log after an index take.
+    /// Returns the approximate size of a shard's entries after `index`.
     #[must_use]
     pub fn bytes_after(&self, shard: ShardId, index: u64) -> u64 {
         self.0.shared.shard(shard).map_or(0, |log| log.lock().bytes_after(index))
@@ -238,7 +240,7 @@ impl LogEngine {
         self.0.shared.durable(&log, index).await
     }
 
-    /// The same for one shard, without looking it up each time.
+    /// Returns a handle for waiting on one shard's log without repeated lookups.
     pub fn log_wait(&self, shard: ShardId) -> Result<LogWait, LogError> {
         let log = self.0.shared.shard(shard).ok_or(LogError::NoLog(shard))?;
         Ok(LogWait { shared: Arc::clone(&self.0.shared), log })
@@ -260,12 +262,12 @@ impl LogEngine {
         destroyed
     }
 
-    /// Waits until everything queued for a shard before is durable, also what nobody else waits for.
+    /// Waits until all previously queued changes of a shard are durable, including non-urgent ones.
     pub async fn flush(&self, shard: ShardId) -> Result<(), LogError> {
         self.log_wait(shard)?.wait_written().await
     }
 
-    /// Counts synced writes among the stages of a request as well.
+    /// Also records fsync times in the metrics of request stages.
     pub(crate) fn share_metrics(&self, metrics: &Arc<RaftMetrics>) {
         self.0.shared.metrics.share(metrics);
     }
@@ -281,7 +283,7 @@ impl LogEngine {
         self.0.shared.failure()
     }
 
-    /// Writes what waits and closes the files; later calls are refused. Idempotent.
+    /// Writes the queued changes and closes the files. Later operations fail. Idempotent.
     pub async fn close(&self) {
         failpoint!("log.close");
         #[cfg(kv_sim)]
@@ -302,7 +304,7 @@ impl LogEngine {
 }
 
 impl Inner {
-    /// Waits for the writer, which ends by itself here.
+    /// Closes the queue and waits for the simulated writer task to finish.
     #[cfg(kv_sim)]
     async fn write_out(&self) {
         self.shared.queue.close();
@@ -347,7 +349,7 @@ impl LogWait {
         self.shared.durable(&self.log, index).await
     }
 
-    /// Waits until everything queued before is durable, also what nobody else waits for.
+    /// Waits until all previously queued changes are durable, including non-urgent ones.
     pub async fn wait_written(&self) -> Result<(), LogError> {
         let Self { shared, log } = self;
         let barrier =
@@ -367,7 +369,7 @@ impl Change {
         Self { shard: Arc::clone(shard), action, queued: Instant::now(), kib }
     }
 
-    /// Takes no space: there is at most one per shard.
+    /// Creates a change that reserves no queue space. Each shard has at most one.
     pub(super) fn unhurried(shard: &Arc<ShardLog>, action: Action) -> Self {
         Self::new(shard, action, 0)
     }

@@ -1,48 +1,48 @@
-//! Where the entries of one shard lie in the segments.
+//! A sparse in-memory index from a shard's Raft log indexes to locations in the segment files.
 //!
-//! A place is known every so many bytes, and for the first entry of the shard in each segment. From there on the entries are
-//! found by reading operations in a row, up to the index of the next place: what lies there of other indexes was
-//! truncated, or lies elsewhere now.
+//! There is an index point about every 64 KiB, and at the shard's first entry in each segment. A reader scans from a
+//! point up to the log index of the next point; these entries form a *run*. It skips other indexes, which were
+//! truncated or rewritten elsewhere.
 //!
-//! Invariants: ascending in the index; the entries between two places lie in one segment, in order, at or after the
-//! first one; after a truncation or a move the next entries begin a place of their own.
+//! Invariants: points ascend by log index; a run is in one segment, in order, at or after its point; the first entry
+//! after a truncation or rewrite starts a new point.
 //!
-//! Not here: reading (read); what the shard's pointers are (kept).
+//! Not here: reading entries (`read`); the shard's vote and log bounds (`shard_index`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// Entries of so many bytes, or so many bytes of a segment, begin another place.
+/// A new index point starts after this many bytes of entries or of the segment.
 const STRETCH_BYTES: u64 = 64 << 10;
-/// Places of one operation are read together up to so many bytes.
+/// Runs in the same operation are read together up to this size.
 const TOGETHER_BYTES: u64 = 256 << 10;
 
-/// An operation of a record.
+/// The location of an operation in the segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct At {
     /// Number of the segment.
     pub(super) segment: u64,
-    /// Where the record begins in it.
+    /// The record's offset in the segment.
     pub(super) offset: u64,
-    /// Where the operation begins among the record's.
+    /// The operation's offset among the record's operations.
     pub(super) operation: usize,
 }
 
-/// Where a stretch of entries begins.
+/// An index point: the start of a run of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// Its first entry.
+    /// The log index of the first entry.
     pub(super) index: u64,
-    /// The operation that entry is in.
+    /// The operation that contains the first entry.
     pub(super) at: At,
-    /// Of the entries written there, truncated ones included.
+    /// The size of the run, including truncated entries.
     pub(super) bytes: u64,
 }
 
-/// What of each segment is still needed, over all shards.
+/// The live entries in each segment, across all shards.
 #[derive(Debug, Default)]
 pub(super) struct Live {
-    /// How many places lie in each.
+    /// The number of index points per segment.
     segments: BTreeMap<u64, usize>,
     bytes: u64,
 }
@@ -65,27 +65,27 @@ impl Live {
         self.segments.get(&segment).is_none_or(|places| *places == 0)
     }
 
-    /// Bytes of all entries that are needed, about.
+    /// Returns the approximate size of all live entries.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Forgets a segment that is gone.
+    /// Removes a deleted segment.
     pub(super) fn forget(&mut self, segment: u64) {
         self.segments.remove(&segment);
     }
 }
 
-/// See the module.
+/// The index points of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Places {
     places: VecDeque<Place>,
-    /// The next entry does not go on where the last place's end: they were truncated, or moved.
+    /// Whether the next entry must start a new point, after a truncation or rewrite.
     cut: bool,
 }
 
 impl Places {
-    /// An entry of so many bytes follows the last one.
+    /// Records an appended entry.
     pub(super) fn append(&mut self, index: u64, bytes: u64, at: At, live: &mut Live) {
         let goes_on = |last: &&mut Place| {
             let near = last.at.segment == at.segment && at.offset.saturating_sub(last.at.offset) < STRETCH_BYTES;
@@ -104,43 +104,43 @@ impl Places {
         self.cut = false;
     }
 
-    /// The entries of a range, of so many bytes, lie here now.
+    /// Records that the entries in `range` were rewritten at `at`.
     pub(super) fn relocate(&mut self, range: &Range<u64>, bytes: u64, at: At, live: &mut Live) {
         let from = self.places.partition_point(|place| place.index < range.start);
         let to = self.places.partition_point(|place| place.index < range.end);
         self.places.drain(from..to).for_each(|place| live.remove(&place));
-        // What is appended next need not go on where these end: at a start those between may not have been come to yet.
+        // The next append may not follow these entries: during replay, the entries in between may not have been read
+        // yet.
         self.cut |= from == self.places.len();
         self.places.insert(from, Place { index: range.start, at, bytes });
         live.add(at.segment, 1, bytes);
     }
 
-    /// The entries from an index on are gone.
+    /// Removes the entries from `start` on.
     pub(super) fn truncate(&mut self, start: u64, live: &mut Live) {
         let keep = self.places.partition_point(|place| place.index < start);
         self.places.drain(keep..).for_each(|place| live.remove(&place));
         self.cut = true;
     }
 
-    /// The entries below an index are gone; the log goes on at `next`.
+    /// Removes the entries below `start`. `next` is the index after the log's last entry.
     pub(super) fn purge(&mut self, start: u64, next: u64, live: &mut Live) {
         while self.places.get(1).map_or(next, |place| place.index) <= start {
             let Some(place) = self.places.pop_front() else { break };
             live.remove(&place);
         }
-        // Those before it are still where it begins, but no longer of the log.
+        // The first run may start with purged entries, which stay on disk.
         if let Some(first) = self.places.front_mut() {
             first.index = first.index.max(start);
         }
     }
 
-    /// All entries are gone.
+    /// Removes all entries.
     pub(super) fn clear(&mut self, live: &mut Live) {
         self.places.drain(..).for_each(|place| live.remove(&place));
     }
 
-    /// The stretches that hold the entries of a range: where each begins, and the indexes of its entries; as many as hold so
-    /// many bytes, at least one.
+    /// Returns the location and indexes of the runs that cover `range`, up to about `bytes` but at least one.
     pub(super) fn covering(&self, range: &Range<u64>, bytes: u64) -> Vec<(At, Range<u64>)> {
         let mut from = self.places.partition_point(|place| place.index <= range.start).saturating_sub(1);
         let mut taken = 0_u64;
@@ -156,8 +156,7 @@ impl Places {
         stretches
     }
 
-    /// The first stretches in a row that lie in a segment, of the entries of a range: up to so many, and up to what is read
-    /// together.
+    /// Returns the first consecutive runs of `range` in `segment`, limited by `most` and [`TOGETHER_BYTES`].
     pub(super) fn in_segment(&self, segment: u64, range: Range<u64>, most: usize) -> Vec<(At, Range<u64>)> {
         let lies = |place: &Place| place.at.segment == segment && place.index >= range.start;
         let mut from = self.places.iter().position(lies);
@@ -175,7 +174,8 @@ impl Places {
         stretches
     }
 
-    /// The stretch that begins with a place, and which place is after it.
+    /// Returns the number of the following point, and the run at point `from` combined with later runs of the same
+    /// operation.
     fn stretch(&self, from: usize, end: u64) -> Option<(usize, Place, Range<u64>)> {
         let mut together = *self.places.get(from)?;
         let first = together.index;
@@ -189,7 +189,7 @@ impl Places {
         Some((after, together, first..self.places.get(after).map_or(end, |next| next.index.min(end))))
     }
 
-    /// All of them.
+    /// Returns all index points.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Place> {
         self.places.iter()
     }

@@ -1,42 +1,42 @@
-//! Why the log engine refuses to open, and why it fails once open.
+//! Errors from opening and using the Raft log engine.
 //!
-//! Not here: refusals of bytes (codec).
+//! Not here: decoding errors (`codec`).
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use kv_proto::ids::{ReplicaId, ShardId};
 
-/// Why a log folder does not open. What it holds was not changed.
+/// A failure to open the log directory. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process, or another engine of this one, has the folder open.
-    #[error("log folder {} is in use by another process", .0.display())]
+    /// Another process, or another engine of this one, has the directory open.
+    #[error("log directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
-    /// What was acknowledged is not all there, or not as it was written.
-    #[error("log folder is damaged at {}: {what}", .file.display())]
+    /// Acknowledged data is missing or corrupt.
+    #[error("log directory is damaged at {}: {what}", .file.display())]
     Damaged {
-        /// The file, or the folder if it is no single one.
+        /// The damaged file, or the directory if no single file is at fault.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         what: String,
     },
-    /// Written by a version this one does not know.
-    #[error("log folder {} has format {found}, only {known} is known", .dir.display())]
+    /// The log has an unsupported format.
+    #[error("log directory {} has format {found}, but this build supports only format {known}", .dir.display())]
     Format {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// As recorded.
+        /// The stored format.
         found: u32,
-        /// The newest one known.
+        /// The supported format.
         known: u32,
     },
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("cannot use {}", .path.display())]
     Io {
-        /// What was to be read or written.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -55,7 +55,8 @@ impl OpenError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// A write or an fsync failed once; the process must end and recover from disk.
-    #[error("the log engine failed and accepts nothing more: {0}")]
+    /// kv-node's log filter matches the text "the log engine failed".
+    #[error("the log engine failed and rejects all writes: {0}")]
     Poisoned(String),
     /// The engine is closed or closing.
     #[error("the log engine is closed")]
@@ -68,9 +69,9 @@ pub enum LogError {
     OtherReplica {
         /// The shard.
         shard: ShardId,
-        /// Whose log lies on disk.
+        /// The replica that owns the log.
         held: ReplicaId,
-        /// Who asked for it.
+        /// The replica that requested the log.
         asked: ReplicaId,
     },
     /// An append does not continue the log.
@@ -80,7 +81,7 @@ pub enum LogError {
         shard: ShardId,
         /// The entry's index.
         index: u64,
-        /// What it must be.
+        /// The expected index.
         next: u64,
     },
     /// Entries could not be read back.
@@ -88,7 +89,7 @@ pub enum LogError {
     Read {
         /// The shard.
         shard: ShardId,
-        /// Why not.
+        /// The cause.
         reason: String,
     },
 }

@@ -1,6 +1,6 @@
-//! What the log engine measures: how long commands wait for the writer, how much it gathers, how long an fsync takes.
+//! Metrics of the Raft log engine: queue time, batch size, fsync time and cache use.
 //!
-//! Not here: what other stages measure (metrics of the crate).
+//! Not here: the other stages of a request (`crate::metrics`).
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::metrics::{RaftMetrics, Stage};
 pub struct LogMetrics {
     pub(super) queue: Histogram,
     pub(super) fsync: Histogram,
-    /// The same among the stages of a request, once they are known.
+    /// The request-stage metrics, which also receive fsync times once they are set.
     stages: OnceLock<Arc<RaftMetrics>>,
     pub(super) batch_entries: Histogram,
     pub(super) batch_bytes: Histogram,
@@ -35,16 +35,11 @@ impl LogMetrics {
         let families = registry.sub_registry_with_prefix("kv_log");
         families.register_with_unit(
             "queue",
-            "Wait of an append for the log writer",
+            "Time that an append waits for the log writer",
             Unit::Seconds,
             metrics.queue.clone(),
         );
-        families.register_with_unit(
-            "fsync",
-            "One synced write of a gathered batch",
-            Unit::Seconds,
-            metrics.fsync.clone(),
-        );
+        families.register_with_unit("fsync", "Time to write and fsync one batch", Unit::Seconds, metrics.fsync.clone());
         families.register("batch_entries", "Entries of all shards in one synced write", metrics.batch_entries.clone());
         families.register_with_unit("batch", "Size of one synced write", Unit::Bytes, metrics.batch_bytes.clone());
         families.register("entries", "Entries appended", metrics.entries.clone());
@@ -53,7 +48,7 @@ impl LogMetrics {
         metrics
     }
 
-    /// One synced write.
+    /// Records the duration of a synced write.
     pub(super) fn synced(&self, taken: Duration) {
         self.fsync.observe(taken.as_secs_f64());
         if let Some(stages) = self.stages.get() {
@@ -62,12 +57,12 @@ impl LogMetrics {
         }
     }
 
-    /// Counts synced writes here as well; the first one given stays.
+    /// Also records synced writes in `stages`. Only the first call has an effect.
     pub(super) fn share(&self, stages: &Arc<RaftMetrics>) {
         self.stages.get_or_init(|| Arc::clone(stages));
     }
 
-    /// Counts without being shown, for tests and offline commands.
+    /// Creates metrics that are not exported, for tests and offline commands.
     #[must_use]
     pub fn unregistered() -> Arc<Self> {
         // 20 us to 10 s, and 1 to 65,536 entries: an fsync takes 0.1 ms on a good disk and seconds on a dying one.

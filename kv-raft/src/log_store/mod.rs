@@ -1,4 +1,5 @@
-//! The log engine: one row of files for the logs of all replicas of a node, one writer thread, one fsync per gathered batch.
+//! The Raft log engine. The logs of all replicas on a node share one sequence of segment files and one writer thread,
+//! which syncs each batch with one fsync (group commit).
 //!
 //! ```text
 //! openraft -> LogStore (one replica) -> ShardLog (memory: recent entries, vote, pointers)
@@ -9,19 +10,19 @@
 //!                                    segment-1.log, segment-2.log, ... (disk, record, segment)
 //! ```
 //!
-//! Records are only ever appended: nothing is written twice but the entries of idle shards that would hold old segments for
-//! ever. Memory knows where the entries of a shard lie (places). It is a raft log engine as TiKV's is, and its records are
-//! checked as those of SQLite's write-ahead log are.
+//! The files are append-only. Only the entries of idle shards are ever rewritten, so that they do not pin old segments.
+//! An in-memory index locates each shard's entries. The design follows TiKV's raft-engine, and records are validated
+//! like those of SQLite's write-ahead log.
 //!
 //! Invariants:
-//! - Nothing is acknowledged before the fsync that covers it returned; after a failed one nothing is, ever again.
-//! - What is done to one shard reaches the disk in the order it was called, also inside one record: a truncation lies
-//!   between the entries it removes and those that replace them.
-//! - Every record is synced before the next is written, so at most the last one can be torn by a crash.
-//! - A folder opens with everything it ever acknowledged, or it does not open and the error names the file. What is
-//!   verified, and what cannot be, is told in `replay`.
+//! - A write is acknowledged only after its fsync. After a failed fsync, nothing is acknowledged again.
+//! - A shard's changes reach the disk in call order, even within a record, so a truncation is between the entries that
+//!   it removes and their replacements.
+//! - Each record is synced before the next is written, so a crash can tear only the last one.
+//! - A directory opens with every acknowledged write, or fails with an error that names the file. `replay` lists the
+//!   checks and their limits.
 //!
-//! Not here: when entries may be purged (state_machine decides by what it flushed); the bytes of an entry (codec).
+//! Not here: deciding when to purge (`replica::purge`); the encoding of entries (`codec`).
 
 mod engine;
 mod queue;

@@ -1,6 +1,6 @@
-//! How large the parts of a log are, and whether the folder takes direct writes.
+//! Derives the Raft log's cache and segment sizes from its memory budget, and selects direct I/O.
 //!
-//! Not here: the memory of recent entries (shard).
+//! Not here: the entry cache itself (`shard`).
 
 use std::path::Path;
 
@@ -9,8 +9,8 @@ use crate::direct::takes_direct_writes;
 
 /// Smallest budget.
 const MEMORY_BYTES_MIN: usize = 1 << 20;
-/// A segment is an eighth of the budget, within these bounds: beginning one costs a few syncs, and it is kept as long as
-/// anything in it.
+/// A segment is an eighth of the budget, within these bounds. Starting one costs a few syncs, and one live entry
+/// retains all of it.
 const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 256 << 10..=16 << 20;
 
 /// Sizes of a log, and how it is written.
@@ -18,22 +18,22 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 256 << 10..=16 << 20;
 pub(super) struct Sizes {
     /// Bytes of recent entries in memory.
     pub(super) entries: usize,
-    /// Bytes of a segment, whole blocks; only a record that is larger makes it longer.
+    /// The segment size, in whole blocks. Only an oversized record makes a segment longer.
     pub(super) segment: u64,
-    /// Whether the page cache is passed by: what is written is read again only at start and by followers far behind, a copy of
-    /// it costs processor time, and an fsync has less to look for.
+    /// Whether to use direct I/O, which saves a copy and makes fsync cheaper. Only startup and lagging followers read
+    /// the log back.
     pub(super) direct: bool,
 }
 
 impl Sizes {
-    /// Of a memory budget in bytes. What is not for entries is for the writer's buffer and the places of entries on disk.
+    /// Divides a memory budget. The part that does not cache entries is for the output buffer and the entry index.
     pub(super) fn of(memory_bytes: usize) -> Self {
         let bytes = memory_bytes.max(MEMORY_BYTES_MIN);
         let segment = (bytes / 8).clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end()) / BLOCK_BYTES * BLOCK_BYTES;
         Self { entries: bytes * 5 / 8, segment: segment as u64, direct: false }
     }
 
-    /// The same, with what the folder takes.
+    /// Enables direct I/O if `dir` supports it.
     pub(super) fn for_folder(self, dir: &Path) -> Self {
         Self { direct: takes_direct_writes(dir), ..self }
     }

@@ -1,12 +1,11 @@
-//! The bounded queue of changes between the replicas and the writer.
+//! The bounded queue of Raft log changes between the replicas and the writer thread.
 //!
-//! Changes that nobody waits for (a committed log id, a purge) do not wake the writer: they ride with the next batch,
-//! or with the tick. The order is kept in any case.
+//! Non-urgent changes, such as a commit index or a purge, do not wake the writer. They are written with the next batch
+//! or at the next tick, still in order.
 //!
-//! Invariants: first in, first out; what was reserved is released when its write is done, so the queue and the write
-//! in flight together stay within the bound.
+//! Invariants: the queue is FIFO; space is released only after the write, so the bound includes the batch in flight.
 //!
-//! Not here: what a change does to the disk (disk).
+//! Not here: writing changes (`disk`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,14 +24,14 @@ use super::error::LogError;
 use super::shard::ShardLog;
 use crate::types::{Entry, LogId, ShardRaft, Vote};
 
-/// Bound of what waits, in KiB, each change counting at least one: 64 MiB, or 65,536 changes. A disk that writes
-/// 100 MB/s empties it within a second; more would only hide that it is too slow.
+/// The queue's capacity in KiB. Each change counts at least 1, so it holds 64 MiB or 65,536 changes. A disk at 100 MB/s
+/// drains that within a second, and more would only hide a slow disk.
 const QUEUE_KIB_MAX: usize = 64 << 10;
-/// One synced write gathers at most this much: larger ones make those behind wait longer without sparing an fsync worth having.
+/// The maximum batch size. Larger batches add latency and save few fsyncs.
 const BATCH_KIB_MAX: usize = 8 << 10;
-/// Unhurried changes that wait for company before the writer is woken for them alone.
+/// The number of non-urgent changes that wakes the writer.
 const UNHURRIED_MAX: usize = 1024;
-/// How long they wait at most; also how long the writer is idle before it syncs its note.
+/// The maximum delay of non-urgent changes, and the idle time before the writer syncs `ACKNOWLEDGED`.
 const TICK: Duration = Duration::from_secs(1);
 
 const _: () = assert!(BATCH_KIB_MAX < QUEUE_KIB_MAX, "while one batch is written the next gathers");
@@ -45,7 +44,7 @@ pub(super) struct Change {
     pub(super) kib: usize,
 }
 
-/// What is changed. `tail` is the log's last log id after it.
+/// The kinds of log change. A truncation's `tail` is the resulting last log id.
 pub(super) enum Action {
     Append {
         entries: Vec<Entry>,
@@ -76,11 +75,11 @@ pub(super) enum Action {
     },
 }
 
-/// Told when a change is durable, or that it will not be.
+/// Reports that a change is durable or has failed.
 pub(super) type Done = oneshot::Sender<Result<(), LogError>>;
 
 impl Action {
-    /// Whether someone waits for it.
+    /// Returns whether a caller waits for the change.
     fn is_urgent(&self) -> bool {
         match self {
             Self::Append { .. }
@@ -95,7 +94,7 @@ impl Action {
 
 #[cfg(kv_sim)]
 impl Change {
-    /// Tells the simulation that it is durable.
+    /// Reports to the simulation that the change is durable.
     pub(super) fn tell(&self) {
         use crate::simulated::{Event, Write, saw};
         let write = match &self.action {
@@ -110,7 +109,7 @@ impl Change {
     }
 }
 
-/// See the module.
+/// The changes that wait for the writer.
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
     wake: Wake,
@@ -124,14 +123,14 @@ struct Waiting {
     closed: bool,
 }
 
-/// Reserved space; given back when dropped, unless a change takes it along.
+/// Reserved queue space. Dropping it releases the space, unless a change has taken it.
 pub(super) struct Space<'a> {
     queue: &'a Queue,
     kib: usize,
 }
 
 impl Space<'_> {
-    /// For [`Change::kib`]: the writer gives it back.
+    /// Transfers the space to a [`Change::kib`], which the writer releases.
     pub(super) fn take(mut self) -> usize {
         std::mem::take(&mut self.kib)
     }
@@ -143,9 +142,9 @@ impl Drop for Space<'_> {
     }
 }
 
-/// Wakes the writer when it is dropped, if it sleeps and is wanted. To be dropped after the locks under which the change
-/// was made: the writer would run into them at once, on a machine with few cores in the place of who holds them.
-#[must_use = "dropped at once it may wake the writer while locks are held"]
+/// Wakes the writer on drop, if necessary. Drop it after releasing the locks for the change: the writer needs them, and
+/// on a machine with few cores it may preempt their holder.
+#[must_use = "dropping it immediately may wake the writer while locks are held"]
 pub(super) struct Due<'a>(Option<&'a Queue>);
 
 impl Drop for Due<'_> {
@@ -156,13 +155,13 @@ impl Drop for Due<'_> {
     }
 }
 
-/// What the writer gets.
+/// The writer's next task.
 pub(super) enum Gathered {
-    /// Write these.
+    /// Changes to write.
     Batch(Vec<Change>),
-    /// Nothing came for a while.
+    /// No change arrived for a tick.
     Idle,
-    /// Closed and empty.
+    /// The queue is closed and empty.
     Closed,
 }
 
@@ -201,7 +200,7 @@ impl Queue {
         waiting.gathered()
     }
 
-    /// The same without a thread to wait on.
+    /// Waits asynchronously for the next batch, because the simulation has no threads.
     #[cfg(kv_sim)]
     pub(super) async fn gather(&self) -> Gathered {
         let due = async {
@@ -213,12 +212,12 @@ impl Queue {
         self.waiting.lock().gathered()
     }
 
-    /// Gives back the space of changes that are done.
+    /// Releases the space of completed changes.
     pub(super) fn release(&self, kib: usize) {
         self.space.add_permits(kib);
     }
 
-    /// Accepts nothing more; what waits is still written.
+    /// Rejects new changes. Queued changes are still written.
     pub(super) fn close(&self) {
         self.waiting.lock().closed = true;
         self.space.close();

@@ -1,8 +1,8 @@
-//! Reads entries that are no longer in memory: the stretches that hold them, record by record.
+//! Reads Raft log entries from the segment files after they have left the in-memory cache.
 //!
-//! Invariants: a segment that is read is not written over meanwhile (its file is only used again when nobody holds it).
+//! Invariants: a segment file is never recycled while it has a reader.
 //!
-//! Not here: which entries are in memory (shard); the bytes of a record (record).
+//! Not here: the cache (`shard`); the record format (`record`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,10 +21,10 @@ use super::segment::{Reader, Segment};
 use crate::codec;
 use crate::types::{Entry, LogId};
 
-/// Read at once where small records lie in a row.
+/// The read-ahead size, which covers many small records.
 const WINDOW_BYTES: usize = 64 << 10;
 
-/// The segments of a folder, for those who read.
+/// The readable segments, by number.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
@@ -40,7 +40,7 @@ impl Files {
         self.segments.lock().get(&number).map(Segment::reader)
     }
 
-    /// Takes a segment out; it is returned if nobody reads it.
+    /// Removes a segment. Returns it only if it has no readers.
     pub(super) fn remove(&self, number: u64) -> Option<Segment> {
         self.segments.lock().remove(&number).and_then(Arc::into_inner)
     }
@@ -49,13 +49,13 @@ impl Files {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Nothing is read any more.
+    /// Rejects further reads.
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.segments.lock().clear();
     }
 
-    /// What must be read for the entries of a range, up to so many bytes and at least one stretch.
+    /// Returns the runs to read for `range`, up to about `bytes` but at least one.
     pub(super) fn stretches(
         &self,
         shard: ShardId,
@@ -63,7 +63,7 @@ impl Files {
         range: &Range<u64>,
         bytes: u64,
     ) -> Result<Vec<Stretch>, LogError> {
-        // Both locked, so that no segment goes between: its entries are told to be elsewhere before it does.
+        // Hold both locks so that no segment disappears in between. The index is updated before a segment is removed.
         let places = places.lock();
         let segments = self.segments.lock();
         if self.is_closed() {
@@ -71,7 +71,7 @@ impl Files {
         }
         let stretch = |(at, entries): (At, Range<u64>)| {
             let segment = segments.get(&at.segment);
-            let segment = segment.ok_or_else(|| failed(shard, format!("segment {} is gone", at.segment)))?;
+            let segment = segment.ok_or_else(|| failed(shard, format!("segment {} was removed", at.segment)))?;
             let reader =
                 segment.reader().map_err(|error| failed(shard, format!("{}: {error}", segment.path.display())))?;
             Ok(Stretch { shard, reader, at, entries })
@@ -84,12 +84,12 @@ fn failed(shard: ShardId, reason: impl Into<String>) -> LogError {
     LogError::Read { shard, reason: reason.into() }
 }
 
-/// Entries of a shard in a row, in one segment.
+/// A run of consecutive entries of one shard in one segment.
 #[derive(Debug)]
 pub(super) struct Stretch {
     pub(super) shard: ShardId,
     pub(super) reader: Reader,
-    /// The operation that the first of them is in.
+    /// The operation that contains the first entry.
     pub(super) at: At,
     pub(super) entries: Range<u64>,
 }
@@ -99,7 +99,7 @@ impl Stretch {
         failed(self.shard, format!("{}: {reason}", self.reader.segment.path.display()))
     }
 
-    /// Its entries as they are encoded; `take` says when it is enough.
+    /// Passes each encoded entry to `take` until it returns false.
     pub(super) fn read(&self, mut take: impl FnMut(u64, Bytes) -> Result<bool, LogError>) -> Result<(), LogError> {
         let mut window = Window { reader: &self.reader, offset: self.at.offset, bytes: Bytes::new() };
         let mut next = self.entries.start;
@@ -138,7 +138,7 @@ fn index(entry: &Bytes) -> Option<u64> {
     codec::decode_log_id(&mut log_id).ok().map(|log_id: LogId| log_id.index)
 }
 
-/// Decodes the entries of a range, up to so many bytes, at least one.
+/// Decodes the entries of `range`, up to `bytes` but at least one.
 pub(super) fn entries(stretches: &[Stretch], range: &Range<u64>, bytes: usize) -> Result<Vec<Entry>, LogError> {
     let mut found: Vec<Entry> = Vec::new();
     let mut taken = 0_usize;
@@ -151,7 +151,7 @@ pub(super) fn entries(stretches: &[Stretch], range: &Range<u64>, bytes: usize) -
             taken = taken.saturating_add(encoded.len());
             enough = taken > bytes && !found.is_empty();
             if !enough {
-                // A copy, since the slice would hold all of what was read.
+                // Copy the entry, because a slice would keep the whole read buffer alive.
                 let entry =
                     codec::decode_entry(Bytes::copy_from_slice(&encoded)).map_err(|error| stretch.failed(&error))?;
                 let expected = range.start + found.len() as u64;
@@ -169,12 +169,12 @@ pub(super) fn entries(stretches: &[Stretch], range: &Range<u64>, bytes: usize) -
     Ok(found)
 }
 
-/// Records in a row.
+/// A buffered sequential reader of records.
 struct Window<'a> {
     reader: &'a Reader,
     /// Where the next record begins.
     offset: u64,
-    /// What lies there, as far as it was read.
+    /// The buffered bytes at `offset`.
     bytes: Bytes,
 }
 

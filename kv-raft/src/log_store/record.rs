@@ -1,17 +1,18 @@
-//! What a segment file holds: a header, and records of what was done to shards, each beginning at a block.
+//! The format of a Raft log segment file: a header, followed by block-aligned records of operations on shards. Sizes
+//! are in bytes.
 //!
 //! ```text
 //! block 0:  CRC32C (4), magic (8), format (4), number of the segment (8), sequence of its first record (8), salt (4)
-//! records:  CRC32C (4), length of what follows the header (4), sequence (8), operations; zeros to the end of the block
+//! records:  CRC32C (4), length of the operations (4), sequence (8), operations; zeros to the end of the block
 //! ```
 //!
-//! The first record of a segment says what every shard's pointers are, so that nothing before it is needed but entries.
-//! The checksum of a record is seeded with the salt, which is drawn when the segment begins: what a file held before it
-//! was used again, or bytes of a caller's value that look like a record, are none of this segment.
+//! A segment's first record holds every shard's pointers (owner, vote and log bounds), so earlier segments are needed
+//! only for their entries. Record checksums are seeded with the segment's random salt, so neither the old contents of a
+//! recycled file nor a user's value can pass as a record.
 //!
-//! Invariants: sequences ascend by one from record to record, through all segments; integers are big endian.
+//! Invariants: sequence numbers increase by one per record, across segments; integers are big endian.
 //!
-//! Not here: the bytes of entries, log ids and votes (codec); what operations mean (kept).
+//! Not here: the encoding of entries, log ids and votes (`codec`); applying operations (`shard_index`).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_proto::ids::{ReplicaId, ShardId};
@@ -21,14 +22,13 @@ use crate::codec::{self, CodecError};
 use crate::failpoint;
 use crate::types::{Entry, LogId, Vote};
 
-/// Format of the folder; another number does not open. Changing it takes an ADR and a migration.
+/// The log's format version. Other versions fail to open. Changing it needs an ADR and a migration.
 pub(super) const FORMAT: u32 = 2;
-/// What is written at once begins and ends at multiples of it: no block that was acknowledged is ever written again, and
-/// the page cache can be passed by.
+/// The alignment of all writes. It permits direct I/O, and ensures that an acknowledged block is never rewritten.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// No record is larger: one batch of changes is far smaller, and a length beyond it is rot.
+/// The maximum record size. A batch is far smaller, so a greater length means corruption.
 pub(super) const BYTES_MAX: usize = 256 << 20;
-/// What a record takes beside its operations.
+/// The size of a record's header.
 pub(super) const RECORD_HEADER_BYTES: usize = 16;
 
 const MAGIC: &[u8; 8] = b"kv-log\r\n";
@@ -45,7 +45,7 @@ const OWNER: u8 = 7;
 const DESTROY: u8 = 8;
 const POINTERS: u8 = 9;
 
-/// The smallest multiple of a block that holds so many bytes.
+/// Rounds `bytes` up to whole blocks.
 pub(super) fn blocks(bytes: usize) -> usize {
     bytes.div_ceil(BLOCK_BYTES) * BLOCK_BYTES
 }
@@ -61,14 +61,14 @@ pub(super) struct Header {
     pub(super) salt: u32,
 }
 
-/// What the first block of a file is.
+/// The result of parsing a file's first block.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FirstBlock {
-    /// A whole header of this format.
+    /// A valid header of the current format.
     Header(Header),
     /// A segment of another format.
     Format(u32),
-    /// Neither.
+    /// No valid header.
     Damaged,
 }
 
@@ -118,7 +118,7 @@ pub(super) fn seal(record: &mut [u8], sequence: u64, salt: u32) {
     }
 }
 
-/// A whole record.
+/// A record with a valid checksum.
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) sequence: u64,
@@ -126,19 +126,19 @@ pub(super) struct Record {
     pub(super) operations: Bytes,
 }
 
-/// Length of the operations and sequence that a record's first bytes claim.
+/// Returns the unverified payload length and sequence number from a record's header.
 pub(super) fn claimed(header: &[u8]) -> Option<(usize, u64)> {
     let mut header = header.get(4..RECORD_HEADER_BYTES)?;
     Some((usize::try_from(header.get_u32()).ok()?, header.get_u64()))
 }
 
 impl Record {
-    /// Bytes of the file it takes.
+    /// Returns the record's size on disk.
     pub(super) fn bytes(&self) -> usize {
         blocks(RECORD_HEADER_BYTES + self.operations.len())
     }
 
-    /// The record at the beginning of these bytes, if a whole one of this segment is there.
+    /// Parses the record at the start of `bytes`, if it is complete and belongs to this segment.
     pub(super) fn parse(bytes: &Bytes, salt: u32) -> Option<Self> {
         let (length, sequence) = claimed(bytes)?;
         let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(length)?)?;
@@ -148,7 +148,8 @@ impl Record {
     }
 }
 
-/// Whether a whole record of a later sequence begins at a block of these bytes: what lies before it was acknowledged then.
+/// Returns whether any block starts a valid record after `sequence`, which proves that the earlier records were
+/// acknowledged.
 pub(super) fn continues(bytes: &Bytes, sequence: u64, salt: u32) -> bool {
     let most = (bytes.len() / BLOCK_BYTES) as u64;
     (0..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
@@ -158,7 +159,7 @@ pub(super) fn continues(bytes: &Bytes, sequence: u64, salt: u32) -> bool {
     })
 }
 
-/// What is known of a shard but its entries.
+/// The metadata of a shard's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pointers {
     /// The replica the log belongs to.
@@ -173,31 +174,31 @@ pub(super) struct Pointers {
     pub(super) last: Option<LogId>,
 }
 
-/// What a record says was done to a shard.
+/// A recorded operation on a shard's log.
 #[derive(Debug)]
 pub(super) enum Operation {
-    /// Entries follow the log's last one.
+    /// Appends entries.
     Append(Entries),
-    /// Entries the log holds already lie here from now on.
+    /// Rewrites existing entries at this location.
     Move(Entries),
-    /// The entries from an index on are gone.
+    /// Removes the entries from `start` on.
     Truncate {
         start: u64,
         /// The log's last log id now.
         tail: Option<LogId>,
     },
-    /// The entries through a log id are gone.
+    /// Removes the entries up to and including a log id.
     Purge(LogId),
     Vote(Vote),
     Committed(Option<LogId>),
     Owner(ReplicaId),
-    /// Everything of the shard is gone.
+    /// Deletes the shard's log and metadata.
     Destroy,
-    /// What the operations up to here came to.
+    /// A checkpoint of the shard's metadata.
     Pointers(Pointers),
 }
 
-/// Encoded entries in a row.
+/// A sequence of encoded entries.
 #[derive(Debug)]
 pub(super) struct Entries(Bytes);
 
@@ -220,7 +221,7 @@ fn begin(out: &mut BytesMut, kind: u8, shard: ShardId) {
     out.put_u64(shard.0);
 }
 
-/// Puts what `put` writes behind its own length.
+/// Writes the output of `put` with a length prefix.
 fn with_length(out: &mut BytesMut, put: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_u32(0);
@@ -231,13 +232,13 @@ fn with_length(out: &mut BytesMut, put: impl FnOnce(&mut BytesMut)) {
     }
 }
 
-/// Entries that are encoded already, as [`Operation::Move`].
+/// Writes already encoded entries as an [`Operation::Move`].
 pub(super) fn put_moved(out: &mut BytesMut, shard: ShardId, entries: &[Bytes]) {
     begin(out, MOVED, shard);
     with_length(out, |out| entries.iter().for_each(|entry| with_length(out, |out| out.put_slice(entry))));
 }
 
-/// The operation of a change; a barrier has none.
+/// Writes the operation for a change. A barrier writes nothing.
 pub(super) fn put_action(out: &mut BytesMut, shard: ShardId, action: &Action) {
     match action {
         Action::Append { entries, .. } => {
@@ -277,7 +278,7 @@ pub(super) fn put_action(out: &mut BytesMut, shard: ShardId, action: &Action) {
     }
 }
 
-/// The pointers of a shard.
+/// Writes a shard's pointers.
 pub(super) fn put_pointers(out: &mut BytesMut, shard: ShardId, pointers: &Pointers) {
     begin(out, POINTERS, shard);
     let Pointers { owner, vote, committed, purged, last } = pointers;
@@ -303,7 +304,7 @@ fn pointers(bytes: &mut Bytes) -> Result<Pointers, CodecError> {
     })
 }
 
-/// Takes the next operation off a record; None at its end.
+/// Decodes a record's next operation, or returns `None` at its end.
 pub(super) fn next_operation(bytes: &mut Bytes) -> Result<Option<(ShardId, Operation)>, CodecError> {
     if !bytes.has_remaining() {
         return Ok(None);

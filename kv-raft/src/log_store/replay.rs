@@ -1,23 +1,22 @@
-//! Opens a log folder only if everything it ever acknowledged is there as it was written.
+//! Recovers the Raft log at startup, and fails unless every acknowledged write is intact.
 //!
-//! All segments are read and every record's operations are done again, oldest first, before anything is written: a refusal
-//! leaves the folder as it was found.
+//! All segments are replayed, oldest first, before anything is written, so a failure leaves the directory unchanged.
 //!
-//! What is refused, and what notices it:
-//! - a damaged record that a whole one follows: its checksum, and that of the later one;
-//! - a lost, cut or rotten end of the last segment: the sequence in `ACKNOWLEDGED`;
-//! - a missing segment: the numbers in a row, the sequences, and entries that are in none;
-//! - an entry, vote or pointer that is not what was written: the record's checksum, and an entry's own;
-//! - an entry missing anywhere, or a log that lost its end: indexes in a row, and the pointers at the head of each segment,
-//!   which must be what the records before came to.
+//! | damage | detected by |
+//! |---|---|
+//! | a corrupt record before a valid one | the checksums of both |
+//! | a lost, truncated or corrupt end of the last segment | the sequence number in `ACKNOWLEDGED` |
+//! | a missing segment | gaps in segment numbers, sequence numbers or entries |
+//! | a corrupt entry, vote or pointer | the checksums of the record and the entry |
+//! | a missing entry, or a shard's log that lost its end | gaps in indexes, and the checkpoint that starts each segment |
 //!
-//! What is not: a rotten last record after a power cut in a busy moment (acknowledged); the oldest segment gone when no
-//! entry in it is needed.
+//! Two cases are not detected: a corrupt last record after a power loss under load (see `acknowledged`), and the loss
+//! of the oldest segment when it has no live entries.
 //!
-//! Invariants: nothing is written before all is verified; what a shard's log is found to hold is on the disk, not only in the
-//! kernel's memory, before it is told.
+//! Invariants: nothing is written until everything is verified; recovered entries are synced to disk before they are
+//! used.
 //!
-//! Not here: what is done with a refused folder (the operator decides: docs/operations.md).
+//! Not here: repairing a damaged directory, which is the operator's decision (docs/troubleshooting.md).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -42,31 +41,31 @@ use crate::codec;
 use crate::failpoint;
 use crate::types::LogId;
 
-/// A segment that was read.
+/// A replayed segment.
 struct Read {
     header: Header,
     path: PathBuf,
-    /// Where the first record begins that may not have been acknowledged; the segment itself, if all of it.
+    /// The offset of the first record that may be unacknowledged, or 0 if that applies to the whole segment.
     unsure: u64,
     end: u64,
 }
 
-/// What the records of a folder came to.
+/// The state that replaying the records builds.
 #[derive(Default)]
 struct Replay {
     kept: BTreeMap<ShardId, Kept>,
     live: Live,
-    /// The last record's; none before the first segment.
+    /// The last record's sequence number, or `None` before the first segment.
     sequence: Option<u64>,
     segments: Vec<Read>,
-    /// The newest file, if its segment was not begun.
+    /// The newest file, if its initialization was interrupted.
     unbegun: Option<PathBuf>,
 }
 
-/// What each shard's log is, and where its entries lie.
+/// Each shard's log state and entry index.
 pub(super) type Shards = BTreeMap<ShardId, (State, Arc<Mutex<Places>>)>;
 
-/// An open, verified folder: the disk side of it, and the shards.
+/// Opens and verifies a log directory. Returns the writer's state and the shards.
 pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(Found, Shards), OpenError> {
     std::fs::create_dir_all(dir).map_err(OpenError::io(dir))?;
     let acknowledged = Acknowledged::open(dir)?;
@@ -74,7 +73,7 @@ pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(Found, Sh
     let shards =
         replay.kept.iter().map(|(shard, kept)| (*shard, (State::found(kept), Arc::clone(&kept.places)))).collect();
     let sizes = sizes.for_folder(dir);
-    tracing::debug!(direct = sizes.direct, "how the log is written");
+    tracing::debug!(direct = sizes.direct, "selected the log's I/O mode");
     failpoint!("log.open");
     let found = replay.resume(dir, acknowledged, sizes, files)?;
     failpoint!("log.opened");
@@ -97,10 +96,7 @@ impl Replay {
         }
         for (shard, kept) in &replay.kept {
             if let Some(index) = kept.missing() {
-                return Err(OpenError::damaged(
-                    dir,
-                    format!("entry {index} of shard {shard} is in none of its segments"),
-                ));
+                return Err(OpenError::damaged(dir, format!("entry {index} of shard {shard} is not in any segment")));
             }
         }
         Ok(replay)
@@ -143,7 +139,7 @@ impl Replay {
             let length = record.bytes();
             self.record(record, place, next == header.first)
                 .map_err(|what| damaged(format!("the record at byte {at}: {what}")))?;
-            // Past the file's end, if the zeros that fill the last block are not there.
+            // This may pass the end of the file if the last block's padding is missing.
             at += length;
             if next <= acknowledged {
                 unsure = at;
@@ -151,11 +147,11 @@ impl Replay {
             next += 1;
         }
         if record::continues(&bytes.slice(at.min(bytes.len())..), next, header.salt) {
-            return Err(damaged(format!("the record at byte {at} is damaged, but later ones are whole")));
+            return Err(damaged(format!("the record at byte {at} is damaged, but later records are intact")));
         }
         if next == header.first {
             if !is_newest {
-                return Err(damaged("it holds no whole record".to_owned()));
+                return Err(damaged("it contains no valid record".to_owned()));
             }
             self.unbegun = Some(path.to_owned());
             return Ok(());
@@ -181,7 +177,11 @@ impl Replay {
             }
         }
         if !is_first {
-            return if pointers.is_empty() { Ok(()) } else { Err("pointers amid a segment".to_owned()) };
+            return if pointers.is_empty() {
+                Ok(())
+            } else {
+                Err("unexpected checkpoint in the middle of a segment".to_owned())
+            };
         }
         if self.segments.is_empty() {
             self.kept = pointers.into_iter().map(|(shard, of)| (shard, Kept::begin(of))).collect();
@@ -190,7 +190,7 @@ impl Replay {
         if self.kept.iter().map(|(shard, kept)| (*shard, kept.pointers)).eq(pointers) {
             return Ok(());
         }
-        Err("it tells other ends of logs than the records before it".to_owned())
+        Err("its checkpoint does not match the preceding records".to_owned())
     }
 
     fn operation(&mut self, shard: ShardId, operation: Operation, at: At) -> Result<(), String> {
@@ -201,7 +201,7 @@ impl Replay {
                 let entries = verified(entries)?;
                 let next = entries.first().map_or(kept.next(), |(first, _)| first.index);
                 if next != kept.next() {
-                    return Err(format!("it goes on with entry {next}, expected was {}", kept.next()));
+                    return Err(format!("the log continues with entry {next}, expected {}", kept.next()));
                 }
                 kept.append(entries.into_iter(), at, live);
             }
@@ -210,13 +210,13 @@ impl Replay {
                 let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else { return Ok(()) };
                 let range = first.index..last.index + 1;
                 if range.start < kept.first() || range.end > kept.next() {
-                    return Err(format!("entries {range:?} are moved, which it does not hold"));
+                    return Err(format!("the rewritten entries {range:?} are not in the log"));
                 }
                 kept.relocate(&range, entries.iter().map(|(_, bytes)| *bytes as u64).sum(), at, live);
             }
             Operation::Truncate { start, tail } => {
                 if start > kept.next() || start < kept.first() {
-                    return Err(format!("it is truncated from {start} on, but ends at {}", kept.next()));
+                    return Err(format!("the log is truncated at {start}, but ends at {}", kept.next()));
                 }
                 kept.truncate(start, tail, live);
             }
@@ -233,7 +233,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Makes what was read durable, and goes on where it ends.
+    /// Syncs the recovered log and prepares to append at its end.
     fn resume(
         self,
         dir: &Path,
@@ -279,7 +279,7 @@ impl Replay {
     }
 }
 
-/// The files to be used again; more of them, and those longer than a segment, are removed.
+/// Returns the spare files to reuse, and deletes surplus or oversized ones.
 fn spares(dir: &Path, sizes: Sizes) -> std::io::Result<Vec<PathBuf>> {
     let mut spares = Vec::new();
     for path in segment::spares(dir)? {
@@ -292,7 +292,7 @@ fn spares(dir: &Path, sizes: Sizes) -> std::io::Result<Vec<PathBuf>> {
     Ok(spares)
 }
 
-/// The log ids of entries in a row, which must be whole, each with its bytes.
+/// Verifies that the entries are intact and consecutive. Returns their log ids and sizes.
 fn verified(entries: Entries) -> Result<Vec<(LogId, usize)>, String> {
     let mut found: Vec<(LogId, usize)> = Vec::new();
     for entry in entries {

@@ -1,13 +1,12 @@
-//! The files of the log: how one is begun, over an old one if there is one to spare, and written at its end.
+//! Creates, recycles and appends to the Raft log's segment files.
 //!
-//! Blocks that were written before are written over with a third to a half less latency than new ones, whose allocation the
-//! file system journals. So segments that are no longer needed are kept for the next ones, and a file that is new is
-//! filled with zeros ahead of what is written, by and by.
+//! Overwriting a block has a third to a half less latency than writing a new one, whose allocation the file system must
+//! journal. Obsolete segment files are therefore reused, and a new file is gradually zero-filled ahead of the writes.
 //!
-//! Invariants: a segment is written only at its end, and by one owner; the folder knows its name before anything in it is
+//! Invariants: a segment is append-only and has one writer; its directory entry is synced before any of its records is
 //! acknowledged.
 //!
-//! Not here: what is written (record), and when (disk).
+//! Not here: the file format (`record`); deciding when to rotate (`disk`).
 
 use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher as _, Hasher as _};
@@ -23,7 +22,7 @@ use super::buffer::Buffer;
 use super::options::Sizes;
 use super::record::{BLOCK_BYTES, Header};
 
-/// A file is filled this far ahead at first, then as far as it is long, up to the second.
+/// A new file is zero-filled ahead by its current length, within these bounds.
 const FILL_BYTES: std::ops::RangeInclusive<u64> = 64 << 10..=1 << 20;
 
 const SEGMENT: &str = "segment-";
@@ -34,17 +33,17 @@ fn named(dir: &Path, kind: &str, number: u64) -> PathBuf {
     dir.join(format!("{kind}{number:016}{SUFFIX}"))
 }
 
-/// The name of a segment.
+/// Returns the path of a segment.
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     named(dir, SEGMENT, number)
 }
 
-/// The name of a segment that is kept to be used again.
+/// Returns the path of a segment file that is kept for reuse.
 pub(super) fn spare_path(dir: &Path, number: u64) -> PathBuf {
     named(dir, SPARE, number)
 }
 
-/// Numbers and paths of a folder's segments, or of its spare files, ascending.
+/// Returns the numbers and paths of the segments or spare files, in ascending order.
 fn listed(dir: &Path, kind: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for item in std::fs::read_dir(dir)? {
@@ -57,12 +56,12 @@ fn listed(dir: &Path, kind: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// A folder's segments, oldest first.
+/// Returns the directory's segments, oldest first.
 pub(super) fn segments(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     listed(dir, SEGMENT)
 }
 
-/// Its spare files.
+/// Returns the directory's spare files.
 pub(super) fn spares(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(listed(dir, SPARE)?.into_iter().map(|(_, path)| path).collect())
 }
@@ -71,8 +70,8 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// A segment for those who read it. Its file is open only while somebody does: the log of many busy shards has more segments
-/// than a process may open files.
+/// A readable segment. Its file is open only while it has readers, because a busy log can have more segments than the
+/// open file limit.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,
@@ -80,7 +79,7 @@ pub(super) struct Segment {
     open: Mutex<Weak<File>>,
 }
 
-/// A segment that is read: it stays readable when it goes meanwhile.
+/// An open segment, which stays readable even if the segment is removed.
 #[derive(Clone, Debug)]
 pub(super) struct Reader {
     pub(super) segment: Arc<Segment>,
@@ -92,7 +91,7 @@ impl Segment {
         Self { path, header, open: Mutex::default() }
     }
 
-    /// Readers share one open file. Call only while the segment is there.
+    /// Returns a reader. Readers share one open file. The segment must not have been removed.
     pub(super) fn reader(self: &Arc<Self>) -> io::Result<Reader> {
         let mut open = self.open.lock();
         let file = match open.upgrade() {
@@ -105,7 +104,7 @@ impl Segment {
 }
 
 impl Reader {
-    /// Fewer bytes than asked for only at the file's end.
+    /// Reads `bytes` at `offset`. The result is shorter only at the end of the file.
     pub(super) fn read(&self, offset: u64, bytes: usize) -> io::Result<bytes::Bytes> {
         let mut out = bytes::BytesMut::zeroed(bytes);
         let mut read = 0;
@@ -122,14 +121,14 @@ impl Reader {
     }
 }
 
-/// The segment that is written.
+/// The segment that receives appends.
 #[derive(Debug)]
 pub(super) struct Active {
     pub(super) segment: Arc<Segment>,
     file: File,
     /// Where the next record begins.
     pub(super) end: u64,
-    /// The file's blocks below it were written before.
+    /// The blocks below this offset are already allocated.
     filled: u64,
 }
 
@@ -142,14 +141,14 @@ fn open_to_write(path: &Path, sizes: Sizes) -> io::Result<File> {
     options.open(path)
 }
 
-/// Nobody outside can tell it in advance.
+/// Returns an unpredictable salt.
 fn salt() -> u32 {
     let drawn = std::hash::RandomState::new().build_hasher().finish();
     (drawn ^ drawn >> 32) as u32
 }
 
 impl Active {
-    /// Begins a segment, in a spare file if there is one. Durable with the first sync of it.
+    /// Starts a segment, reusing a spare file if there is one. It is durable after its first sync.
     pub(super) fn begin(
         dir: &Path,
         (number, first): (u64, u64),
@@ -162,7 +161,7 @@ impl Active {
             std::fs::rename(spare, &path)?;
         }
         let file = open_to_write(&path, sizes)?;
-        // Before it is written to: under its old name it would be a damaged one.
+        // Sync the rename before writing. Under its old name, the file would look corrupt.
         sync_dir(dir)?;
         let filled = file.metadata()?.len() / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let header = Header { number, first, salt: salt() };
@@ -174,8 +173,8 @@ impl Active {
         Ok(Self { segment, file, end, filled: filled.max(end) })
     }
 
-    /// Goes on where the last record ends, and makes sure that what was read is on the disk: what was not acknowledged, from
-    /// `unsure` on, is written again, since the kernel takes what a failed sync left in its memory for written.
+    /// Reopens the segment for appending, and makes its contents durable. It rewrites the unacknowledged part from
+    /// `unsure` on, because the kernel marks pages clean after a failed fsync.
     pub(super) fn resume(
         segment: Arc<Segment>,
         (unsure, end): (u64, u64),
@@ -192,7 +191,7 @@ impl Active {
         Ok(Self { segment, file, end, filled: filled.max(end) })
     }
 
-    /// Whether so many bytes more are better written to the next segment.
+    /// Returns whether a record of this size belongs in the next segment.
     pub(super) fn is_full(&self, bytes: usize, sizes: Sizes) -> bool {
         self.end > BLOCK_BYTES as u64 && self.end + bytes as u64 > sizes.segment
     }
@@ -203,7 +202,7 @@ impl Active {
         self.end += blocks.len() as u64;
         if self.end > self.filled {
             match self.fill(sizes) {
-                // What was written has found its place.
+                // The record itself was written. Only the preallocation failed.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
                 filled => filled?,
             }
@@ -225,13 +224,13 @@ impl Active {
         Ok(())
     }
 
-    /// Makes what was written durable.
+    /// Makes all writes durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 }
 
-/// Zeros where direct writes want them.
+/// Zeros that are aligned for direct I/O.
 struct Zeros(Buffer);
 
 impl Zeros {

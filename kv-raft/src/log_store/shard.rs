@@ -1,14 +1,14 @@
-//! One shard's log as it is in memory: the vote, the pointers, and the recent entries.
+//! The in-memory state of one shard's Raft log: the vote, the log bounds and a cache of recent entries.
 //!
-//! Memory is ahead of the disk: a call changes it at once and queues the write under the same lock, so the queue holds
-//! the changes of a shard in the order they were made. Entries leave memory, oldest first, only once they are durable.
+//! Memory is ahead of the disk. Each call updates it and queues the write under the same lock, which keeps a shard's
+//! changes in order. Entries are evicted oldest first, and only once they are durable.
 //!
 //! Invariants:
-//! - The cached entries are the end of the log, without a gap: `cache_start + cache.len() == next index`.
-//! - `durable_end` never lies past an entry that an unfinished write still has to make durable: a truncation lowers it
-//!   and starts a generation, and completions of earlier generations no longer raise it.
+//! - The cache is a contiguous suffix of the log: `cache_start + cache.len() == next index`.
+//! - `durable_end` never covers an entry whose write is pending. A truncation lowers it and starts a new generation,
+//!   and writes of earlier generations no longer raise it.
 //!
-//! Not here: the order of writes (queue, writer).
+//! Not here: ordering and performing writes (`queue`, `writer`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,20 +25,20 @@ use super::shard_index::Kept;
 use crate::codec;
 use crate::types::{Entry, LogId, Vote};
 
-/// What an entry costs in memory beside its encoded bytes.
+/// The memory that an entry uses besides its encoded bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// How far apart the points are at which the log's bytes are known.
+/// The distance between size marks.
 const MARK_BYTES: u64 = 256 << 10;
 
-/// The bytes of a log, known at points of it: an estimate that is off by at most a mark after a truncation or a purge.
+/// Estimates a log's size from cumulative marks. After a truncation or purge, it is off by at most one interval.
 #[derive(Debug, Default)]
 struct Marks {
-    /// Ever added and not truncated.
+    /// The bytes ever appended, less those truncated.
     total: u64,
-    /// What of it was purged.
+    /// The bytes purged.
     purged: u64,
-    /// Index and total through it, ascending in both.
+    /// Log indexes with the cumulative size at each, in ascending order.
     marks: VecDeque<(u64, u64)>,
 }
 
@@ -86,13 +86,13 @@ impl Marks {
     }
 }
 
-/// See the module.
+/// One shard's log in memory.
 #[derive(Debug)]
 pub(super) struct ShardLog {
-    /// Whose log.
+    /// The shard.
     pub(super) shard: ShardId,
     state: Mutex<State>,
-    /// Where its entries lie on disk.
+    /// The locations of the entries on disk.
     pub(super) places: Arc<Mutex<Places>>,
     /// The log is durable below this index.
     durable_end: AtomicU64,
@@ -101,7 +101,7 @@ pub(super) struct ShardLog {
     changed: Notify,
 }
 
-/// What is known of a shard's log.
+/// The metadata and cached entries of a shard's log.
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) owner: Option<ReplicaId>,
@@ -118,24 +118,24 @@ pub(super) struct State {
     size: Marks,
 }
 
-/// Where a range of entries is.
+/// The division of a read between the disk and the cache.
 #[derive(Debug)]
 pub(super) struct Plan {
     /// Half-open range to read from disk first; may be empty.
     pub(super) disk: (u64, u64),
-    /// What follows it.
+    /// The cached entries that follow the disk range.
     pub(super) cached: Vec<Entry>,
     generation: u64,
     first: u64,
 }
 
-/// What an entry counts against the memory budget.
+/// Returns an entry's size for the memory budget.
 pub(super) fn cost(entry: &Entry) -> usize {
     codec::entry_bytes(entry) + ENTRY_OVERHEAD_BYTES
 }
 
 impl State {
-    /// What was found on disk.
+    /// Creates the state of a recovered log.
     pub(super) fn found(kept: &Kept) -> Self {
         let Pointers { owner, vote, committed, purged, last } = kept.pointers;
         let mut state = Self { owner, vote, committed, purged, last, first: kept.first(), ..Self::default() };
@@ -150,17 +150,17 @@ impl State {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    /// Counts truncations: a completion of an earlier generation says nothing about the log's end.
+    /// Returns the number of truncations. A completed write of an earlier generation does not advance the durable end.
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The index through which the log must be purged to hold about this many bytes; None if it holds no more.
+    /// Returns the index through which the log must be purged to fit in about `budget` bytes, or `None` if it fits.
     pub(super) fn excess(&self, budget: u64) -> Option<u64> {
         self.size.excess(budget)
     }
 
-    /// About how many bytes the entries after an index take.
+    /// Returns the approximate size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
         self.size.after(index)
     }
@@ -170,7 +170,8 @@ impl State {
         let mut next = self.next();
         let Some(first) = entries.first() else { return Ok(0) };
         if self.last.is_none() {
-            // openraft starts an empty log at 0, or after what it purged, and its test suite at 1; a start finds only the former.
+            // openraft starts an empty log at 0 or after the purged index, and its test suite at 1. Replay supports
+            // only the former.
             (next, self.first, self.cache_start) = (first.log_id.index, first.log_id.index, first.log_id.index);
         }
         for (entry, expected) in entries.iter().zip(next..) {
@@ -194,7 +195,7 @@ impl State {
         let freed = self.cache.drain(keep..).map(|entry| cost(&entry)).sum();
         self.cache_start = self.cache_start.min(start);
         self.size.truncate(start);
-        // A log id the caller named exists; what remains before the first entry is the purged one.
+        // If entries remain, `after` is the last of them. Otherwise the last log id is the purged one.
         self.last = if start == self.first { self.purged } else { after };
         self.generation += 1;
         Some((start, freed))
@@ -217,12 +218,12 @@ impl State {
         Some(freed)
     }
 
-    /// Where the entries of a half-open range are: at most `bytes` of them, and at least one if there is any.
+    /// Plans a read of a half-open range, limited to `bytes` but with at least one entry if there is any.
     pub(super) fn plan(&self, start: u64, end: u64, bytes: usize) -> Plan {
         let (start, end) = (start.max(self.first), end.min(self.next()));
         let disk_end = self.cache_start.min(end).max(start);
         let mut cached = Vec::new();
-        // A range that begins on disk is continued by the caller's next read if its bytes are limited.
+        // A size-limited read that starts on disk leaves the cached part to the caller's next read.
         if start == disk_end || bytes == usize::MAX {
             let skip = usize::try_from(disk_end.saturating_sub(self.cache_start)).unwrap_or(usize::MAX);
             let take = usize::try_from(end.saturating_sub(disk_end)).unwrap_or(usize::MAX);
@@ -238,7 +239,7 @@ impl State {
         Plan { disk: (start, disk_end), cached, generation: self.generation, first: self.first }
     }
 
-    /// Whether what was read from disk for a plan is still what the log holds there.
+    /// Returns whether the log has not been truncated or purged since `plan` was made.
     pub(super) fn confirms(&self, plan: &Plan) -> bool {
         self.generation == plan.generation && self.first == plan.first
     }
@@ -253,7 +254,7 @@ impl ShardLog {
         Self { shard, state: Mutex::new(state), places, durable_end, destroyed, changed }
     }
 
-    /// Tells the simulation what was found on disk.
+    /// Reports the recovered log to the simulation.
     #[cfg(kv_sim)]
     pub(super) fn tell(&self) {
         let state = self.state.lock();
@@ -261,12 +262,12 @@ impl ShardLog {
         crate::simulated::saw(self.shard, crate::simulated::Event::Found { replica, vote, purged, last });
     }
 
-    /// For a change; queue its write before the guard is dropped.
+    /// Locks the state. Queue the write for a change before dropping the guard.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
-    /// For a change by a handle, which may have outlived the log.
+    /// Locks the state, or fails if the log was destroyed.
     pub(super) fn lock_live(&self) -> Result<MutexGuard<'_, State>, LogError> {
         let state = self.state.lock();
         if self.destroyed.load(Ordering::Acquire) { Err(LogError::NoLog(self.shard)) } else { Ok(state) }
@@ -277,12 +278,12 @@ impl ShardLog {
         self.durable_end.load(Ordering::Acquire)
     }
 
-    /// Call with the state locked, after a truncation.
+    /// Lowers the durable end after a truncation. The state must be locked.
     pub(super) fn lower_durable_end(&self, end: u64) {
         self.durable_end.fetch_min(end, Ordering::AcqRel);
     }
 
-    /// A synced write covered the log below `end`, as of a generation.
+    /// Records that a write of `generation` made the log durable below `end`.
     pub(super) fn completed(&self, generation: u64, end: u64) {
         let state = self.state.lock();
         if state.generation == generation {
@@ -320,7 +321,7 @@ impl ShardLog {
         self.destroyed.load(Ordering::Acquire)
     }
 
-    /// Wakes whoever waits for durability, after any change of it or a failure.
+    /// Wakes the tasks that wait for durability, after a state change or a failure.
     pub(super) fn wake(&self) {
         self.changed.notify_waiters();
     }

@@ -1,10 +1,10 @@
-//! What the disk holds of one shard: its pointers, and where its entries lie.
+//! The durable state of one shard's Raft log: its vote, its bounds and the locations of its entries.
 //!
-//! The same steps are taken when a record was written and when it is read again at the next start, so both come to the same.
+//! Writing a record and replaying it at startup use the same methods, so both produce the same state.
 //!
-//! Invariants: only what is durable is told here.
+//! Invariants: only durable changes are recorded.
 //!
-//! Not here: what memory holds, which is ahead (shard).
+//! Not here: the in-memory log, which is ahead of the disk (`shard`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::entry_index::{At, Live, Places};
 use super::record::Pointers;
 use crate::types::LogId;
 
-/// See the module.
+/// A shard's durable log metadata and entry index.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     pub(super) pointers: Pointers,
-    /// Shared with those who read.
+    /// The entry index, shared with readers.
     pub(super) places: Arc<Mutex<Places>>,
-    /// Entries of the log that lie in none of the segments read so far.
+    /// The log's entries that replay has not yet found in any segment.
     missing: Vec<Range<u64>>,
 }
 
@@ -34,7 +34,7 @@ impl Kept {
         Self { places, ..Self::default() }
     }
 
-    /// What a segment says that no segment before it is known of.
+    /// Starts from the oldest segment's checkpoint. All entries count as missing until replay finds or removes them.
     pub(super) fn begin(pointers: Pointers) -> Self {
         let entries = after(pointers.purged)..after(pointers.last);
         Self {
@@ -54,12 +54,12 @@ impl Kept {
         after(self.pointers.purged)
     }
 
-    /// An entry that was in none of the segments.
+    /// Returns the first index that replay did not find.
     pub(super) fn missing(&self) -> Option<u64> {
         self.missing.first().map(|range| range.start)
     }
 
-    /// Forgets that the entries of a range are missing.
+    /// Marks the entries in `range` as no longer missing.
     fn found(&mut self, range: &Range<u64>) {
         let rest = |missing: &Range<u64>| {
             [missing.start..missing.end.min(range.start), missing.start.max(range.end)..missing.end]
@@ -67,7 +67,7 @@ impl Kept {
         self.missing = self.missing.iter().flat_map(rest).filter(|range| !range.is_empty()).collect();
     }
 
-    /// Entries follow, each with its encoded bytes.
+    /// Records appended entries, each with its encoded size.
     pub(super) fn append(&mut self, entries: impl Iterator<Item = (LogId, usize)>, at: At, live: &mut Live) {
         let mut places = self.places.lock();
         for (log_id, bytes) in entries {

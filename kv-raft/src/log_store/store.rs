@@ -1,11 +1,12 @@
-//! One replica's log as openraft sees it.
+//! openraft's log storage interface for one replica.
 //!
-//! Appends return once the entries are readable from memory; everything else that must be durable waits for the
-//! writer's fsync. Reads come from memory; entries that left it are read from disk on a blocking thread.
+//! An append returns once its entries are readable from memory, and reports durability through a callback. Other
+//! changes that must be durable wait for the fsync. Reads use the cache, or the disk on a blocking thread.
 //!
-//! Invariants: every change is made in memory and queued under one lock, so the disk sees the order openraft called.
+//! Invariants: each change is applied in memory and queued under one lock, so it reaches the disk in openraft's call
+//! order.
 //!
-//! Not here: batching (queue, writer); what the disk holds (disk, record).
+//! Not here: batching (`queue`, `writer`); the files (`disk`, `record`).
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -27,8 +28,8 @@ use crate::codec;
 use crate::failpoint;
 use crate::types::{Entry, LogId, ShardRaft, Vote};
 
-/// Most bytes of entries one read for replication returns, but at least one entry: what one message to a follower
-/// carries, a quarter of the largest.
+/// The maximum size of one read for replication, and so of one append request: a quarter of the message limit. A read
+/// returns at least one entry.
 pub const READ_BYTES_MAX: usize = kv_proto::limits::MESSAGE_BYTES_MAX / 4;
 
 /// A replica's log. Clones are handles of the same log; only one of them may write.
@@ -38,7 +39,7 @@ pub struct LogStore {
     log: Arc<ShardLog>,
 }
 
-/// Reads a replica's log beside its writer.
+/// Reads a replica's log concurrently with its writer.
 #[derive(Clone)]
 pub struct LogReader(LogStore);
 
@@ -47,13 +48,13 @@ impl LogStore {
         Self { engine, log }
     }
 
-    /// Whose log this is.
+    /// Returns the log's shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.log.shard
     }
 
-    /// To wait until the log is durable.
+    /// Returns a handle for waiting until the log is durable.
     pub fn log_wait(&self) -> Result<LogWait, LogError> {
         self.engine.log_wait(self.log.shard)
     }
@@ -75,7 +76,8 @@ impl LogStore {
         self.engine.shared()
     }
 
-    /// Changes the log and queues the write of it under one lock; None changes nothing. Waits for space for so many bytes.
+    /// Reserves `bytes` of queue space, then changes the log and queues the write under one lock. `make` returns `None`
+    /// for no change.
     async fn change(
         &self,
         bytes: usize,
@@ -132,7 +134,7 @@ impl LogStore {
         });
         saved.await?;
         failpoint!("log.voted");
-        // Readers see a vote only once it is durable: they send nothing that a crash could make another term's.
+        // Expose the vote only once it is durable, so that no message is sent in a term that a crash could undo.
         self.log.lock_live()?.vote = Some(vote);
         Ok(())
     }
@@ -149,7 +151,7 @@ impl LogStore {
         self.change(0, note).await
     }
 
-    /// Entries of a half-open range: those the log holds, at most `bytes` of them but at least one.
+    /// Reads the existing entries of a half-open range, up to `bytes` but at least one.
     async fn read(&self, start: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, LogError> {
         loop {
             let plan = self.log.lock_live()?.plan(start, end, bytes);
@@ -157,7 +159,7 @@ impl LogStore {
                 return Ok(plan.cached);
             }
             let entries = self.read_disk(plan.disk, bytes).await;
-            // A truncation or a purge meanwhile: what was read may be of two logs.
+            // After a concurrent truncation or purge, the result may mix old and new entries.
             if !self.log.lock_live()?.confirms(&plan) {
                 continue;
             }
@@ -178,25 +180,25 @@ fn read_error(shard: ShardId, reason: &dyn std::fmt::Display) -> LogError {
     LogError::Read { shard, reason: reason.to_string() }
 }
 
-/// Entries in a row, at least one.
+/// Reads consecutive entries from disk. Fails if there is none.
 fn scan(shard: ShardId, stretches: &[Stretch], (start, end): (u64, u64), bytes: usize) -> Result<Vec<Entry>, LogError> {
     let entries = read::entries(stretches, &(start..end), bytes)?;
     if entries.is_empty() { Err(read_error(shard, &format!("entry {start} is missing"))) } else { Ok(entries) }
 }
 
-/// What was read from disk, continued by what was in memory if the disk part is complete.
+/// Appends the cached entries to those from disk, if the disk part is complete.
 fn joined(shard: ShardId, mut entries: Vec<Entry>, plan: Plan) -> Result<Vec<Entry>, LogError> {
     let (start, end) = plan.disk;
     let complete = entries.len() as u64 == end - start;
     match (complete, plan.cached.is_empty()) {
         (true, _) => entries.extend(plan.cached),
         (false, true) => {}
-        (false, false) => return Err(read_error(shard, &format!("entries {start} to {end} end too early"))),
+        (false, false) => return Err(read_error(shard, &format!("entries {start} to {end} are incomplete"))),
     }
     Ok(entries)
 }
 
-/// A range as openraft gives it, half-open.
+/// Converts range bounds to a half-open range.
 fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -224,14 +226,14 @@ impl RaftLogReader<ShardRaft> for LogReader {
         Ok(self.0.log.lock_live()?.vote)
     }
 
-    /// None if the first was purged: what follows it would leave a gap in the log of the follower that it is sent to.
+    /// Returns no entries if `start` was purged, because later ones would leave a gap in the follower's log.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.0.read(start, end, READ_BYTES_MAX).await?;
         let is_next = entries.first().is_some_and(|first| first.log_id.index == start);
         Ok(if is_next { entries } else { Vec::new() })
     }
 
-    /// In chunks, so that applying a long log never holds all of it in memory.
+    /// Reads in chunks, so that replaying a long log never holds all of it in memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

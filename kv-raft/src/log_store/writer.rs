@@ -1,8 +1,10 @@
-//! The one thread that writes: gathers what waits, has it written as one record with one fsync, then answers.
+//! The Raft log's writer thread, which performs group commit: it writes the queued changes as one record with one
+//! fsync, then runs their callbacks.
 //!
-//! Invariants: callbacks run after the fsync and after the note, in order; after one failure every callback gets it.
+//! Invariants: callbacks run in order, after the fsync and the update of `ACKNOWLEDGED`; after a failure, every
+//! callback gets that error.
 //!
-//! Not here: when a change is queued (store); how it is written (disk).
+//! Not here: queueing changes (`store`); file handling (`disk`).
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,18 +19,19 @@ use super::queue::{Action, Change, Gathered};
 use super::shard::ShardLog;
 use crate::failpoint;
 
-/// Writes whose entries are remembered for eviction; the oldest are evicted early beyond it, so the list stays small when entries are tiny.
+/// The maximum writes tracked for cache eviction. Beyond it the oldest are evicted early, so tiny entries cannot grow
+/// the list.
 const EVICTIONS_MAX: usize = 1 << 16;
 
-/// See the module.
+/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     disk: Disk,
-    /// What was written, oldest first: a shard and its last index.
+    /// The shard and last index of each completed append, oldest first.
     evictable: VecDeque<(Arc<ShardLog>, u64)>,
 }
 
-/// Poisons the engine if the thread ends by a panic, so that nobody waits for ever.
+/// Fails the engine if the thread panics, so that no caller waits forever.
 struct Unwinding<'a>(&'a Shared);
 
 impl Drop for Unwinding<'_> {
@@ -39,17 +42,17 @@ impl Drop for Unwinding<'_> {
     }
 }
 
-/// The writer at work.
+/// The running writer thread.
 #[cfg(not(kv_sim))]
 pub(super) struct Running(std::thread::JoinHandle<()>);
 
-/// The writer at work, as a task.
+/// The running writer task of the simulation.
 #[cfg(kv_sim)]
 pub(super) struct Running(pub(super) tokio::task::JoinHandle<()>);
 
 #[cfg(not(kv_sim))]
 impl Running {
-    /// Until it has written what waits; the queue must be closed.
+    /// Waits until the queued changes are written. The queue must be closed.
     pub(super) fn wait(self) {
         let _ = self.0.join();
     }
@@ -57,7 +60,7 @@ impl Running {
 
 #[cfg(kv_sim)]
 impl Running {
-    /// A crash: what waits is not written.
+    /// Simulates a crash, which loses the queued changes.
     pub(super) fn wait(self) {
         self.0.abort();
     }
@@ -79,7 +82,7 @@ impl Writer {
         Self { shared, disk, evictable: VecDeque::new() }
     }
 
-    /// Until the queue is closed and empty.
+    /// Writes batches until the queue is closed and empty.
     #[cfg(not(kv_sim))]
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
@@ -97,7 +100,7 @@ impl Writer {
         self.sync_note();
     }
 
-    /// The same as a task, with a disk that takes its time.
+    /// Writes batches as a task, with simulated disk latency.
     #[cfg(kv_sim)]
     pub(super) async fn run(mut self) {
         use crate::simulated::{Disk, disk};
@@ -152,7 +155,7 @@ impl Writer {
         }
         self.shared.metrics.batch_entries.observe(entries as f64);
         if changes.iter().all(|change| matches!(change.action, Action::Barrier { .. })) {
-            // Everything before them is synced.
+            // All changes before these barriers are already synced.
             return Ok(());
         }
         let started = Instant::now();
@@ -174,7 +177,7 @@ impl Writer {
         })
     }
 
-    /// One record and its fsync.
+    /// Writes and syncs one record.
     fn commit(&mut self, changes: &[Change]) -> Result<usize, String> {
         #[cfg(test)]
         self.shared.fault.before_write()?;
@@ -196,14 +199,14 @@ impl Writer {
             Action::Truncate { start, generation, .. } if durable => shard.completed(generation, start),
             Action::Purge { upto, generation, .. } if durable => shard.completed(generation, upto.index + 1),
             Action::SaveVote { done, .. } | Action::Destroy { done } | Action::Barrier { done } => {
-                // Whoever no longer waits needs no answer.
+                // The caller may have stopped waiting.
                 let _ = done.send(result);
             }
             Action::Truncate { .. } | Action::Purge { .. } | Action::SaveCommitted(_) | Action::SaveOwner(_) => {}
         }
     }
 
-    /// Oldest writes first, over all shards, until what is cached fits its budget.
+    /// Evicts the oldest cached entries across all shards until the cache fits its budget.
     fn evict(&mut self) {
         while self.shared.cached.over_budget() || self.evictable.len() > EVICTIONS_MAX {
             let Some((shard, through)) = self.evictable.pop_front() else { break };

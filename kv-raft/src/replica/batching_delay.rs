@@ -1,38 +1,38 @@
-//! A moment's wait for callers who likely come again.
+//! A short group-commit delay that waits for clients who are likely to write again.
 //!
-//! Callers that are answered together ask again together. An entry that began at once would carry the others, and the
-//! two halves would take turns in entries of half the size, each of which costs the same whatever it carries.
+//! Clients that get their replies together send their next writes together. Proposing immediately would divide them
+//! into two alternating groups, with twice as many log entries, and each entry has a fixed cost.
 //!
-//! Invariants: nobody waits after few callers, so a lone one never pays for others; nobody waits longer than
-//! [`WAIT`], whoever comes.
+//! Invariants: there is no delay with few clients, so a single client never waits; no delay exceeds [`WAIT`].
 //!
-//! Not here: what is carried (proposals). Rounds of reads do not wait: they are shorter than the way to a client.
+//! Not here: building entries (`proposals`). Read rounds are not delayed, because they are shorter than a client's
+//! round trip.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// With so many callers, those answered and those that read, the answered are waited for.
+/// The minimum number of callers, counting just-answered writers and current readers, for a delay.
 const CALLERS_MIN: usize = 16;
 
-/// Fewer answered are not worth a wait, whoever reads.
+/// The minimum number of just-answered writers for a delay.
 const ANSWERED_MIN: usize = 3;
 
-/// How long at most; tokio's timers add up to a millisecond.
+/// The maximum delay. tokio's timers add up to a millisecond.
 const WAIT: Duration = Duration::from_millis(1);
 
-/// The callers a queue waits for.
+/// Delays the next proposal until enough callers have queued.
 #[derive(Debug, Default)]
 pub(super) struct BatchingDelay {
-    /// So many must wait in the queue; 0 while nobody waits for company.
+    /// The queue length that ends the delay, or 0 if there is no delay.
     wanted: AtomicUsize,
     complete: Notify,
 }
 
 impl BatchingDelay {
-    /// After `answered` callers got their answers, while `waiting` others wait and `reading` read: returns once most are
-    /// there again, or in a moment. One at a time.
+    /// Waits until three quarters of the `answered` callers have joined the `waiting` ones, or for [`WAIT`]. `reading`
+    /// is the number of current readers. Calls must not overlap.
     pub(super) async fn gather(&self, waiting: usize, answered: usize, reading: usize) {
         if answered < ANSWERED_MIN || answered + reading < CALLERS_MIN {
             return;
@@ -42,7 +42,7 @@ impl BatchingDelay {
         self.wanted.store(0, Ordering::Relaxed);
     }
 
-    /// A caller came, and as many wait now.
+    /// Reports the queue length after a caller was added.
     pub(super) fn came(&self, waiting: usize) {
         let wanted = self.wanted.load(Ordering::Relaxed);
         if wanted > 0 && waiting >= wanted && self.wanted.swap(0, Ordering::Relaxed) > 0 {

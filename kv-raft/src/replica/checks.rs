@@ -1,15 +1,16 @@
-//! Comparing the content of a shard's replicas, through its log.
+//! Consistency checks, which detect a corrupt replica by comparing checksums of the data.
 //!
-//! The leader proposes a check. Each replica takes a view of its content as of that entry, computes its checksum in the
-//! background and tells the leader. What the majority of voters has is right, whoever leads; replicas that have something
-//! else are named by a second entry, the verdict. A replica that finds itself named marks itself durably and is in
-//! quarantine from then on: it neither serves nor leads nor gives snapshots away, until the placement controller has
-//! replaced it by a new one. It goes on to vote and to acknowledge entries: its log and its votes are whole.
+//! The leader proposes a check entry. Each replica checksums its state at that entry in the background and reports to
+//! the leader. The majority of voters defines the correct checksum, even against the leader. A second entry, the
+//! verdict, names the replicas that differ.
 //!
-//! Invariants: a verdict needs more than half of the voters to agree; a check never holds up apply; a node computes one
-//! checksum at a time, within its rate; a shard that was not written to is woken for a check once a day at most.
+//! Such a replica durably quarantines itself: it does not serve, lead or send snapshots until the placement controller
+//! replaces it. It still votes and acknowledges entries, because its log is intact.
 //!
-//! Not here: what the checksum covers (data engine, checksum); replacing the replica (kv-node, controller).
+//! Invariants: a verdict needs a majority of voters; a check never blocks applying; a node computes one checksum at a
+//! time, with a rate limit; a shard without writes is woken for a check at most once a day.
+//!
+//! Not here: computing the checksum (`data_engine::checksum`); replacing the replica (kv-node, `cluster::controller`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,30 +35,30 @@ use crate::failpoint;
 use crate::transport::{self, Checked};
 use crate::types::ReplicaState;
 
-/// A shard nobody wrote to since its last check is checked again after this long: disks rot at rest, too.
+/// The check interval of a shard without writes, whose data can still decay on disk.
 const IDLE_CHECK: Duration = Duration::from_secs(24 * 3600);
 
-/// A report that finds no leader is sent again this often.
+/// The number of attempts to deliver a report to a leader.
 const REPORT_ATTEMPTS: u32 = 10;
 
-/// What a check found so far.
+/// The result of a consistency check so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckOutcome {
     /// The entry whose state is compared.
     pub index: u64,
-    /// Replicas that have what more than half of the voters have.
+    /// The replicas that match the majority of voters.
     pub equal: BTreeSet<ReplicaId>,
-    /// Replicas that have something else; judged only once a majority agrees.
+    /// The replicas that differ from the majority. Empty until a majority agrees.
     pub wrong: BTreeSet<ReplicaId>,
     /// Members that have not reported.
     pub missing: BTreeSet<ReplicaId>,
-    /// Replicas that reported different content, no majority of which agrees.
+    /// The replicas that reported, if their checksums differ and none has a majority.
     pub undecided: BTreeSet<ReplicaId>,
-    /// What each member reported.
+    /// Each member's reported checksum.
     pub digests: BTreeMap<ReplicaId, u64>,
 }
 
-/// What replicas reported of the newest check, and when this replica came upon one last.
+/// The reports for the newest check, and the time of this replica's last check.
 pub(super) struct Checks {
     tally: Mutex<Tally>,
     /// Raised with each report.
@@ -106,7 +107,7 @@ impl Tally {
     }
 }
 
-/// What follows from the reports: pure.
+/// Derives a check's outcome from the reports, as a pure function.
 fn judge(
     index: u64,
     voters: &BTreeSet<ReplicaId>,
@@ -135,7 +136,7 @@ fn judge(
     outcome
 }
 
-/// Holds reading back to a rate.
+/// Limits the read rate of a checksum.
 struct Pace {
     began: Instant,
     bytes: u64,
@@ -144,7 +145,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// False if the replica stops.
+    /// Accounts for bytes read, and sleeps as needed. Returns false if the replica is stopping.
     fn read(&mut self, bytes: usize) -> bool {
         self.bytes += u64::try_from(bytes).unwrap_or(0);
         if let Some(due) = self.bytes.saturating_mul(1000).checked_div(self.rate).map(Duration::from_millis) {
@@ -155,13 +156,13 @@ impl Pace {
 }
 
 impl Replica {
-    /// Whether its content is known to differ from that of its peers.
+    /// Returns whether a consistency check found that this replica's data differs from the majority's.
     #[must_use]
     pub fn is_quarantined(&self) -> bool {
         self.quarantined.borrow().is_some()
     }
 
-    /// Proposes a check and waits until every member reported or the time is over; tells what is known then.
+    /// Runs a check, and returns its outcome when all members have reported or `within` has passed.
     pub async fn check(&self, within: Duration) -> Result<CheckOutcome, ProposeError> {
         let deadline = tokio::time::Instant::now() + within;
         let mut reports = self.checks.reports.subscribe();
@@ -190,7 +191,7 @@ impl Replica {
         if !self.is_leader() || self.is_quarantined() || self.stopping.is_cancelled() {
             return;
         }
-        // Not the checks of all shards at once.
+        // Stagger the checks of different shards.
         let spread = interval.mul_f64(f64::from(u8::try_from(self.shard.0 * 37 % 256).unwrap_or(0)) / 1024.0);
         let due = {
             let mut last = self.checks.last.lock();
@@ -207,13 +208,13 @@ impl Replica {
                 let order = Order::Check { algorithm: CHECKSUM_ALGORITHM };
                 let proposed = replica.stopping.run_until_cancelled(replica.propose_order(&order)).await;
                 if let Some(Err(error)) = proposed {
-                    tracing::info!(shard = %replica.shard, %error, "a check was not proposed; the next one comes");
+                    tracing::info!(shard = %replica.shard, %error, "cannot propose a consistency check; retrying at the next interval");
                 }
             });
         }
     }
 
-    /// Computes the checksums that entries ask for, one after the other.
+    /// Computes and reports the checksum for each check entry, one at a time.
     pub(super) async fn take_checks(self: Arc<Self>, views: Arc<NewestView>) {
         while let Some(view) = self.stopping.run_until_cancelled(views.take()).await {
             let index = view.index();
@@ -231,13 +232,15 @@ impl Replica {
                     self.report_check(Checked { index, digest }).await;
                 }
                 Ok(None) => return,
-                // The engine has failed, and the process ends of it.
-                Err(error) => tracing::warn!(shard = %self.shard, %error, "the content cannot be read for a check"),
+                // The engine has failed, which ends the process.
+                Err(error) => {
+                    tracing::warn!(shard = %self.shard, %error, "cannot read the data for a consistency check")
+                }
             }
         }
     }
 
-    /// Tells whoever leads; without an answer the next check comes.
+    /// Sends a report to the current leader. If all attempts fail, the next check makes up for it.
     async fn report_check(&self, checked: Checked) {
         let pause = self.context.timing.election_max;
         for _ in 0..REPORT_ATTEMPTS {
@@ -257,11 +260,11 @@ impl Replica {
         }
     }
 
-    /// Another replica's report.
+    /// Handles another replica's report.
     pub(super) fn checked(&self, from: ReplicaId, body: &[u8]) -> Result<Bytes, String> {
         let checked = transport::decode_checked(body).map_err(|e| e.to_string())?;
         if !self.is_leader() {
-            return Err("this replica does not lead".to_owned());
+            return Err("this replica is not the leader".to_owned());
         }
         self.take_report(from, checked);
         Ok(Bytes::new())
@@ -273,7 +276,7 @@ impl Replica {
         let newly = {
             let mut tally = self.checks.tally.lock();
             tally.add(from, checked);
-            // Half a change of voters is no group to judge by.
+            // No verdict is issued during joint consensus.
             let outcome = judge(tally.index, &voters, &members, &tally.digests);
             let newly: Vec<u64> = outcome.wrong.difference(&tally.accused).map(|replica| replica.0).collect();
             let done = !status.joint && (outcome.missing.is_empty() || !newly.is_empty());
@@ -287,10 +290,10 @@ impl Replica {
         if let Some(verdict) = newly
             && let Some(replica) = self.arc()
         {
-            tracing::error!(shard = %self.shard, ?verdict, "replicas differ from the majority: they are quarantined");
+            tracing::error!(shard = %self.shard, ?verdict, "quarantining replicas that differ from the majority");
             self.tasks.spawn(async move {
                 if let Some(Err(error)) = replica.stopping.run_until_cancelled(replica.propose_order(&verdict)).await {
-                    tracing::warn!(shard = %replica.shard, %error, "the verdict was not proposed; the next check repeats it");
+                    tracing::warn!(shard = %replica.shard, %error, "cannot propose the quarantine; the next check retries");
                 }
             });
         }
@@ -308,18 +311,18 @@ impl Replica {
             metrics.checks_equal.inc()
         };
         if !outcome.undecided.is_empty() {
-            tracing::error!(shard = %self.shard, ?outcome, "replicas differ, and no majority tells which is right");
+            tracing::error!(shard = %self.shard, ?outcome, "replicas differ, and no checksum has a majority");
         }
         tracing::debug!(shard = %self.shard, ?outcome, "replicas compared");
     }
 
-    /// Proposes an order; tells its index. Wakes a sleeping shard.
+    /// Proposes an admin command and returns its log index. Wakes a hibernated shard.
     pub(super) async fn propose_order(&self, order: &Order) -> Result<u64, ProposeError> {
         self.check_leads()?;
         self.touch_and_wake();
         self.quorum_round().await.map_err(not_confirmed)?;
         if self.proposals.is_held() {
-            // The successor of a handover must have every entry.
+            // The target of a leader transfer must have every entry.
             return Err(ProposeError::Overloaded { queue: "the shard's queue of proposals" });
         }
         match self.write_batch(CommandBatch::order(self.stamp()?, order)).await? {
@@ -335,7 +338,7 @@ impl Replica {
         }
     }
 
-    /// Gives up leading once this replica is quarantined.
+    /// Transfers leadership away when this replica is quarantined.
     pub(super) async fn follow_quarantine(self: Arc<Self>) {
         let mut mark = self.quarantined.clone();
         let marked = async { mark.wait_for(Option::is_some).await.is_ok_and(|checked| checked.is_some()) };
@@ -348,7 +351,7 @@ impl Replica {
         }
     }
 
-    /// Whether it may lead, for whatever reason it may not.
+    /// Returns whether the replica is allowed to lead and is not quarantined.
     pub(super) fn leads_if_elected(&self) -> bool {
         self.candidacy.may_lead.load(Ordering::Acquire) && !self.is_quarantined()
     }

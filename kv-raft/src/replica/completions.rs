@@ -1,8 +1,9 @@
-//! Where answers of commands come: one task takes those of many, as they are there.
+//! A completion queue for proposed commands, from which one task collects the results of many as they arrive.
 //!
-//! Invariants: each command is answered exactly once, also if whoever had it at hand is gone: then its outcome is unknown.
+//! Invariants: each command gets exactly one result. If the task that handles it is dropped, the result is an unknown
+//! outcome.
 //!
-//! Not here: what the answer is (proposals).
+//! Not here: producing the results (`proposals`).
 
 use std::mem;
 use std::sync::Arc;
@@ -17,11 +18,11 @@ use tokio::time::Instant;
 use super::ProposeError;
 use crate::command::Reply;
 
-/// What became of a command.
+/// The result of a proposed command.
 pub type ProposeResult = Result<Reply, ProposeError>;
 
-/// The answers of one task's commands. Dropping it gives them up: commands that are not proposed yet never are, the others
-/// may still apply.
+/// Receives the results of one task's commands. Dropping it cancels the commands that are still queued; those already
+/// proposed may still apply.
 #[derive(Debug, Default)]
 pub struct ProposeResults {
     posted: Arc<Posted>,
@@ -29,21 +30,21 @@ pub struct ProposeResults {
 
 #[derive(Debug, Default)]
 struct Posted {
-    /// By the number their task gave the command.
+    /// The results, each with the number that the task gave its command.
     answers: Mutex<Vec<(usize, ProposeResult)>>,
     reader: AtomicWaker,
     is_given_up: AtomicBool,
 }
 
 impl ProposeResults {
-    /// All that are there, by the numbers of their commands; at least one.
+    /// Polls for all available results, with their command numbers. A ready list is never empty.
     pub fn poll_some(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
         self.posted.reader.register(context.waker());
         let some = mem::take(&mut *self.posted.answers.lock());
         if some.is_empty() { Poll::Pending } else { Poll::Ready(some) }
     }
 
-    /// The answer of the only command.
+    /// Waits for the result of a single command.
     pub async fn only(mut self) -> ProposeResult {
         let some = poll_fn(|context| self.poll_some(context)).await;
         some.into_iter().next().map_or(Err(ProposeError::OutcomeUnknown), |(_, answer)| answer)
@@ -60,10 +61,10 @@ impl Drop for ProposeResults {
     }
 }
 
-/// Whoever waits for the answer of one command.
+/// The sending side for one command's result.
 #[derive(Debug)]
 pub(super) struct Caller {
-    /// None once it was answered.
+    /// `None` after the result was sent.
     posted: Option<Arc<Posted>>,
     number: usize,
     pub(super) deadline: Option<Instant>,
@@ -89,14 +90,14 @@ impl Caller {
             answers.push((self.number, answer));
             answers.len() == 1
         };
-        // The others are found with it.
+        // One wake-up suffices, because the reader takes all results.
         if is_first {
             posted.reader.wake();
         }
     }
 }
 
-/// With whoever had it at hand, who may have proposed the command.
+/// Reports an unknown outcome, because the dropped owner may have proposed the command.
 impl Drop for Caller {
     fn drop(&mut self) {
         self.post(Err(ProposeError::OutcomeUnknown));
@@ -105,9 +106,9 @@ impl Drop for Caller {
 
 /// The callers of one entry.
 pub(super) struct Callers {
-    /// None for those that were answered before the entry was.
+    /// `None` for callers that timed out before the entry completed.
     callers: Vec<Option<Caller>>,
-    /// No deadline of those that wait is earlier.
+    /// A lower bound on the remaining deadlines.
     first_deadline: Option<Instant>,
 }
 
@@ -121,7 +122,7 @@ impl Callers {
         self.first_deadline
     }
 
-    /// Answers those whose time is up: their commands are proposed.
+    /// Fails the callers whose deadline has passed. Their commands are already proposed.
     pub(super) fn fail_late(&mut self, now: Instant) {
         if self.first_deadline.is_none_or(|first| now < first) {
             return;

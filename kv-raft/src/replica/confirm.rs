@@ -1,20 +1,19 @@
-//! A quorum round for reads that leaves consensus alone.
+//! A fast ReadIndex: the leader confirms its leadership for linearizable reads without involving the Raft core.
 //!
-//! What an elected leader has applied in its own term, together with what it told others to be committed, holds
-//! everything that was acknowledged or applied anywhere, unless another was elected since. None was if, after that was
-//! looked up, a majority of the voters still have this leader in their durable vote: one of them would have had to vote
-//! for the other, and a vote is durable before it is given (Raft, section 6.4). So each voter looks into its log's
-//! memory, and nobody's consensus has to run.
+//! The read index is the higher of the index that the leader has applied in its own term and the commit index that it
+//! has sent to followers. It covers everything acknowledged or applied anywhere, unless a newer leader exists. None
+//! exists if a majority of voters afterwards still have this leader as their durable vote, because a vote is persisted
+//! before it is granted (Raft dissertation, section 6.4). Each voter therefore only reads its vote from memory.
 //!
-//! As many are asked as make a majority, those first that answered last; the others when one of them is away or slow. So a
-//! group of three asks one, not two: a round costs its messages and little else. Now and then all are asked, so that the
-//! fastest become those that are asked first.
+//! A round contacts just enough voters for a majority, preferring those that responded last time, and adds the others
+//! if one is slow or unreachable. A group of three thus sends one request. An occasional round contacts all voters to
+//! find the fastest.
 //!
-//! Invariants: an index is told only after a majority confirmed a vote of the term in which this replica applied last;
-//! whatever is unusual (a leader that has applied nothing of its own term, a follower that has not heard of it, silence)
-//! is left to consensus itself.
+//! Invariants: an index is returned only after a majority confirms the vote of the last applied entry's term; unusual
+//! cases (no applied entry in the leader's term, a follower that does not know the leader, timeouts) fall back to
+//! openraft.
 //!
-//! Not here: who waits for a round (reads).
+//! Not here: batching reads into rounds (`reads`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,10 +33,11 @@ use super::quorum::has_majority;
 use crate::transport;
 use crate::types::Membership;
 
-/// One round in so many asks all voters: rarely enough to cost nothing; a slow one is left after as many at the latest.
+/// One round in this many contacts all voters. That costs almost nothing, and bounds how long a slow voter stays
+/// preferred.
 const ALL_ASKED_EVERY: u32 = 256;
 
-/// Who confirmed the last round, and how many rounds began since all voters were asked.
+/// The voters that confirmed the last round, and the number of rounds since all were contacted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Witnesses {
     confirmed: BTreeSet<u64>,
@@ -45,26 +45,27 @@ pub(super) struct Witnesses {
 }
 
 impl Witnesses {
-    /// Counts one more round: those that it asks first; None if it asks all.
+    /// Starts a round. Returns the voters to contact first, or `None` to contact all.
     fn next_round(&mut self) -> Option<BTreeSet<u64>> {
         self.rounds = (self.rounds + 1) % ALL_ASKED_EVERY;
         (self.rounds > 0).then(|| self.confirmed.clone())
     }
 }
 
-/// Whom a round asks, and who answered.
+/// The voters that one round has contacted, and their responses.
 struct QuorumRound<'m> {
     membership: &'m Membership,
-    /// Not asked yet; the last is asked first.
+    /// The voters not yet contacted, with the next one last.
     spare: Vec<u64>,
-    /// Asked and not lost, and this replica.
+    /// This replica and the contacted voters that have not failed.
     hoped: BTreeSet<u64>,
-    /// Those of them that follow it.
+    /// The voters that have confirmed the leader, including this replica.
     follow: BTreeSet<u64>,
 }
 
 impl<'m> QuorumRound<'m> {
-    /// Those that answered the round before come first; of the others, which leaders ask which is spread.
+    /// Prefers the voters that confirmed the previous round. The order of the others varies by leader, to spread the
+    /// load.
     fn new(membership: &'m Membership, own: u64, before: &BTreeSet<u64>) -> Self {
         let mut spare: Vec<_> = membership.voter_ids().filter(|voter| *voter != own).collect();
         spare.sort_by_key(|voter| std::cmp::Reverse((!before.contains(voter), *voter < own, *voter)));
@@ -75,7 +76,7 @@ impl<'m> QuorumRound<'m> {
         has_majority(self.membership, |voter| self.follow.contains(&voter))
     }
 
-    /// Who is to be asked now, so that those hoped for are a majority.
+    /// Returns the additional voters to contact so that a majority is possible.
     fn next_asked(&mut self) -> Vec<u64> {
         let mut next = Vec::new();
         while !has_majority(self.membership, |voter| self.hoped.contains(&voter))
@@ -87,13 +88,13 @@ impl<'m> QuorumRound<'m> {
         next
     }
 
-    /// Who is left.
+    /// Returns all voters not yet contacted.
     fn rest(&mut self) -> Vec<u64> {
         self.hoped.extend(&self.spare);
         std::mem::take(&mut self.spare)
     }
 
-    /// Whether those that may still answer are too few, once there is nobody else to ask.
+    /// Returns whether the contacted voters can no longer form a majority.
     fn is_hopeless(&self) -> bool {
         !has_majority(self.membership, |voter| self.hoped.contains(&voter))
     }
@@ -102,14 +103,15 @@ impl<'m> QuorumRound<'m> {
         self.follow.insert(voter);
     }
 
-    /// It does not answer, or its vote is another one: a majority without it says as much.
+    /// Records that a voter failed to respond or has a different vote. A majority without it still suffices.
     fn is_lost(&mut self, voter: u64) {
         self.hoped.remove(&voter);
     }
 }
 
 impl Replica {
-    /// An index with everything acknowledged, or applied anywhere, before the call; None if consensus must tell it.
+    /// Returns an index that covers everything acknowledged or applied anywhere before the call, or `None` to fall back
+    /// to openraft.
     pub(super) async fn confirmed_index(&self) -> Option<u64> {
         let applied = self.view().ok()?.applied()?;
         let index = applied.index.max(self.outbound.told_committed());
@@ -117,7 +119,7 @@ impl Replica {
         let membership = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            // A process that just began finds its vote for itself, and need not have applied what it acknowledged.
+            // A restarted process finds its old vote for itself, but may not have applied all that it acknowledged.
             let leads = metrics.state == ServerState::Leader && metrics.vote.leader_id == vote.leader_id;
             leads.then(|| Arc::clone(&metrics.membership_config))?
         };
@@ -143,7 +145,7 @@ impl Replica {
                 return None;
             }
             let Ok(answer) = timeout_at(others_at.unwrap_or(began + within), asked.next()).await else {
-                // One that is slow does not make the round slow.
+                // Contact the other voters, so that a slow one does not delay the round.
                 others_at.take()?;
                 asked.extend(round.rest().into_iter().filter_map(ask));
                 continue;
@@ -158,17 +160,17 @@ impl Replica {
         Some(index)
     }
 
-    /// How long those asked first are waited for until the others are asked as well.
+    /// Returns how long to wait for the preferred voters before contacting the others.
     fn witnesses_within(&self) -> Duration {
         self.context.timing.heartbeat / 5
     }
 
-    /// How long a round waits for voters: the way to the farthest, and two heartbeats on a busy machine.
+    /// Returns a round's timeout: the longest round trip, plus two heartbeat intervals for a busy machine.
     pub(super) fn votes_within(&self) -> Duration {
         self.context.timing.heartbeat * 2 + self.context.transport.farthest()
     }
 
-    /// A voter's answer: whether its vote is still for the leader that asks.
+    /// Handles a confirmation request: responds whether this voter's vote is still for the requesting leader.
     pub(super) fn confirm(&self, body: &[u8]) -> Result<Bytes, String> {
         let leader = transport::decode_vote_alone(body).map_err(|e| e.to_string())?;
         let follows = self.log.vote().is_some_and(|vote| vote.leader_id == leader.leader_id);

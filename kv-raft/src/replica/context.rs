@@ -1,8 +1,9 @@
-//! What the replicas of a node share.
+//! The resources that all replicas of a node share: log store, data engine, transport, clock, metrics and Raft
+//! settings.
 //!
-//! Invariants: one context per process; the first failure stays and is told to whoever waits for it.
+//! Invariants: there is one context per process; the first fatal error is kept and reported to all waiters.
 //!
-//! Not here: the work done on a schedule (maintenance).
+//! Not here: the periodic tasks (`maintenance`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +21,7 @@ use tokio_util::task::TaskTracker;
 use super::errors::StartError;
 use super::load;
 use super::purge::{self, Surplus};
-use super::{Replica, maintenance, unborn};
+use super::{Replica, maintenance, orphan_logs};
 use crate::clock::{Clock, millis};
 use crate::data_engine::{DataEngine, DataError};
 use crate::failure::Failure;
@@ -30,26 +31,26 @@ use crate::timeline::Timeline;
 use crate::timing::Timing;
 use crate::transport::{Inbound, Transport};
 
-/// Lists of expired keys that a listener may be behind.
+/// The number of batches of expired keys by which a subscriber may lag.
 const EXPIRED_UNREAD: usize = 64;
 
-/// What a context is made of.
+/// The components of a [`RaftContext`].
 pub struct ContextParts {
     /// The logs of all replicas.
     pub log: LogEngine,
     /// The data of all replicas.
     pub data: DataEngine,
-    /// The way to other nodes.
+    /// The transport to other nodes.
     pub transport: Transport,
-    /// Stamps commands.
+    /// The clock that assigns timestamps to commands.
     pub clock: Clock,
-    /// Counts.
+    /// The metrics.
     pub metrics: Arc<RaftMetrics>,
-    /// Times and sizes.
+    /// The timeouts and size limits.
     pub timing: Timing,
 }
 
-/// What the replicas of a node share; clones share it.
+/// The resources that all replicas of a node share. Clones refer to the same context.
 #[derive(Clone)]
 pub struct RaftContext {
     shared: Arc<Shared>,
@@ -66,14 +67,14 @@ pub(super) struct Shared {
     pub(super) cancel: CancellationToken,
     /// One checksum is computed at a time.
     pub(super) checking: tokio::sync::Semaphore,
-    /// Bytes that may be read for it each second.
+    /// The read rate limit of checksums, in bytes per second.
     check_rate: AtomicU64,
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
     replicas: RwLock<BTreeMap<ShardId, Registered>>,
     pub(super) surplus: Surplus,
     /// Bytes that went into the log since the process began.
     log_bytes: AtomicU64,
-    /// That the node took lately.
+    /// The node's recent CPU usage, in cores.
     cores_used: Mutex<f64>,
     failure: Failure,
     /// Set while the disk is so full that followers here take no entries.
@@ -81,20 +82,20 @@ pub(super) struct Shared {
     tasks: TaskTracker,
 }
 
-/// How much the disk of a node still takes.
+/// The level of free space on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Room {
-    /// Nothing to fear.
+    /// There is enough space.
     Plenty,
-    /// The node should lead nothing: its peers are told.
+    /// The node should not lead any shard, and reports this to its peers.
     Low,
-    /// Followers here also refuse entries and snapshots, so that the engines never meet a full disk; heartbeats and votes
-    /// are answered. Leaders send them again and again until there is room.
+    /// Followers also reject entries and snapshots, so that the engines never hit a full disk. Leaders retry until
+    /// there is space. Heartbeats and votes still work.
     None,
 }
 
 impl RaftContext {
-    /// Checks the timing and begins the work that is done for all replicas on a schedule.
+    /// Validates the timing and starts the periodic tasks.
     pub fn new(parts: ContextParts) -> Result<Self, String> {
         parts.timing.check()?;
         let ContextParts { log, data, transport, clock, metrics, timing } = parts;
@@ -157,43 +158,45 @@ impl RaftContext {
         &self.shared.log
     }
 
-    /// Deletes the logs that destructions cut short left behind; one whose replica was not destroyed is refused.
+    /// Deletes the logs that interrupted replica removals left behind. Fails on a log without data whose replica was
+    /// never destroyed.
     pub async fn delete_left_over_logs(&self) -> Result<(), StartError> {
         let (log, data) = (&self.shared.log, &self.shared.data);
         let held: BTreeSet<ShardId> = data.replicas().into_iter().map(|record| record.shard).collect();
         let orphans: BTreeMap<_, _> = log.shards().into_iter().filter(|(shard, _)| !held.contains(shard)).collect();
         let expected = orphan_logs::expected(log, data, &orphans).await?;
         for (shard, replica) in orphans.into_iter().filter(|(shard, _)| !expected.contains(shard)) {
-            // The data of any other replica is there before its log, and its destruction is noted before the log goes.
+            // Except for a split child, a replica's data is created before its log, and its tombstone is written before
+            // the log is deleted.
             if data.tombstone(shard)?.is_none_or(|destroyed| destroyed < replica) {
                 let (folder, data) = (log.dir().to_owned(), data.dir().to_owned());
                 return Err(StartError::DataLost { shard, replica, folder, data });
             }
-            tracing::info!(%shard, %replica, "deleting the log a destroyed replica left behind");
+            tracing::info!(%shard, %replica, "deleting the leftover log of a destroyed replica");
             log.destroy(shard).await?;
         }
         Ok(())
     }
 
-    /// The way to other nodes.
+    /// Returns the transport to other nodes.
     #[must_use]
     pub fn transport(&self) -> &Transport {
         &self.shared.transport
     }
 
-    /// What requests may have waited for lately.
+    /// Returns the recent events that can explain slow requests.
     #[must_use]
     pub fn timeline(&self) -> &Timeline {
         &self.shared.metrics.timeline
     }
 
-    /// Changes how many bytes a second are sent as snapshots, and read by checks that begin from now on.
+    /// Sets the rate limits, in bytes per second, of outgoing snapshots and of future consistency checks.
     pub fn set_rates(&self, snapshots: u64, checks: u64) {
         self.shared.transport.set_snapshot_rate(snapshots);
         self.shared.check_rate.store(checks, Ordering::Relaxed);
     }
 
-    /// Encoded keys that have expired, as the leaders on this node remove them from now on.
+    /// Subscribes to the encoded keys that this node's leaders remove on expiry.
     #[must_use]
     pub fn expired_keys(&self) -> broadcast::Receiver<Arc<[Bytes]>> {
         self.shared.expired_keys.subscribe()
@@ -211,19 +214,19 @@ impl RaftContext {
         self.shared.replicas()
     }
 
-    /// Makes what is applied durable now, so that the log can be purged up to it.
+    /// Flushes the applied data now, so that the logs can be purged.
     pub async fn flush(&self) -> Result<(), String> {
         maintenance::flush_once(&self.shared).await
     }
 
-    /// The cluster's feature level, as far as this node has noted it.
+    /// Returns the feature level that is active on this node.
     #[must_use]
     pub fn level(&self) -> u32 {
         self.shared.data.level()
     }
 
-    /// Takes in the cluster's feature level, and the one that is on its way, which is noted for good first. If this process does
-    /// not know it, that is a failure of the node, which must end.
+    /// Persists the cluster's upcoming feature level `next`, then activates `level`. An unsupported level is fatal for
+    /// the node.
     pub async fn follow_level(&self, level: u32, next: u32) -> Result<(), String> {
         let data = self.shared.data.clone();
         if next > data.noted_level() {
@@ -232,18 +235,18 @@ impl RaftContext {
             noted.map_err(|error| error.to_string()).inspect_err(|why| self.shared.fail(why))?;
         }
         self.shared.data.set_level(level);
-        // Whoever does not know the next one ends as soon as it hears of it.
+        // A node that does not support the next level exits as soon as it learns of it.
         self.shared.transport.set_level(next);
         Ok(())
     }
 
-    /// Whether the disk has room for the entries of other leaders.
+    /// Returns whether the disk has space for entries from other leaders.
     #[must_use]
     pub fn takes_entries(&self) -> bool {
         !self.shared.refuses_entries.load(Ordering::Acquire)
     }
 
-    /// Tells how much the disk still takes; replicas and peers go by it at once.
+    /// Sets the level of free disk space, which takes effect immediately for replicas and peers.
     pub fn set_room(&self, room: Room) {
         self.shared.transport.set_full(room != Room::Plenty);
         self.shared.refuses_entries.store(room == Room::None, Ordering::Release);
@@ -255,26 +258,26 @@ impl RaftContext {
         self.shared.refuses_entries.load(Ordering::Acquire)
     }
 
-    /// Takes in what the replicas did in the time since the last call, and how much processor time the node took for it, if that is
-    /// known: see [`Replica::load`].
+    /// Updates [`Replica::load`] from the work done since the last call, `over` ago, and from the node's CPU time if it
+    /// is known.
     pub fn measure(&self, over: Duration, processor: Option<Duration>) {
         let mut cores_used = self.shared.cores_used.lock();
         *cores_used = load::measure(&self.shared.replicas(), over, processor, *cores_used);
     }
 
-    /// Cores that the node took lately, as an average like those of its replicas.
+    /// Returns the node's CPU usage in cores, as a moving average like that of its replicas.
     #[must_use]
     pub fn cores_used(&self) -> f64 {
         *self.shared.cores_used.lock()
     }
 
-    /// The running replicas that do not sleep: only these can have transactions that go on.
+    /// Returns the running replicas that are not hibernated. Only these can have unresolved transactions.
     #[must_use]
     pub fn awake(&self) -> Vec<Arc<Replica>> {
         self.shared.awake()
     }
 
-    /// Ends the scheduled work; replicas are stopped before, transport and engines after.
+    /// Stops the periodic tasks. Stop the replicas before, and the transport and engines after.
     pub async fn shutdown(&self) {
         self.shared.cancel.cancel();
         self.shared.tasks.close();
@@ -286,7 +289,7 @@ impl RaftContext {
     }
 }
 
-/// A running replica, and whether it sleeps.
+/// A running replica and its hibernation flag.
 struct Registered {
     replica: Weak<Replica>,
     hibernated: Arc<AtomicBool>,
@@ -315,14 +318,14 @@ impl Shared {
         self.replicas.read().values().filter_map(Registered::get).collect()
     }
 
-    /// Those that do not sleep; a sleeping one costs a look at its flag.
+    /// Returns the replicas that are not hibernated. Skipping a hibernated one costs one atomic load.
     pub(super) fn awake(&self) -> Vec<Arc<Replica>> {
         let replicas = self.replicas.read();
         let awake = replicas.values().filter(|registered| !registered.hibernated.load(Ordering::Relaxed));
         awake.filter_map(Registered::get).collect()
     }
 
-    /// False if the shard has a running replica.
+    /// Registers a replica. Returns false if the shard already has a running one.
     pub(super) fn register(&self, replica: &Arc<Replica>) -> bool {
         let free = self.transport.registry().insert(replica.shard(), Arc::clone(replica) as Arc<dyn Inbound>);
         if free {
@@ -341,7 +344,7 @@ impl Shared {
         }
     }
 
-    /// Sticky; the first reason stays. Whoever runs the node tells it, once.
+    /// Records a fatal error. The first reason is kept, and the node reports it once.
     pub(super) fn fail(&self, reason: &str) {
         self.failure.set(reason);
     }
@@ -350,10 +353,10 @@ impl Shared {
         self.failure.reason()
     }
 
-    /// Refuses what a follower would have to write, while there is no room.
+    /// Fails while the disk is too full for a follower to write.
     pub(super) fn check_room(&self) -> Result<(), String> {
         let refuses = self.refuses_entries.load(Ordering::Acquire);
-        if refuses { Err("the disk is full: it takes no entries until there is room".to_owned()) } else { Ok(()) }
+        if refuses { Err("the disk is full: entries are rejected until space is freed".to_owned()) } else { Ok(()) }
     }
 
     pub(super) fn count_log_bytes(&self, bytes: usize) {
@@ -364,34 +367,36 @@ impl Shared {
         self.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// openraft's settings. See the reasons beside each; what is not named keeps its default.
+    /// Returns openraft's configuration. Unlisted settings keep their defaults.
     pub(super) fn raft_config(&self, shard: ShardId, stand: bool) -> Result<Config, String> {
         let timing = &self.timing;
         let config = Config {
             cluster_name: format!("shard {shard}"),
-            // The time limit of an answer to openraft, which would also send heartbeats that seldom: see replica/quorum.
+            // openraft uses this as both the timeout and the interval, so `replica::quorum` sends the heartbeats
+            // instead.
             heartbeat_interval: millis(timing.heartbeat_answer()),
             enable_heartbeat: false,
             election_timeout_min: millis(timing.election_min),
             election_timeout_max: millis(timing.election_max),
             enable_pre_vote: Some(true),
             enable_elect: stand,
-            // Partial partitions would deadlock elections; but see replica/quorum, which knows when a shard slept.
+            // Without probing, a partial partition can block elections. `replica::quorum` does it instead, and allows
+            // for hibernation.
             quorum_loss_probe_interval: None,
             // With applied data that may lag the log, a leader restored without an election serves stale reads.
             enable_leader_restore: Some(false),
-            // Only the flush job says up to where the log may be purged, and only `purge` has it purged.
+            // Only the flush task decides how far the log may be purged, and only `purge` triggers it.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: timing.log_entries_kept,
-            // Stages of the last entries are recorded only by a feature that is not built in; their places are made anyway.
+            // The feature that records stages is not compiled in, but openraft allocates its slots anyway.
             log_stage_capacity: Some(1),
             backoff: "50ms 100ms 200ms ..400ms".to_owned(),
             ..Config::default()
         };
         let mut config = config.validate().map_err(|e| e.to_string())?;
-        // Entries prove as much as heartbeats do. Half, since a heartbeat that came late must not cost the next. Set after the
-        // check, which takes heartbeats to be as far apart as their answers may take.
+        // Appends also serve as heartbeats. Use half the interval, so that a late heartbeat does not suppress the next.
+        // Set it after validation, which mistakes the heartbeat timeout for the interval.
         config.heartbeat_min_interval = Some(millis(timing.heartbeat / 2));
         Ok(config)
     }

@@ -1,12 +1,12 @@
-//! Whether this replica stands for election.
+//! Decides whether this replica campaigns in Raft elections.
 //!
-//! A replica that may not lead (its clock is off, its disk is full) does not stand. But one with a full disk may be the
-//! only one alive that has every acknowledged entry: when nobody else was elected for long it stands after all, brings
-//! the others up to date, and hands leadership over to one that has room.
+//! A replica that is unfit to lead (clock skew, full disk) does not campaign. However, a replica with a full disk may
+//! be the only live one with every acknowledged entry. After a long time without a leader it campaigns anyway, catches
+//! the others up and transfers leadership to a replica with free space.
 //!
-//! Invariants: a quarantined or sleeping replica never stands, nor one whose process only just began.
+//! Invariants: a replica never campaigns while quarantined or hibernated, or right after its process has started.
 //!
-//! Not here: handing leadership over (handover); what makes a node unfit to lead (kv-node, host).
+//! Not here: leader transfer (`leader_transfer`); deciding that a node is unfit (kv-node, `cluster::host`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,25 +16,25 @@ use tokio::time::Instant;
 
 use super::Replica;
 
-/// Longest election timeouts without a living leader after which an unfit replica stands: a fit one would have been
-/// elected several times over.
+/// An unfit replica campaigns after this many maximum election timeouts without a leader. A fit replica would have won
+/// long before.
 const PATIENCE_TIMEOUTS: u32 = 5;
 
-/// What decides whether a replica stands for election, besides its sleep.
+/// The state that, together with hibernation, decides whether a replica campaigns.
 pub(super) struct Candidacy {
     pub(super) may_lead: AtomicBool,
-    /// Held while elections are switched, so that the last word comes from the latest look at the reasons.
+    /// Serializes enabling and disabling elections, so that the last update reflects the latest state.
     switching: Mutex<()>,
     /// When a leader was heard last, in milliseconds since the context began.
     heard: AtomicU64,
-    /// Since when there is no leader, in milliseconds since the context began; 0 while it is.
+    /// When the shard became leaderless, in milliseconds since the context started. 0 while it has a leader.
     pub(super) leaderless: AtomicU64,
-    /// Until then this process grants no votes and stands for none; None if it never gave a lease away.
+    /// The replica neither votes nor campaigns before this time. `None` if no earlier leader lease can be outstanding.
     pub(super) votes_from: Option<Instant>,
 }
 
 impl Candidacy {
-    /// Of a replica that may lead once it votes.
+    /// Creates the state of a replica that may lead as soon as it may vote.
     pub(super) fn new(votes_from: Option<Instant>) -> Self {
         let (heard, leaderless) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { may_lead: AtomicBool::new(true), switching: Mutex::default(), heard, leaderless, votes_from }
@@ -42,7 +42,7 @@ impl Candidacy {
 }
 
 impl Replica {
-    /// Elections are on unless this replica may not lead, sleeps, or its process only just began.
+    /// Enables elections unless the replica may not lead, is hibernated, or its process has just started.
     pub(super) fn set_elections(&self) {
         let _alone = self.candidacy.switching.lock();
         self.raft.runtime_config().elect(self.leads_if_elected() && self.is_able_to_stand());
@@ -59,19 +59,19 @@ impl Replica {
         }
     }
 
-    /// A leader sent something just now.
+    /// Records a message from a leader.
     pub(super) fn heard_leader(&self) {
         self.candidacy.heard.store(self.context.now_ms(), Ordering::Relaxed);
     }
 
-    /// Whether there is a leader: this replica, or one that sends. That its node lives, or that a vote names it, is not
-    /// enough: it may have restarted as a follower.
+    /// Returns whether this replica leads or has recently heard from a leader. A live node or a stored vote is not
+    /// enough, because the leader may have restarted as a follower.
     fn is_led(&self) -> bool {
         let silence = self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed));
         self.is_leader() || u128::from(silence) < (self.context.timing.election_max * 2).as_millis()
     }
 
-    /// Called again and again: lets a replica whose disk is full stand while the shard has had no leader for long.
+    /// Lets a replica with a full disk campaign if the shard has long had no leader. Called periodically.
     pub(super) fn consider_standing(&self) {
         let transport = &self.context.transport;
         let may = !transport.has_room(transport.node()) && !self.is_quarantined() && self.is_able_to_stand();

@@ -1,11 +1,12 @@
-//! One entry, from its leader's hand-over to consensus until it is applied.
+//! Proposes one log entry to openraft, waits until it is applied, and classifies a failure as "not applied" or "outcome
+//! unknown".
 //!
-//! Whether a proposal can still apply, by openraft's own account (0.10.0-alpha.37): `ClientWriteError::ForwardToLeader`
-//! is only sent by `write_entries` before `leader_append_entries`, and for a leader other than expected before
-//! `write_entries` (core/raft_core.rs 659, 1771), so the entry never was in the log; an entry that was in the log and
-//! is truncated or purged below a snapshot gets `LogEntryDiscarded` (2476, 2498), which leaves it open.
+//! The classification relies on openraft 0.10.0-alpha.37. It sends `ClientWriteError::ForwardToLeader` only before
+//! appending: in `write_entries` before `leader_append_entries`, or before `write_entries` for an unexpected leader
+//! (core/raft_core.rs 659, 1771). Such an entry was never in the log. An entry that is truncated, or purged below a
+//! snapshot, gets `LogEntryDiscarded` (2476, 2498), and its outcome is unknown.
 //!
-//! Not here: which commands make an entry (proposals).
+//! Not here: batching commands into entries (`proposals`).
 
 use std::time::Instant;
 
@@ -22,11 +23,11 @@ use crate::timeline::Passage;
 use crate::types::ShardRaft;
 
 impl Replica {
-    /// One entry; as many replies as commands.
+    /// Proposes `commands` as one entry, and returns one reply per command.
     pub(super) async fn propose_entry(&self, commands: &[EncodedCommand]) -> Result<Vec<Reply>, ProposeError> {
         let begun = Instant::now();
         let written = match self.write(commands).await? {
-            // The shard slept, or hears from no majority: a quorum round tells which.
+            // The shard was hibernated or has lost its quorum. A quorum round distinguishes the two.
             Err(ClientWriteError::ForwardToLeader(forward)) if forward.reason == ForwardReason::LeaseExpired => {
                 self.quorum_round().await.map_err(not_confirmed)?;
                 self.write(commands).await?
@@ -45,7 +46,7 @@ impl Replica {
             }
             Err(ClientWriteError::LogEntryDiscarded(_)) => return Err(ProposeError::OutcomeUnknown),
             Err(error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_))) => {
-                tracing::error!(shard = %self.shard, %error, "an answer no proposal of commands can have");
+                tracing::error!(shard = %self.shard, %error, "unexpected Raft error for a proposal");
                 return Err(ProposeError::OutcomeUnknown);
             }
         };
@@ -71,7 +72,7 @@ impl Replica {
         let (responder, committed, completed) = ProgressResponder::new();
         failpoint!("replica.propose");
         if let Err(fatal) = self.raft.client_write_ff(batch, Some(responder)).await {
-            // Consensus had ended before it took the entry.
+            // Raft stopped before it accepted the entry.
             return Err(if self.stopping.is_cancelled() {
                 ProposeError::Stopped
             } else {
@@ -90,12 +91,12 @@ impl Replica {
                 applied: Instant::now(),
             });
         }
-        // The responder is only lost when consensus ends with the entry at hand.
+        // The responder is dropped only if Raft stops while the entry is in flight.
         completed.map_err(|_| ProposeError::OutcomeUnknown)
     }
 }
 
-/// Why a quorum round before a write failed; the write was not handed over.
+/// Converts the error of a quorum round that preceded a write. The write was not proposed.
 pub(super) fn not_confirmed(error: ReadError) -> ProposeError {
     match error {
         ReadError::NotLeader { leader } => ProposeError::NotLeader { leader },

@@ -1,9 +1,10 @@
-//! Why a replica did not do what it was asked.
+//! Errors of a replica's writes, reads, startup and membership changes.
 //!
-//! Invariants: of all errors of a proposal only [`ProposeError::OutcomeUnknown`], and [`ProposeError::TimedOut`] of one
-//! that was proposed, leave open whether it applies; after any other one it never does.
+//! Invariants: a failed proposal may still apply only after [`ProposeError::OutcomeUnknown`], or after
+//! [`ProposeError::TimedOut`] with `proposed` set. After any other error it never applies.
 //!
-//! Not here: refusals of commands, which are replies (command); what a client is told (kv-proto, errors).
+//! Not here: refused commands, which are ordinary replies (`command`); the errors that clients see (kv-proto,
+//! `errors`).
 
 use std::path::PathBuf;
 
@@ -14,64 +15,64 @@ use crate::data_engine::{CreateError, DataError};
 use crate::log_store::LogError;
 use crate::types::LeaderInfo;
 
-/// Why a proposal has no reply.
+/// A failed proposal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another replica leads, or none is known to. Not applied.
-    #[error("this replica does not lead its shard")]
+    /// This replica is not the leader. Not applied.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// This replica leads but hears from no majority. Not applied.
-    #[error("the shard's leader has no majority")]
+    /// This replica is the leader but cannot reach a quorum. Not applied.
+    #[error("the shard's leader cannot reach a quorum")]
     NoQuorum,
-    /// It was handed over, then leadership or the replica was lost: it may apply, now or later, or never.
-    #[error("whether the proposal applies is not known")]
+    /// The command was proposed, and then leadership or the replica was lost. It may or may not apply.
+    #[error("the outcome of the proposal is unknown")]
     OutcomeUnknown,
-    /// Its caller's time ran out.
+    /// The caller's deadline passed.
     #[error("the deadline passed {}", if *.proposed { "after it was proposed" } else { "before it was proposed" })]
     TimedOut {
-        /// Whether it was handed over before, so that it may apply; otherwise it never does.
+        /// Whether the command was already proposed and so may apply. Otherwise it never does.
         proposed: bool,
     },
-    /// Too much waits already. Not applied.
+    /// A queue is full. Not applied.
     #[error("{queue} is full")]
     Overloaded {
-        /// Which queue.
+        /// The queue's name.
         queue: &'static str,
     },
-    /// The replica stops. Not applied.
-    #[error("the replica stops")]
+    /// The replica is stopping. Not applied.
+    #[error("the replica is stopping")]
     Stopped,
     /// Consensus or storage of this replica failed; the process ends. Not applied.
     #[error("the replica failed: {0}")]
     Fatal(String),
 }
 
-/// Why a read has no view.
+/// A failed read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Another replica leads, or none is known to.
-    #[error("this replica does not lead its shard")]
+    /// This replica is not the leader.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// This replica leads but hears from no majority.
-    #[error("the shard's leader has no majority")]
+    /// This replica is the leader but cannot reach a quorum.
+    #[error("the shard's leader cannot reach a quorum")]
     NoQuorum,
-    /// The timestamp lies further ahead than clocks may differ.
+    /// The timestamp is further ahead than the permitted clock offset.
     #[error(transparent)]
     TooFarAhead(#[from] TooFarAhead),
-    /// Too many reads wait already.
+    /// Too many reads are waiting.
     #[error("{queue} is full")]
     Overloaded {
-        /// Which queue.
+        /// The queue's name.
         queue: &'static str,
     },
-    /// The replica stops.
-    #[error("the replica stops")]
+    /// The replica is stopping.
+    #[error("the replica is stopping")]
     Stopped,
     /// Consensus or storage of this replica failed; the process ends.
     #[error("the replica failed: {0}")]
@@ -79,7 +80,8 @@ pub enum ReadError {
 }
 
 impl From<ProposeError> for ReadError {
-    /// For the barrier that a snapshot read may propose: it writes nothing, so its outcome does not matter.
+    /// Converts the error of the no-op that a snapshot read may propose. It writes nothing, so its outcome is
+    /// irrelevant.
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { leader } => Self::NotLeader { leader },
@@ -92,10 +94,10 @@ impl From<ProposeError> for ReadError {
     }
 }
 
-/// Why a replica does not start.
+/// A failure to start a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// It runs already.
+    /// The replica is already running.
     #[error("shard {0} has a running replica on this node")]
     Running(ShardId),
     /// This node holds another replica of the shard.
@@ -103,12 +105,12 @@ pub enum StartError {
     OtherReplica {
         /// The shard.
         shard: ShardId,
-        /// What is held.
+        /// The replica on this node.
         held: ReplicaId,
-        /// What was to start.
+        /// The requested replica.
         asked: ReplicaId,
     },
-    /// It cannot be created.
+    /// The replica cannot be created.
     #[error("the replica cannot be created")]
     Create(#[from] CreateError),
     /// Its data cannot be read.
@@ -117,28 +119,29 @@ pub enum StartError {
     /// Its log cannot be read.
     #[error("the replica's log cannot be read")]
     Log(#[from] LogError),
-    /// The node holds data of the replica that came through a log, but not that log: votes and entries it
-    /// acknowledged are lost, and with a new log it could vote twice in a term. Nothing was changed.
+    /// The replica has applied data but its log is missing. Its votes and acknowledged entries are lost, and with a new
+    /// log it could vote twice in a term. Nothing was changed.
     #[error(
-        "replica {replica} of shard {shard} has data, but its log is not in folder {}, which holds {}",
+        "replica {replica} of shard {shard} has data, but its log is not in directory {}, which holds {}",
         .folder.display(),
-        .found.map_or_else(|| "none of this shard".to_owned(), |found| format!("that of replica {found}"))
+        .found.map_or_else(|| "no log of this shard".to_owned(), |found| format!("the log of replica {found}"))
     )]
     LogLost {
         /// The shard.
         shard: ShardId,
         /// The replica.
         replica: ReplicaId,
-        /// Of the logs.
+        /// The log directory.
         folder: PathBuf,
-        /// Whose log of the shard lies there.
+        /// The replica whose log of this shard is in the directory.
         found: Option<ReplicaId>,
     },
-    /// The node holds a log of a replica whose data is not there although it was never destroyed: what it acknowledged may
-    /// be in that log alone. Nothing was changed.
+    /// The replica has a log but no data, although it was never destroyed. Acknowledged writes may exist only in that
+    /// log. Nothing was changed.
     #[error(
-        "folder {} holds a log of replica {replica} of shard {shard}, but data folder {} not its data, which was never \
-         destroyed: the data was removed, or its MANIFEST file is cut",
+        "directory {} holds a log of replica {replica} of shard {shard}, but its data is missing from data \
+         directory {}: the replica was never destroyed, so the data was removed or its MANIFEST file is \
+         truncated",
         .folder.display(),
         .data.display()
     )]
@@ -147,36 +150,36 @@ pub enum StartError {
         shard: ShardId,
         /// The replica.
         replica: ReplicaId,
-        /// Of the logs.
+        /// The log directory.
         folder: PathBuf,
-        /// Of the data.
+        /// The data directory.
         data: PathBuf,
     },
-    /// The timing contradicts itself, or consensus refuses what the log and the data say together.
-    #[error("consensus does not start: {0}")]
+    /// The timing is invalid, or openraft rejects the combination of log and data.
+    #[error("cannot start Raft: {0}")]
     Consensus(String),
 }
 
-/// Why a step on the membership was not taken, or not finished.
+/// A failed or unfinished membership change, leader transfer, split or merge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Another replica leads, or none is known to. Nothing changed.
-    #[error("this replica does not lead its shard")]
+    /// This replica is not the leader. Nothing changed.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// This replica leads but hears from no majority. Nothing changed.
-    #[error("the shard's leader has no majority")]
+    /// This replica is the leader but cannot reach a quorum. Nothing changed.
+    #[error("the shard's leader cannot reach a quorum")]
     NoQuorum,
-    /// Another step is under way. Nothing changed.
-    #[error("another change of the shard's membership is under way")]
+    /// Another change is in progress. Nothing changed.
+    #[error("another membership change of the shard is in progress")]
     Busy,
-    /// The step does not fit the membership as it is. Nothing changed.
+    /// The change is invalid in the current state. Nothing changed.
     #[error("{0}")]
     Refused(String),
-    /// The replica's node was not heard of lately. Nothing changed.
-    #[error("node {node} of replica {replica} does not answer")]
+    /// The replica's node is unreachable. Nothing changed.
+    #[error("node {node} of replica {replica} is unreachable")]
     NotAlive {
         /// The replica.
         replica: ReplicaId,
@@ -191,10 +194,10 @@ pub enum MembershipError {
         /// Entries behind the leader.
         lag: u64,
     },
-    /// It was begun, then leadership was lost or time ran out: look at the membership and ask again.
-    #[error("whether the change happens is not known")]
+    /// The change started, and then leadership was lost or it timed out. Check the membership and retry.
+    #[error("the outcome of the change is unknown")]
     OutcomeUnknown,
-    /// The replica stops, or failed.
-    #[error("the replica does not run")]
+    /// The replica is stopping or has failed.
+    #[error("the replica is not running")]
     Stopped,
 }

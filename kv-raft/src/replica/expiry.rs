@@ -1,11 +1,12 @@
-//! Keys that have expired: the leader has them removed through the log, many at once, so that replicas stay equal.
+//! Deletes expired keys. The leader proposes the deletions in batches through the Raft log, so replicas stay identical.
 //!
-//! A key is gone as soon as the log has reached its time, whether it was removed or not. If only the leader's clock has, a read
-//! that came upon the key has the log catch up first: the next leader's clock may be behind, and the key must not come back.
+//! A key is invisible once the shard's commit timestamp reaches its expiry, even before it is deleted. If only the
+//! leader's clock has reached it, a read that finds the key first commits a no-op. Otherwise the key could reappear
+//! under a new leader with a slower clock.
 //!
-//! Invariants: one command at a time for each shard; nothing is looked for before its time has come.
+//! Invariants: each shard has one deletion command in flight at most; no scan runs before a key is due.
 //!
-//! Not here: what a command finds of such keys (state machine, decide); where they are marked (data engine, expired).
+//! Not here: how commands treat expired keys (`state_machine::decide`); the expiry index (`data_engine::expired`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,10 +18,10 @@ use super::{ProposeError, ReadError, Replica};
 use crate::blocking::spawn_blocking;
 use crate::command::{Command, EncodedCommand, Operation};
 
-/// Keys that one command removes: others wait for it to be applied.
+/// The maximum keys per deletion command, because other writes wait while it is applied.
 const KEYS_AT_ONCE: usize = 512;
 
-/// Keys that one look finds: it has all that is applied written out before.
+/// The maximum keys per scan. Each scan first drains the write buffer.
 const KEYS_FOUND: usize = 4096;
 
 impl Replica {
@@ -39,7 +40,7 @@ impl Replica {
         self.removes_expired.store(false, Ordering::Release);
     }
 
-    /// Whether there may be more. What fails is tried again at the next look, by whoever leads then.
+    /// Removes one batch, and returns whether there may be more. After a failure, the leader retries at its next poll.
     async fn remove_some(&self) -> Result<bool, ProposeError> {
         let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.stamp()?);
         let is_heard = self.context.expired_keys.receiver_count() > 0;
@@ -56,24 +57,24 @@ impl Replica {
         if !ended.is_empty() {
             let _ = self.context.expired_keys.send(ended);
         }
-        // Those that a transaction goes by stay until it has ended.
+        // Keys that a transaction has locked stay until it is resolved.
         Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
     }
 
-    /// Has keys removed whose time is over, many at once.
+    /// Proposes the deletions in commands of `per_command` operations.
     pub(super) async fn collect(&self, operations: &[Operation<'_>], per_command: usize) -> Result<(), ProposeError> {
         for operations in operations.chunks(per_command) {
             let begun = Instant::now();
             let command = Command { session: None, conditions: Vec::new(), operations: operations.to_vec() };
             self.propose(EncodedCommand::new(&command)).await?;
             self.context.metrics.expired.inc_by(operations.len() as u64);
-            // Some of the time is for others.
+            // Leave capacity for other writes.
             sleep(begun.elapsed() / 4).await;
         }
         Ok(())
     }
 
-    /// Has the log reach a time that this leader's clock has reached.
+    /// Advances the shard's commit timestamp to `at`, which this leader's clock must have reached.
     pub async fn reach(&self, at: Timestamp) -> Result<(), ReadError> {
         if self.view()?.last_commit() < at {
             self.propose_nothing().await?;
@@ -81,7 +82,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Has the log's time come to what this leader's clock shows.
+    /// Commits a no-op, which advances the commit timestamp to this leader's clock.
     pub(super) async fn propose_nothing(&self) -> Result<(), ProposeError> {
         let nothing = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
         self.propose(EncodedCommand::new(&nothing)).await.map(drop)

@@ -1,18 +1,18 @@
-//! Hibernation: a shard with nothing to do stops its timers, by agreement of all its replicas.
+//! Hibernation: the replicas of an idle shard agree to stop their Raft heartbeats and election timers.
 //!
-//! The leader of an idle shard, whose followers have all it has, stops its heartbeats, waits until the last of them
-//! has passed, and asks every other replica to sleep. A follower agrees if it follows that leader in that term and its
-//! log ends, applied, where the leader's does. If all agree, the leader sleeps too; if one does not, the leader goes on
-//! and its next heartbeat wakes the others. Replicas on nodes that are away are not asked, as long as the others are a
-//! majority. While a shard sleeps the hellos between nodes stand in for its heartbeats: when the leader's node is lost, or
-//! comes back as another process, the followers wake and elect; when a follower's node comes, or comes back as another
-//! process, the leader wakes.
+//! When the shard is idle and its followers are up to date, the leader stops its heartbeats, waits for the last to
+//! arrive, and asks the other replicas to hibernate. A follower agrees if it has the same leader and term, and has
+//! applied the same last entry. If all agree, the leader hibernates too. Otherwise its next heartbeat wakes them.
+//! Replicas on unreachable nodes are skipped if the others form a majority.
 //!
-//! Invariants: sleep is never needed for safety: a replica that sleeps alone only fails to call elections, and any
-//! request or message of consensus wakes it. A request, or a node, that comes while sleep is agreed on is never slept
-//! over: each side first writes its own mark, then reads the other's.
+//! Heartbeats between nodes then replace the shard's own. If the leader's node fails or restarts, the followers wake
+//! and hold an election. If a follower's node returns or restarts, the leader wakes.
 //!
-//! Not here: when nodes count as alive (transport, peers); who asks for sleep and when (maintenance).
+//! Invariants: safety never depends on hibernation, because a hibernated replica only refrains from campaigning, and
+//! any request or Raft message wakes it. A request or node that arrives during the agreement is never missed, because
+//! each side sets its own flag before it reads the other's.
+//!
+//! Not here: node liveness (`transport::peers`); the timer that triggers hibernation (`maintenance`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,10 +32,10 @@ use super::quorum::has_majority;
 use crate::transport::{self, Alive, CallError, Hibernate};
 use crate::types::Role;
 
-/// What a sleeping replica must know: of which incarnation the nodes were when it fell asleep.
+/// A hibernated replica's role, with the process incarnations of the nodes that it monitors.
 #[derive(Clone, Debug)]
 enum Asleep {
-    /// The nodes of its followers; None while away.
+    /// The followers' nodes, with `None` for unreachable ones.
     Leads(Arc<[(NodeId, Option<u64>)]>),
     Follows {
         leader_node: NodeId,
@@ -43,19 +43,19 @@ enum Asleep {
     },
 }
 
-/// Whether a replica sleeps, and when it was needed last.
+/// A replica's hibernation state and time of last use.
 pub(super) struct Sleep {
     /// Milliseconds since the context began.
     last_used: AtomicU64,
-    /// Mirrors whether `asleep` is Some, for the way of every request and for looks at all replicas.
+    /// Mirrors whether `asleep` is `Some`, for lock-free checks by requests and periodic tasks.
     hibernated: Arc<AtomicBool>,
     asleep: Mutex<Option<Asleep>>,
-    /// A hibernation is being agreed.
+    /// Whether the leader is negotiating hibernation.
     dozing: AtomicBool,
 }
 
 impl Sleep {
-    /// Awake, and in use now.
+    /// Creates the state of an awake replica that was last used at `now_ms`.
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             last_used: AtomicU64::new(now_ms),
@@ -65,45 +65,45 @@ impl Sleep {
         }
     }
 
-    /// Whether the replica sleeps, for who looks at many.
+    /// Returns the shared hibernation flag, for tasks that scan many replicas.
     pub(super) fn hibernated(&self) -> &Arc<AtomicBool> {
         &self.hibernated
     }
 
-    /// Whether the replica is about to sleep, and sends no heartbeats.
+    /// Returns whether the leader is negotiating hibernation, and so sends no heartbeats.
     pub(super) fn is_dozing(&self) -> bool {
         self.dozing.load(Ordering::Acquire)
     }
 }
 
-/// A shard that could sleep.
+/// The plan for hibernating an idle shard.
 struct Quiet {
     proposal: Hibernate,
-    /// Who has to agree.
+    /// The replicas that must agree.
     here: Vec<(u64, NodeId)>,
     /// As in [`Asleep::Leads`].
     nodes: Arc<[(NodeId, Option<u64>)]>,
 }
 
 impl Replica {
-    /// Whether it sleeps.
+    /// Returns whether the replica is hibernated.
     #[must_use]
     pub fn is_hibernated(&self) -> bool {
         self.sleep.hibernated.load(Ordering::SeqCst)
     }
 
-    /// A request or a busy leader: not idle, and awake.
+    /// Resets the idle timer and wakes the replica.
     pub(super) fn touch_and_wake(&self) {
         self.touch();
         self.wake();
     }
 
-    /// Not idle.
+    /// Resets the idle timer.
     pub(super) fn touch(&self) {
         self.sleep.last_used.store(self.context.now_ms(), Ordering::SeqCst);
     }
 
-    /// Wakes this replica if it sleeps; true if it did.
+    /// Wakes the replica. Returns whether it was hibernated.
     pub(super) fn wake(&self) -> bool {
         if !self.is_hibernated() {
             return false;
@@ -111,7 +111,7 @@ impl Replica {
         let slept = {
             let mut slot = self.sleep.asleep.lock();
             let Some(slept) = slot.take() else { return false };
-            // All of it under the lock: it must not mix with falling asleep again.
+            // Hold the lock throughout, so that waking cannot interleave with hibernating again.
             self.begins_to_ask();
             self.sleep.hibernated.store(false, Ordering::SeqCst);
             self.touch();
@@ -119,12 +119,12 @@ impl Replica {
             slept
         };
         self.context.metrics.wakes.inc();
-        tracing::debug!(shard = %self.shard, replica = %self.replica, ?slept, "woke");
+        tracing::debug!(shard = %self.shard, replica = %self.replica, ?slept, "replica woke from hibernation");
         if let Asleep::Leads(_) = slept
             && let Some(replica) = self.arc()
         {
             self.tasks.spawn(async move {
-                // Fails only for a replica that stops.
+                // Fails only if the replica is stopping.
                 let _ = replica.raft.trigger().heartbeat().await;
             });
         }
@@ -136,7 +136,7 @@ impl Replica {
         self.set_elections();
     }
 
-    /// Marks it asleep, unless it was used since; true if it sleeps.
+    /// Hibernates the replica unless it was used after `used_before`. Returns whether it hibernated.
     fn sleep(&self, asleep: Asleep, used_before: u64) -> bool {
         let mut slot = self.sleep.asleep.lock();
         self.sleep.hibernated.store(true, Ordering::SeqCst);
@@ -151,7 +151,7 @@ impl Replica {
         true
     }
 
-    /// Begins to put the shard to sleep if this replica leads it and all has been quiet for this long.
+    /// Starts hibernating the shard if this replica leads it and it has been idle for `after`.
     pub(super) fn consider_sleep(&self, after: Duration) {
         if self.is_hibernated() || !self.is_leader() || !self.is_idle_for(after) || self.quiet().is_none() {
             return;
@@ -174,42 +174,42 @@ impl Replica {
         self.sleep.dozing.store(false, Ordering::Release);
         if agreed == Some(true) {
             self.context.metrics.hibernations.inc();
-            tracing::debug!(shard = %self.shard, "shard sleeps");
+            tracing::debug!(shard = %self.shard, "shard hibernated");
         } else if agreed == Some(false) {
             self.begins_to_ask();
             self.resume();
-            // Whoever agreed already wakes by this; it fails only for a replica that stops.
+            // Wake the followers that already agreed. This fails only if the replica is stopping.
             let _ = self.raft.trigger().heartbeat().await;
-            // Not again at the next look.
+            // Do not retry at the next poll.
             self.touch();
         }
     }
 
     async fn ask_all_to_sleep(&self) -> bool {
         let used_before = self.sleep.last_used.load(Ordering::SeqCst);
-        // While it dozes it sends no heartbeats; the last has passed when the others are asked.
+        // Heartbeats have stopped. Wait for the last to arrive, or it would wake a follower again.
         tokio::time::sleep(self.context.timing.heartbeat + self.context.transport.farthest()).await;
         let Some(Quiet { proposal, here, nodes }) = self.quiet() else { return false };
         let body = transport::encode_hibernate(&proposal);
-        // The others must not call elections while one of them does not answer.
+        // Time out before the other followers would start an election.
         let within = self.votes_within();
         let asked = here.into_iter().map(|(replica, node)| {
             let answer = self.send(node, replica, FrameKind::Hibernate, body.clone(), within);
             async move { answer.await.is_ok_and(|answer| transport::decode_agreement(&answer).unwrap_or(false)) }
         });
-        // The first that does not agree ends it.
+        // Stop at the first refusal.
         let all = asked.collect::<FuturesUnordered<_>>().all(future::ready).await;
         if !all || !self.sleep(Asleep::Leads(Arc::clone(&nodes)), used_before) {
             return false;
         }
-        // What came before this leader slept has woken nobody.
+        // A node that returned before this point did not wake the leader.
         if have_come(&nodes, &self.context.transport.watch_alive().borrow()) {
             self.wake();
         }
         true
     }
 
-    /// None unless this replica leads, a majority answers it and is on living nodes, and all of those have all there is.
+    /// Returns a plan if this replica leads, a majority is live and responding, and all live followers are up to date.
     fn quiet(&self) -> Option<Quiet> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -220,7 +220,7 @@ impl Replica {
             && status.applied == status.last
             && status.followers.len() + 1 == status.voters.len() + status.learners.len()
             && self.since_answer(&metrics).is_none_or(|since| since < self.round_within());
-        // As it is published, so that whatever comes after this is published too.
+        // Use the published liveness, so that any later change triggers a notification.
         let alive = self.context.transport.watch_alive();
         let alive = alive.borrow();
         let here = || status.followers.iter().filter(|follower| alive.contains_key(&follower.node));
@@ -239,7 +239,7 @@ impl Replica {
         })
     }
 
-    /// A follower's answer to its leader.
+    /// Handles the leader's request to hibernate.
     pub(super) fn fall_asleep(&self, leader_node: NodeId, body: &[u8]) -> Result<Bytes, String> {
         let proposal = transport::decode_hibernate(body).map_err(|e| e.to_string())?;
         let used_before = self.sleep.last_used.load(Ordering::SeqCst);
@@ -258,7 +258,7 @@ impl Replica {
         Ok(transport::encode_agreement(agreed))
     }
 
-    /// Whether it sleeps as or under a leader whose node is alive.
+    /// Returns whether the replica is hibernated and its leader's node is alive.
     pub(super) fn sleeps_under_living_leader(&self) -> bool {
         match &*self.sleep.asleep.lock() {
             None => false,
@@ -267,21 +267,20 @@ impl Replica {
         }
     }
 
-    /// Tells the leader that the shard sleeps no more.
+    /// Asks the leader to wake.
     pub(super) fn wake_leader(&self) {
         let Some(leader) = self.leader().filter(|leader| leader.replica != self.replica) else { return };
         let within = self.context.timing.election_min;
         let told = self.send(leader.node, leader.replica.0, FrameKind::Wake, Bytes::new(), within);
         self.tasks.spawn(async move {
             if let Err(error) = told.await {
-                tracing::debug!(%error, "the leader was not woken");
+                tracing::debug!(%error, "cannot wake the leader");
             }
         });
     }
 
-    /// Wakes a leader that sleeps and one of whose followers' nodes came, and a follower that sleeps under a leader whose
-    /// node is lost or began anew. Of such followers one wakes at once, the others later, if it has not woken them by then:
-    /// so they do not split the votes.
+    /// Wakes a hibernated leader when a follower's node returns, and a hibernated follower when its leader's node fails
+    /// or restarts. Followers wake at staggered times, to avoid a split vote.
     pub(super) fn nodes_changed(&self, alive: &Alive) {
         if !self.is_hibernated() {
             return;
@@ -311,7 +310,7 @@ impl Replica {
         });
     }
 
-    /// How many voters on other living nodes come before this one.
+    /// Returns the number of voters with a lower id on live nodes other than `lost`.
     fn rank_without(&self, lost: NodeId) -> u32 {
         let status = self.standing();
         let before = status
@@ -344,7 +343,7 @@ impl Replica {
     }
 }
 
-/// Whether one that was away is there, or is there anew.
+/// Returns whether any of `nodes` has become reachable or has restarted.
 fn have_come(nodes: &[(NodeId, Option<u64>)], alive: &Alive) -> bool {
     nodes.iter().any(|(node, incarnation)| alive.get(node).is_some_and(|now| Some(*now) != *incarnation))
 }

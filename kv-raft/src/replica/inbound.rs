@@ -1,10 +1,10 @@
-//! Messages of other replicas to this one.
+//! Handles the messages that a replica receives from the other replicas of its shard.
 //!
-//! Invariants: any message of consensus wakes a sleeping replica (a question about its vote does not); within an election
-//! timeout of its process's start a replica grants no vote, because its former self may have given the leader a lease that
-//! still runs; without room on the disk nothing is taken that has to be written, but for votes.
+//! Invariants: any Raft message wakes a hibernated replica, but a leadership confirmation for a read does not; a
+//! replica grants no vote for one election timeout after its process starts, because the previous process may have
+//! granted a leader lease; with a full disk, it persists nothing but votes.
 //!
-//! Not here: decoding (transport, messages); what Raft answers (openraft).
+//! Not here: decoding (`transport::messages`); the Raft protocol (openraft).
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl Inbound for Replica {
             FrameKind::Checked => async move { self.checked(from.replica, &body) }.boxed(),
             FrameKind::ReadIndex => async move { self.tell_index(from.replica).await }.boxed(),
             FrameKind::Confirm => futures::future::ready(self.confirm(&body)).boxed(),
-            FrameKind::Unspecified => async { Err("a frame of no known kind".to_owned()) }.boxed(),
+            FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
         }
     }
 
@@ -101,8 +101,8 @@ impl Replica {
     async fn vote(&self, body: &[u8], pre_vote: bool) -> Result<Bytes, String> {
         let request: VoteRequest<ShardRaft> = transport::decode_vote_request(body).map_err(|e| e.to_string())?;
         let too_early = self.candidacy.votes_from.is_some_and(|from| Instant::now() < from);
-        // The leader of a sleeping shard sends no heartbeats, but its node lives: nobody need replace it. Nor one that has
-        // just begun to ask, whose lease nobody renewed while it slept.
+        // A hibernated leader sends no heartbeats, but needs no replacement while its node is alive. Neither does a
+        // leader that has just woken and has not yet renewed its lease.
         let asks_again = self.is_leader() && self.asks_for() < self.context.timing.election_max;
         let leader_lives = pre_vote && (self.sleeps_under_living_leader() || asks_again);
         if self.wake() {
@@ -122,8 +122,8 @@ impl Replica {
 
     async fn transferred(&self, body: &[u8]) -> Result<Bytes, String> {
         let request = transport::decode_transfer(body).map_err(|e| e.to_string())?;
-        // Also one that may not lead takes over and hands on: a leader that left the group asks by openraft's own transfer,
-        // and does not go on if it is refused.
+        // Even an unfit replica accepts, and then transfers leadership again. A leader that has left the group uses
+        // openraft's own transfer, which does not recover from a refusal.
         self.wake();
         let response = self.raft.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;
         Ok(transport::encode_transferred(&response))

@@ -1,13 +1,13 @@
-//! Handing leadership to another voter.
+//! Transfers Raft leadership to another voter.
 //!
-//! A leader that is told by openraft to transfer takes no more writes in its term, whether or not the other one takes over. So
-//! openraft is not told: proposals wait, those in flight are finished, and the successor alone is asked to stand for election,
-//! which voters grant whatever lease they gave. If nothing came of it in time, proposals go on in the same term.
+//! With openraft's own transfer, a leader accepts no more writes in its term even if the transfer fails. This module
+//! instead pauses proposals, waits for those in flight, and asks only the successor to campaign. Voters grant that vote
+//! despite the leader lease. If the transfer times out, proposals resume in the same term.
 //!
-//! Invariants: proposals wait no longer than [`Replica::handover_within`]; from when a successor is asked on, the lease of this
-//! term serves no read, unless the successor refused: it may be elected late.
+//! Invariants: proposals pause for at most [`Replica::handover_within`]; once a successor has been asked, this term's
+//! lease serves no reads unless the successor refused, because it may be elected late.
 //!
-//! Not here: who should lead (kv-node, host and controller); standing for election (elections).
+//! Not here: choosing leaders (kv-node, `cluster`); campaigning (`elections`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,23 +23,23 @@ use crate::failpoint;
 use crate::transport::{self, CallError};
 use crate::types::Vote;
 
-/// A replica this far behind may become leader: the handover waits for it, and writes wait for the handover.
+/// The maximum lag of a successor, in entries. Writes wait while it catches up.
 const HANDOVER_LAG_MAX: u64 = 256;
 
-/// A way that was measured to be longer was a node that stood still.
+/// The cap on the measured round trip. A longer one means that a node had stalled.
 const FARTHEST: Duration = Duration::from_secs(1);
 
-/// What a leader remembers of handing over.
+/// A leader's transfer state.
 #[derive(Default)]
 pub(super) struct Handover {
-    /// A task hands leadership over.
+    /// Whether a task is transferring leadership away.
     stepping_aside: AtomicBool,
-    /// Another replica was asked to take over in this term: it may be elected whatever lease this leader has.
+    /// Whether a successor was asked to campaign in this term, which invalidates the leader lease.
     pub(super) lease_given_up: AtomicBool,
 }
 
 impl Replica {
-    /// Hands leadership to a voter and waits until it leads. If it does not take over this leader goes on.
+    /// Transfers leadership to a voter and waits until it leads. If it does not take over, this replica keeps leading.
     pub async fn transfer_leader(&self, to: ReplicaId) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let status = self.confirmed_status().await?;
@@ -48,7 +48,7 @@ impl Replica {
         }
         let voter = status.voters.iter().find(|(voter, _)| *voter == to);
         let Some((_, node)) = voter.copied() else {
-            return Err(MembershipError::Refused(format!("replica {to} is no voter")));
+            return Err(MembershipError::Refused(format!("replica {to} is not a voter")));
         };
         self.check_target(&status, to, HANDOVER_LAG_MAX)?;
         let transport = &self.context.transport;
@@ -58,17 +58,17 @@ impl Replica {
         if transport.is_clock_off(node) {
             return Err(MembershipError::Refused(format!("the clock of node {node} is far from the leader's")));
         }
-        tracing::info!(shard = %self.shard, %to, "handing leadership over");
+        tracing::info!(shard = %self.shard, %to, "transferring leadership");
         failpoint!("membership.transfer_leader");
         let handed_over = timeout(self.handover_within(), self.hand_over(to, node));
         let result = self.without_proposals(handed_over).await.unwrap_or(Err(MembershipError::OutcomeUnknown));
         if let Err(error) = &result {
-            tracing::info!(shard = %self.shard, %to, %error, leads = self.is_leader(), "leadership was not handed over");
+            tracing::info!(shard = %self.shard, %to, %error, leads = self.is_leader(), "leader transfer failed");
         }
         result
     }
 
-    /// How long writes wait for a handover: time for entries in flight, for the successor's disk and for an election.
+    /// Returns the transfer timeout, which covers the entries in flight, the successor's fsync and an election.
     fn handover_within(&self) -> Duration {
         (self.context.timing.election_max + self.context.transport.farthest().min(FARTHEST)) * 2
     }
@@ -90,14 +90,14 @@ impl Replica {
             Ok(Ok(Ok(()))) => None,
             Ok(Ok(Err(refusal))) => Some(refusal.to_string()),
             Err(refusal @ (CallError::Refused { .. } | CallError::QueueFull(_))) => Some(refusal.to_string()),
-            // It may have been asked.
+            // The successor may have received the request.
             Ok(Err(_)) | Err(CallError::Unreachable { .. } | CallError::Timeout { .. }) => {
                 return Err(MembershipError::OutcomeUnknown);
             }
         };
         if let Some(refusal) = refusal {
             self.handover.lease_given_up.store(given_up_before, Ordering::SeqCst);
-            return Err(MembershipError::Refused(format!("replica {to} does not take over: {refusal}")));
+            return Err(MembershipError::Refused(format!("replica {to} refused the leader transfer: {refusal}")));
         }
         let passed = leader.wait_for(|leader| leader.is_some_and(|leader| leader != own));
         match passed.await {
@@ -107,8 +107,8 @@ impl Replica {
         }
     }
 
-    /// The voter best placed to lead next: alive, with room on its disk and a clock that is not off, and furthest; None if
-    /// there is none, or this replica does not lead.
+    /// Returns the most up-to-date live voter that has disk space and no clock skew. Returns `None` if there is none,
+    /// or if this replica is not the leader.
     #[must_use]
     pub fn best_successor(&self) -> Option<ReplicaId> {
         let status = self.standing();
@@ -122,19 +122,19 @@ impl Replica {
         fit.max_by_key(|follower| (follower.matched, std::cmp::Reverse(follower.replica))).map(|best| best.replica)
     }
 
-    /// Hands leadership to whoever may have it, until this replica does not lead or may lead again.
+    /// Keeps trying to transfer leadership while this replica leads although it may not.
     pub(super) async fn step_aside(self: Arc<Self>) {
         let is_due = || self.is_leader() && !self.leads_if_elected();
-        // One task at a time; looks again after the flag is down, since what came before found it up.
+        // Only one task runs. Check again after clearing the flag, because a task that found it set has exited.
         while is_due() && !self.handover.stepping_aside.swap(true, Ordering::AcqRel) {
-            // Pauses first: among replicas of which none may lead, leadership would go round without a rest.
+            // Wait first. If no replica may lead, leadership would otherwise circulate without a pause.
             let pause = tokio::time::sleep(self.context.timing.election_max);
             let stopped = self.stopping.run_until_cancelled(pause).await.is_none();
             if !stopped
                 && is_due()
                 && let Some(to) = self.best_successor()
             {
-                // What became of it is logged, and looked at next.
+                // The result is logged, and the loop checks it.
                 let _ = self.transfer_leader(to).await;
             }
             self.handover.stepping_aside.store(false, Ordering::Release);

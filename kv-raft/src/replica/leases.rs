@@ -1,11 +1,12 @@
-//! Leases that were not renewed in time, and keys that lived as long as them: the leader has them deleted through the log.
+//! Expires client leases: the leader deletes unrenewed leases and their attached keys through the Raft log.
 //!
-//! A lease's time is that of the shard's session clock, which an entry moves by ten seconds at most. So an outage ends no lease whose owner comes back, nor does
-//! a new leader give anybody much more time: only enough to be renewed. While there are leases the leader sees to it that entries come often enough.
+//! Leases run on the shard's session clock, which each log entry advances by at most ten seconds. An outage therefore
+//! does not expire the lease of an owner that returns, and a new leader adds only enough time for a renewal. While
+//! leases exist, the leader proposes no-ops to keep that clock running.
 //!
-//! Invariants: a lease ends only by an entry of the log that comes after all renewals which the shard has taken.
+//! Invariants: a lease ends only through a log entry that follows all accepted renewals.
 //!
-//! Not here: which keys those are (data engine, leased); whether a lease of another shard has ended (kv-node, serve).
+//! Not here: the index of attached keys (`data_engine::leased`); checking leases of other shards (kv-node, `serve`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use super::{ProposeError, Replica};
 use crate::blocking::spawn_blocking;
 use crate::command::{LEASED, Operation};
 
-/// While there are leases an entry comes after so many milliseconds: the session clock does not count more than ten seconds.
+/// The maximum interval between entries while leases exist. The session clock counts at most ten seconds per entry.
 const TICK_MS: u64 = 8_000;
 
-/// A new leader ends no lease before this: owners may not have reached anybody for a while.
+/// A new leader expires no lease for this long, because owners may have been unable to renew.
 const RENEWED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The most keys that one command deletes: 100,000 keys take 49 commits, and other writes wait for one command at most.
@@ -48,7 +49,7 @@ fn keys_per_command<'k>(keys: impl Iterator<Item = &'k Bytes>) -> usize {
 }
 
 impl Replica {
-    /// Begins to end leases whose time is over, if this replica leads and there are any.
+    /// Starts expiring leases if this replica leads and any are due.
     pub(super) fn consider_leases(&self, now: Timestamp) {
         if !self.is_leader() || self.context.data.level() < LEASES {
             self.leased.forget();
@@ -62,23 +63,23 @@ impl Replica {
         }
     }
 
-    /// Whether a lease has ended, or its clock would stand still.
+    /// Returns whether a lease has expired, or the session clock needs an entry to keep running.
     fn is_due(&self, now: Timestamp) -> bool {
         let clock = || self.view().map(|view| view.session_clock());
         self.leased.has_leases()
             && clock().is_ok_and(|clock| {
                 let is_over = || self.has_led_long() && !self.leased.ended(clock.at(now).0).is_empty();
-                // Also after an entry of a leader whose clock was ahead.
+                // The absolute difference also covers a last entry from a leader whose clock was ahead.
                 now.millis().abs_diff(clock.last_stamp()) >= TICK_MS || is_over()
             })
     }
 
-    /// Whoever lost a leader, or all of them, has had time to renew its leases.
+    /// Returns whether clients have had time to renew their leases with this leader.
     fn has_led_long(&self) -> bool {
         self.led_since.lock().is_some_and(|since| since.elapsed() >= RENEWED_WITHIN)
     }
 
-    /// What is left of a lease that ends when the session clock shows this, in milliseconds.
+    /// Returns the remaining milliseconds of a lease whose deadline on the session clock is `until`.
     #[must_use]
     pub fn lease_left(&self, until: u64) -> u64 {
         let now = Timestamp::from_millis(self.context.clock.millis().unwrap_or(0));
@@ -87,7 +88,7 @@ impl Replica {
 
     async fn end_leases(self: Arc<Self>) {
         let ended = self.stopping.run_until_cancelled(self.end_some()).await;
-        tracing::debug!(shard = %self.shard, ?ended, "leases were looked after");
+        tracing::debug!(shard = %self.shard, ?ended, "checked leases for expiry");
         if !matches!(ended, Some(Ok(()))) {
             self.leased.forget();
         }
@@ -109,12 +110,12 @@ impl Replica {
             return Ok(());
         }
         let ended = self.leased.ended(view()?.session_clock().now().0);
-        // Those that were renewed meanwhile, or that a transaction goes by, stay as they are.
+        // The state machine skips leases that were renewed meanwhile or are locked by a transaction.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();
         self.collect(&operations, keys_per_command(ended.iter())).await
     }
 
-    /// Leases that something in this shard lives as long as, if this replica leads it.
+    /// Returns the leases that have keys in this shard, if this replica leads it.
     #[must_use]
     pub fn keeping_leases(&self) -> Vec<LeaseId> {
         if self.is_leader() { self.leased.keeping() } else { Vec::new() }

@@ -1,12 +1,12 @@
-//! What a replica costs its node, and which of its keys.
+//! Estimates each replica's CPU load and finds its hot keys.
 //!
-//! Whoever writes or reads adds to counts of the replica. Every few seconds the node takes them in and shares its processor time by
-//! them, which gives averages that follow a change with a time constant of one and of ten minutes. While a replica is busy, every 64th
-//! key that is written or read is offered to a sample, in which each key of about the last minute is as likely to be as any other.
+//! Reads and writes increment per-replica counters. Every few seconds, the node divides its CPU time among the replicas
+//! by those counters, and updates moving averages with time constants of one and ten minutes. While a replica is busy,
+//! every 64th accessed key is offered to a reservoir sample that covers about the last minute.
 //!
-//! Invariants: nothing that replicas share is touched on the way of a request; no key is copied while the replica is not busy.
+//! Invariants: requests touch no state that replicas share; keys are copied only while the replica is busy.
 //!
-//! Not here: what follows from it (kv-node, controller); the totals of a node (metrics).
+//! Not here: rebalancing and splitting by load (kv-node, `cluster::controller`); node totals (`metrics`).
 
 use std::iter::zip;
 use std::sync::Arc;
@@ -22,68 +22,70 @@ use crate::command::{Command, EncodedCommand};
 use crate::data_engine::accesses;
 use crate::types::{Entry, ReplicaLoad};
 
-// What things take, in nanoseconds of a node's processor time: of puts and gets as docs/performance.md has them for 256 clients (9.7 us on
-// three nodes, 4.5 us), the rest in proportion as `kvctl bench` found it. Where the node's processor time is known, only the proportions count.
+// The cost model, in nanoseconds of CPU time. Puts and gets are calibrated for 256 clients (9.7 us across three nodes,
+// and 4.5 us; see docs/performance.md), and the rest in proportion with `kvctl bench`. If the node's CPU time is known,
+// only the ratios matter.
 
-/// A command, for its leader, beside its keys.
+/// The leader's cost per command, excluding its keys.
 const LEAD: u64 = 4000;
 
-/// A command, for a follower: half of what a put takes its leader.
+/// A follower's cost per command, half of the leader's.
 const FOLLOW: u64 = 2000;
 
-/// A request that reads, beside its keys.
+/// The cost per read request, excluding its keys.
 const READ: u64 = 3500;
 
-/// A key: one of a batch or a page takes a quarter of what it takes alone.
+/// The cost per key. A key in a batch or page costs a quarter of a request of its own.
 const KEY: u64 = 1000;
 
-/// 1,024 bytes: a value of 4 KiB doubles what a put or a get takes.
+/// The cost per KiB. A 4 KiB value doubles the cost of a put or get.
 const KIBIBYTE: u64 = 1500;
 
-/// What a node takes for itself: a thousand replicas that sleep take as much.
+/// A node's baseline CPU usage, about that of a thousand hibernated replicas.
 const OWN_CORES: f64 = 0.02;
 
-/// Things take so many times the costs above at most: a put of a lone client takes thirty times as much as one among many. What is beyond is
-/// the node's own, as requests that it sends on; without a bound the only request of a minute would seem to cost all of that.
+/// The maximum factor by which the modelled costs are scaled up. A single client's put costs thirty times as much as
+/// one under load. The excess counts as node overhead, such as forwarding, or the only request in a minute would be
+/// charged for all of it.
 const DEARER_MAX: f64 = 50.0;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const TEN_MINUTES: Duration = Duration::from_secs(600);
 
-/// Cores that a replica without requests may have taken in the last ten minutes for nothing to be left to tell.
+/// An idle replica's load is reset once its ten-minute average is below this many cores.
 const FORGOTTEN_CORES: f64 = 1e-4;
 
-/// From so many cores on keys are sampled: below, a shard is not worth cutting for its load.
+/// Keys are sampled above this load. Below it, a shard is not worth splitting for load.
 const BUSY_CORES: f64 = 0.25;
 
-/// One key in so many is offered: a busy shard touches tens of thousands a second.
+/// One in this many keys is offered to the sample. A busy shard accesses tens of thousands per second.
 const SAMPLE_EVERY: u64 = 64;
 
-/// Keys in a sample: a share of a half is known to within a tenth.
+/// The sample size, which estimates a share of one half to within a tenth.
 const SAMPLES: usize = 128;
 
-/// With fewer keys nothing is said of them.
+/// The minimum sample size for reporting hot keys or a split point.
 const SAMPLES_MIN: usize = 32;
 
-/// So often a key may be in a sample by chance, also if a thousand others are as busy.
+/// How often a key can appear in the sample by chance, even among a thousand equally busy keys.
 const CHANCE: usize = 5;
 
-/// Most keys that are named.
+/// The maximum number of hot keys reported.
 const BUSIEST: usize = 5;
 
 /// The load of one replica.
 #[derive(Default)]
 pub(super) struct Load {
     counts: Counts,
-    /// Keys are sampled.
+    /// Whether keys are being sampled.
     is_busy: AtomicBool,
-    /// Keys touched meanwhile.
+    /// The number of keys accessed while sampling.
     touched: AtomicU64,
     sample: Mutex<Sample>,
     lately: Mutex<ReplicaLoad>,
 }
 
-/// Since they were taken in. On a cache line of their own: what stands beside is read by every request.
+/// The work since the last measurement. It has its own cache line, because every request reads the neighbouring fields.
 #[derive(Default)]
 #[repr(align(64))]
 struct Counts {
@@ -93,13 +95,13 @@ struct Counts {
     nanos: AtomicU64,
 }
 
-/// What a replica did in some time.
+/// A replica's work in one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Work {
     writes: u64,
     reads: u64,
     bytes: u64,
-    /// By the costs above.
+    /// The CPU time according to the cost model.
     nanos: u64,
 }
 
@@ -133,7 +135,7 @@ impl Counts {
         }
     }
 
-    /// All of it, once.
+    /// Returns the counters and resets them.
     fn take(&self) -> Work {
         if self.nanos.load(Ordering::Relaxed) == 0 {
             return Work::default();
@@ -148,17 +150,17 @@ impl Counts {
     }
 }
 
-/// What part of an average is left after some time.
+/// Returns the decay factor of a moving average over an interval.
 fn kept(over: Duration, constant: Duration) -> f64 {
     (-over.as_secs_f64() / constant.as_secs_f64()).exp()
 }
 
-/// An average after some time at a rate.
+/// Returns a moving average after an interval at `rate`.
 fn follow(average: f64, rate: f64, kept: f64) -> f64 {
     rate + (average - rate) * kept
 }
 
-/// The load after some time in which the replica did this, and took so many cores.
+/// Returns the load after an interval with this work and CPU usage.
 fn after(before: ReplicaLoad, work: Work, cores: f64, over: Duration) -> ReplicaLoad {
     let (short, long) = (kept(over, MINUTE), kept(over, TEN_MINUTES));
     let rate = |count: u64| count as f64 / over.as_secs_f64();
@@ -173,7 +175,7 @@ fn after(before: ReplicaLoad, work: Work, cores: f64, over: Duration) -> Replica
     if is_over { ReplicaLoad::default() } else { load }
 }
 
-/// The cores that each replica took, by what it did. Without the node's processor time the costs above are all that is known.
+/// Returns each replica's CPU usage in cores. Without the node's CPU time, it uses the cost model unscaled.
 fn shares(work: &[Work], over: Duration, processor: Option<Duration>) -> Vec<f64> {
     let by_costs = |work: &Work| Duration::from_nanos(work.nanos).as_secs_f64() / over.as_secs_f64();
     let all: f64 = work.iter().map(by_costs).sum();
@@ -184,8 +186,8 @@ fn shares(work: &[Work], over: Duration, processor: Option<Duration>) -> Vec<f64
     work.iter().map(|work| by_costs(work) * scale).collect()
 }
 
-/// Takes in what replicas did in the time since the last call, in which the node took so much processor time, if that is known.
-/// Gives how many cores the node took lately, which were so many `before`.
+/// Updates the load of all replicas for the interval `over`. Returns the moving average of the node's CPU usage, whose
+/// previous value is `before`.
 pub(super) fn measure(replicas: &[Arc<Replica>], over: Duration, processor: Option<Duration>, before: f64) -> f64 {
     if over.is_zero() {
         return before;
@@ -209,19 +211,19 @@ impl Load {
             *lately = after(*lately, work, cores, over);
             *lately
         };
-        // At once when it becomes busy, and for as long as it was so lately.
+        // Start sampling immediately, and continue while the average stays high.
         let is_busy = cores.max(load.cores) > BUSY_CORES;
         self.is_busy.store(is_busy, Ordering::Relaxed);
         let mut sample = self.sample.lock();
         if is_busy { sample.age(kept(over, MINUTE)) } else { *sample = Sample::default() }
     }
 
-    /// None if that is nothing.
+    /// Returns the recent load, or `None` if it is zero.
     pub(super) fn lately(&self) -> Option<ReplicaLoad> {
         Some(*self.lately.lock()).filter(|load| *load != ReplicaLoad::default())
     }
 
-    /// Counts so many keys, and offers those whose turn it is, by their position among these.
+    /// Counts `keys` accesses and samples some of them. `key` returns a key by its index.
     fn touch(&self, keys: usize, key: impl Fn(usize) -> Option<Bytes>) {
         if !self.is_busy.load(Ordering::Relaxed) {
             return;
@@ -234,16 +236,16 @@ impl Load {
     }
 }
 
-/// Keys that were touched lately.
+/// A reservoir sample of recently accessed keys.
 #[derive(Default)]
 struct Sample {
     keys: Vec<Bytes>,
-    /// How many were offered, of which the older ones count less.
+    /// The number of keys offered, decayed over time.
     offered: f64,
 }
 
 impl Sample {
-    /// Takes a key in or not, by a number drawn between 0 and 1 (Vitter's algorithm R).
+    /// Offers a key, given a random number between 0 and 1 (Vitter's algorithm R).
     fn offer(&mut self, drawn: f64, key: impl FnOnce() -> Option<Bytes>) {
         self.offered += 1.0;
         let place = if self.keys.len() < SAMPLES { self.keys.len() } else { (drawn * self.offered) as usize };
@@ -262,12 +264,12 @@ impl Sample {
     }
 }
 
-/// Of keys in their order: each with how often it is there.
+/// Returns each distinct key of a sorted sample with its count.
 fn counted(keys: &[Bytes]) -> impl Iterator<Item = (&Bytes, usize)> {
     keys.chunk_by(|left, right| left == right).filter_map(|same| Some((same.first()?, same.len())))
 }
 
-/// Of keys in their order: those that are not there by chance, the most frequent first, with their share.
+/// Returns the keys of a sorted sample that are too frequent for chance, with their shares, most frequent first.
 fn busiest(keys: &[Bytes]) -> Vec<(Bytes, f64)> {
     if keys.len() < SAMPLES_MIN {
         return Vec::new();
@@ -277,7 +279,7 @@ fn busiest(keys: &[Bytes]) -> Vec<(Bytes, f64)> {
     found.into_iter().take(BUSIEST).map(|(key, count)| (key.clone(), count as f64 / keys.len() as f64)).collect()
 }
 
-/// Of keys in their order: the one with the most equal numbers before it, and from it on; None if one key alone has half.
+/// Returns the key that divides a sorted sample most evenly, or `None` if one key makes up half of it.
 fn middle(keys: &[Bytes]) -> Option<Bytes> {
     if keys.len() < SAMPLES_MIN || counted(keys).any(|(_, count)| count * 2 >= keys.len()) {
         return None;
@@ -291,7 +293,7 @@ fn middle(keys: &[Bytes]) -> Option<Bytes> {
     Some(key.clone())
 }
 
-/// The key that a position stands for among all that these commands go by and change.
+/// Returns the key at `position` among all keys that `commands` read and write.
 fn key_of(commands: &[EncodedCommand], mut position: usize) -> Option<Bytes> {
     for command in commands {
         if let Some(rest) = position.checked_sub(command.keys()) {
@@ -305,40 +307,40 @@ fn key_of(commands: &[EncodedCommand], mut position: usize) -> Option<Bytes> {
 }
 
 impl Replica {
-    /// What it cost lately; None if that is nothing.
+    /// Returns the replica's recent load, or `None` if it is zero.
     #[must_use]
     pub fn load(&self) -> Option<ReplicaLoad> {
         self.load.lately()
     }
 
-    /// The busiest of its keys, encoded, the busiest first, each with its share of all that are written and read. None unless the replica is
-    /// busy and these stand out.
+    /// Returns the encoded hot keys, hottest first, each with its share of all accesses. Empty unless the replica is
+    /// busy and some keys stand out.
     #[must_use]
     pub fn busiest_keys(&self) -> Vec<(Bytes, f64)> {
         busiest(&self.sampled())
     }
 
-    /// An encoded key with about half of what is written and read on either side. None if one key alone takes half, or if the replica is
-    /// not busy.
+    /// Returns an encoded key with about half of the accesses on each side. Returns `None` if one key gets half of
+    /// them, or the replica is not busy.
     #[must_use]
     pub fn middle_by_load(&self) -> Option<Bytes> {
         middle(&self.sampled())
     }
 
-    /// In their order.
+    /// Returns the sampled keys, sorted.
     fn sampled(&self) -> Vec<Bytes> {
         let mut keys = self.load.sample.lock().keys.clone();
         if keys.is_empty() {
             return keys;
         }
-        // Those of a part that was cut off are another shard's.
+        // Drop the keys that a split has moved to another shard.
         let Ok(view) = self.view() else { return Vec::new() };
         keys.retain(|key| view.range().contains(key));
         keys.sort_unstable();
         keys
     }
 
-    /// Counts a request that was read for: with these keys, or for a page from this one on, and so many entries found.
+    /// Counts a read request. `keys` holds its keys or the start key of a scan, and `found` is the number of results.
     pub fn count_read(&self, keys: &[Bytes], found: usize, bytes: usize) {
         let touched = keys.len().max(found);
         self.load.counts.add(Work::read(touched, bytes));

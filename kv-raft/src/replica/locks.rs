@@ -1,10 +1,10 @@
-//! Waiting for transactions over several shards that have locked keys here.
+//! Lets reads and writes wait for the cross-shard transactions that hold locks on this replica.
 //!
-//! A transaction's caller may know that it has committed before this shard has applied its part. So whoever reads such a key waits
-//! until that is done. Only those matter that are prepared when the read has found out up to where it must see: one that is
-//! prepared later was not acknowledged before the read began.
+//! A client can learn that its transaction committed before this shard applies it, so a read of a locked key must wait.
+//! Only transactions that are prepared by the read's index matter: one that prepares later was not acknowledged before
+//! the read began.
 //!
-//! Not here: what is locked (state machine, transactions); ending transactions that were left behind (kv-node, transact).
+//! Not here: taking locks (`state_machine::transactions`); resolving abandoned transactions (kv-node, `serve::txn`).
 
 use kv_proto::timestamp::Timestamp;
 
@@ -14,29 +14,29 @@ use crate::data_engine::{Among, ReadView, Waits, accesses, ranges};
 use crate::transaction::{TransactionId, Unfinished};
 
 impl Replica {
-    /// Whether no transaction over several shards is going on here.
+    /// Returns whether the shard has no unresolved cross-shard transactions.
     #[must_use]
     pub fn is_unlocked(&self) -> bool {
         self.locks.is_idle()
     }
 
-    /// A view in which those transactions have ended that may have changed what is read, now or at a timestamp.
+    /// Waits for the transactions that may affect a read at `at` (or of the latest state), and returns a new view.
     pub async fn settled(&self, among: Among<'_>, at: Option<Timestamp>) -> Result<ReadView, ReadError> {
         let writers = self.locks.writers(among, at);
         if !writers.is_empty() {
             self.released(&writers).await;
         }
-        // Also if there was none: a snapshot may have taken the place of what the view reads.
+        // Take a new view even without waiting, because a snapshot may have replaced the data of the old one.
         self.view()
     }
 
-    /// Transactions that have not ended here.
+    /// Returns the shard's unresolved transactions.
     #[must_use]
     pub fn unfinished(&self) -> Vec<Unfinished> {
         self.locks.unfinished()
     }
 
-    /// Transactions that keep a command out; its own does not.
+    /// Returns the transactions that conflict with `command`, other than its own.
     #[must_use]
     pub fn holders(&self, command: &Command<'_>) -> Vec<Unfinished> {
         if self.is_unlocked() {
@@ -48,25 +48,25 @@ impl Replica {
         holders
     }
 
-    /// Whether another transaction may be prepared here: memory holds so many.
+    /// Returns whether the lock table has capacity for another transaction.
     #[must_use]
     pub fn has_room_to_prepare(&self) -> bool {
         self.locks.has_room()
     }
 
-    /// Whether somebody waits to read many keys at one moment, who goes first.
+    /// Returns whether a multi-key read is waiting. It has priority over new prepares.
     #[must_use]
     pub fn has_waiting_readers(&self) -> bool {
         self.locks.has_readers()
     }
 
-    /// For somebody who reads many keys at one moment: while it lives no transaction is prepared here.
+    /// Gives a multi-key read priority: new prepares wait until the guard is dropped.
     #[must_use]
     pub fn read_first(&self) -> Waits<'_> {
         self.locks.read_first()
     }
 
-    /// Waits until none of these has anything locked here.
+    /// Waits until these transactions hold no locks on this replica.
     pub async fn released(&self, transactions: &[TransactionId]) {
         self.hurry();
         self.locks.released(transactions).await;

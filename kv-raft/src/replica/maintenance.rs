@@ -1,9 +1,9 @@
-//! What is done for all replicas of a node on a schedule: flushing, comparing, going to sleep, waking when a node is lost,
-//! and looking after shards whose leader is missing or unanswered.
+//! The periodic tasks for all replicas of a node: heartbeats, flushes, expiry, consistency checks, hibernation, and
+//! recovery from a missing leader or quorum.
 //!
-//! Invariants: one timer each for all replicas; a sleeping replica costs a look at one flag.
+//! Invariants: each task has one timer for all replicas; skipping a hibernated replica costs one flag check.
 //!
-//! Not here: how a shard goes to sleep (sleep); up to where logs are purged (purge).
+//! Not here: the hibernation protocol (`hibernation`); log purging (`purge`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,13 +15,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::context::Shared;
 use crate::failpoint;
 
-/// How often the flush job looks whether a flush is due.
+/// How often to check whether a flush is due.
 const FLUSH_CHECK: Duration = Duration::from_millis(500);
 
-/// How often it is looked for keys that have expired; what reads find does not depend on it.
+/// How often to check for expired keys. Read results do not depend on it.
 const EXPIRY_LOOK: Duration = Duration::from_millis(500);
 
-/// How often it is looked whether a check is due, within these bounds.
+/// The lower bound on the interval of polling for due consistency checks.
 const CHECK_LOOK_MIN: Duration = Duration::from_millis(50);
 const CHECK_LOOK_MAX: Duration = Duration::from_secs(10);
 
@@ -38,7 +38,7 @@ pub(super) async fn watch_storage(shared: Arc<Shared>) {
     }
 }
 
-/// Flushes when the interval is over or enough went into the log, unless nothing did.
+/// Flushes after the flush interval or after enough log bytes, but never without new entries.
 pub(super) async fn flush(shared: Arc<Shared>) {
     let mut ticks = interval(FLUSH_CHECK.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -58,14 +58,14 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     }
 }
 
-/// Makes what is applied durable, and lets consensus know, so that the log before it may be purged.
+/// Makes the applied data durable and notifies openraft, so that the logs can be purged.
 pub(super) async fn flush_once(shared: &Arc<Shared>) -> Result<(), String> {
     let flushed = shared.data.flush().await.map_err(|e| e.to_string())?;
     failpoint!("purge.flushed");
     for (shard, applied) in flushed {
         let Some(replica) = shared.replica(shard) else { continue };
         if replica.durable.fetch_max(applied.index, Ordering::AcqRel) < applied.index {
-            // Fails only for a replica that stops.
+            // Fails only if the replica is stopping.
             let _ = replica.raft.trigger().snapshot().await;
         }
         shared.surplus.add(shard);
@@ -73,7 +73,7 @@ pub(super) async fn flush_once(shared: &Arc<Shared>) -> Result<(), String> {
     Ok(())
 }
 
-/// Does something now and after each period, until the node stops. What is late delays what follows.
+/// Runs `work` now and after each `period` until shutdown. A late run delays the following ones.
 async fn repeat(shared: &Shared, period: Duration, work: impl Fn()) {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -87,19 +87,19 @@ pub(super) async fn beat(shared: Arc<Shared>) {
     repeat(&shared, shared.timing.heartbeat, || shared.awake().iter().for_each(|replica| replica.beat())).await;
 }
 
-/// Offers sleep to every replica that is awake.
+/// Hibernates idle shards.
 pub(super) async fn put_to_sleep(shared: Arc<Shared>) {
     let Some(after) = shared.timing.hibernate_after else { return };
     repeat(&shared, after / 2, || shared.awake().iter().for_each(|replica| replica.consider_sleep(after))).await;
 }
 
-/// Lets the shards led here compare their replicas when it is time.
+/// Starts the due consistency checks of the shards that this node leads.
 pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
     let period = (check / 16).clamp(CHECK_LOOK_MIN, CHECK_LOOK_MAX);
     repeat(&shared, period, || shared.replicas().iter().for_each(|replica| replica.consider_check(check))).await;
 }
 
-/// Has the shards led here remove keys that have expired, and leases that were not renewed, and keep the past for as long as is wanted.
+/// Expires keys and leases, and applies retention settings, on the shards that this node leads.
 pub(super) async fn expire(shared: Arc<Shared>) {
     let look = || {
         let Some(now) = shared.clock.millis().map(Timestamp::from_millis) else { return };
@@ -112,8 +112,8 @@ pub(super) async fn expire(shared: Arc<Shared>) {
     repeat(&shared, EXPIRY_LOOK, look).await;
 }
 
-/// Looks for shards that have no leader because the replica that could be elected may not lead, or because others hear one
-/// that hears nobody.
+/// Unblocks elections in which the only viable candidate is unfit to lead, or in which voters still hear a leader that
+/// has lost its quorum.
 pub(super) async fn watch_elections(shared: Arc<Shared>) {
     let look = || {
         for replica in shared.awake() {
@@ -124,7 +124,7 @@ pub(super) async fn watch_elections(shared: Arc<Shared>) {
     repeat(&shared, shared.timing.election_max, look).await;
 }
 
-/// Wakes the sleeping replicas that nodes which are lost, came, or began anew concern.
+/// Wakes the affected hibernated replicas when a node fails, returns or restarts.
 pub(super) async fn follow_nodes(shared: Arc<Shared>) {
     let mut alive = shared.transport.watch_alive();
     while let Some(Ok(())) = shared.cancel.run_until_cancelled(alive.changed()).await {

@@ -1,9 +1,10 @@
-//! Steps on a shard's membership, each safe on its own.
+//! Raft membership changes: adding and removing learners, and changing the voters. Each step is safe on its own.
 //!
-//! Invariants: one step at a time; a step that would make the shard wait for a dead or distant replica is refused
-//! before it begins; a step that is already done succeeds.
+//! Invariants: one step runs at a time; a step that would make the shard depend on a dead or lagging replica is
+//! rejected up front; steps are idempotent.
 //!
-//! Not here: leadership (handover); which steps to take, and the epoch they are conditional on (kv-node, controller).
+//! Not here: leader transfer (`leader_transfer`); planning the steps and checking their epoch (kv-node,
+//! `cluster::controller`).
 
 use std::collections::BTreeSet;
 
@@ -16,13 +17,13 @@ use super::{MembershipError, ReadError, Replica};
 use crate::failpoint;
 use crate::types::{Member, ReplicaState, ShardRaft};
 
-/// A replica this far behind may become a voter: it has the rest within the time of a request.
+/// The maximum lag, in entries, for promotion to voter. Such a learner catches up within the time of a request.
 const PROMOTE_LAG_MAX: u64 = 1000;
 
 type Changed = Result<ClientWriteResponse<ShardRaft>, RaftError<ShardRaft, ClientWriteError<ShardRaft>>>;
 
 impl Replica {
-    /// Adds a replica that follows without a vote. Does not wait until it has caught up.
+    /// Adds a learner, without waiting for it to catch up.
     pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let status = self.confirmed_status().await?;
@@ -41,7 +42,7 @@ impl Replica {
         self.changed(self.raft.add_learner(replica.0, Member { node: node.0 }, false).await)
     }
 
-    /// Drops a learner from the group; it learns so only by its node.
+    /// Removes a learner. Raft does not notify the learner; only its node does.
     pub async fn remove_learner(&self, replica: ReplicaId) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let status = self.confirmed_status().await?;
@@ -56,13 +57,13 @@ impl Replica {
         self.changed(self.raft.change_membership(change, false).await)
     }
 
-    /// Changes the voters to exactly these, through joint consensus; voters that leave are dropped from the group.
-    /// A change that was cut short by the loss of a leader is finished by asking again.
+    /// Sets the voters through joint consensus. Removed voters leave the group. If a leader failure interrupts the
+    /// change, repeating the call completes it.
     pub async fn change_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let status = self.confirmed_status().await?;
         if voters.is_empty() {
-            return Err(MembershipError::Refused("a shard needs voters".to_owned()));
+            return Err(MembershipError::Refused("a shard needs at least one voter".to_owned()));
         }
         let now: BTreeSet<ReplicaId> = status.voters.iter().map(|(voter, _)| *voter).collect();
         if now == voters && !status.joint {
@@ -98,7 +99,7 @@ impl Replica {
             return if replica == self.replica {
                 Ok(())
             } else {
-                Err(MembershipError::Refused(format!("replica {replica} is no member")))
+                Err(MembershipError::Refused(format!("replica {replica} is not a member")))
             };
         };
         if !self.context.transport.alive(follower.node) {

@@ -1,8 +1,10 @@
-//! Giving keys to the shard before, and taking them from the shard after, as the leaders of both have it done.
+//! The leaders' steps of a shard merge: the source shard freezes and exports a piece of its keys, the preceding
+//! (target) shard absorbs it, and the source thaws.
 //!
-//! Invariants: what is given was not changed since; a shard that froze for nothing goes on once the other one can never take what it gave.
+//! Invariants: exported keys do not change afterwards; after a failed step, the source resumes once the target can no
+//! longer absorb the piece.
 //!
-//! Not here: what the entries do (state machine, merge); the order of these steps (kv-node, controller).
+//! Not here: applying the entries (`state_machine::merge`); sequencing the steps (kv-node, `cluster::controller`).
 
 use bytes::Bytes;
 use kv_proto::levels::MERGED_JOURNALS;
@@ -14,18 +16,18 @@ use crate::admin_command::Order;
 use crate::data_engine::DataError;
 use crate::failpoint;
 
-/// A larger piece does not go from the one leader to the other, and from there to the followers.
+/// The largest piece that fits in a message to the target's leader and on to its followers.
 const PIECE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
 
 impl Replica {
-    /// Whether another shard is taking its keys over: it serves nothing then.
+    /// Returns whether the shard has stopped serving because a merge is moving its keys.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.context.data.holding(self.shard).is_ok_and(|held| held.progress().frozen)
     }
 
-    /// Has the shard serve nothing from now on, if its range is still that of this epoch, and gives the first of its keys to a shard at
-    /// another epoch. Those go together that begin with the same so many bytes.
+    /// Freezes the shard if it is still at `range_epoch`, and returns its first keys as an encoded piece for a target
+    /// at `takers_epoch`. Keys that share their first `together` bytes stay in one piece.
     pub async fn cede(&self, range_epoch: u64, takers_epoch: u64, together: usize) -> Result<Bytes, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         for _ in 0..TRIES {
@@ -36,11 +38,11 @@ impl Replica {
                     return Ok(piece);
                 }
                 self.order(&Order::Thaw { range_epoch: now, start: range.start().to_vec() }).await?;
-                let why = "what has to go together is more than can be copied at once";
+                let why = "the rows that must move together are too large for one merge step";
                 return Err(MembershipError::Refused(why.to_owned()));
             }
             if now != range_epoch {
-                // Whoever asked looks again, and finds what became of it.
+                // The caller reads the shard's state again to learn the outcome.
                 return Err(MembershipError::Busy);
             }
             let _rest = self.rest().await?;
@@ -50,7 +52,7 @@ impl Replica {
         Err(MembershipError::Busy)
     }
 
-    /// None if it does not fit an entry of a log.
+    /// Reads and encodes the next piece. Returns `None` if it does not fit in a log entry.
     async fn piece(&self, takers_epoch: u64, together: usize) -> Result<Option<Bytes>, DataError> {
         let (data, shard) = (self.context.data.clone(), self.shard);
         let read = move || {
@@ -67,11 +69,11 @@ impl Replica {
         read.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
     }
 
-    /// Takes over what another shard gave. Where the range ends after that: where it did if this came too late.
+    /// Absorbs a piece from the source shard. Returns the new end key, which is unchanged if the piece was outdated.
     pub async fn absorb(&self, piece: &[u8]) -> Result<Bytes, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let order = Order::absorbing(piece)
-            .ok_or_else(|| MembershipError::Refused("this is no piece of a shard".to_owned()))?;
+            .ok_or_else(|| MembershipError::Refused("cannot decode the merge piece".to_owned()))?;
         self.confirmed_status().await?;
         failpoint!("merge.absorb");
         self.order(&order).await?;
@@ -79,7 +81,7 @@ impl Replica {
         Ok(range.end().clone())
     }
 
-    /// Goes on with the keys from one on, if it was frozen since this epoch.
+    /// Resumes serving the keys from `start` on, if the shard is frozen at `range_epoch`.
     pub async fn thaw(&self, range_epoch: u64, start: &[u8]) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         self.order(&Order::Thaw { range_epoch, start: start.to_vec() }).await

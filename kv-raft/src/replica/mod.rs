@@ -1,9 +1,10 @@
-//! One replica of a shard: consensus, log and data behind the calls the rest of the node makes.
+//! A running replica of a shard. It combines Raft, the log and the data behind the API that the rest of the node uses
+//! to write, read and change membership.
 //!
-//! Invariants: consensus of a replica runs at most once per node; a replica whose consensus ends unasked reports a
-//! failure that ends the process, at once; every task of a replica has ended when [`Replica::stop`] returns.
+//! Invariants: a node runs at most one Raft instance per replica; an unexpected stop of Raft immediately reports a
+//! fatal error; all of a replica's tasks have ended when [`Replica::stop`] returns.
 //!
-//! Not here: which replicas a node holds and when they change (kv-node, host and controller).
+//! Not here: deciding which replicas a node hosts (kv-node, `cluster`).
 
 mod batching_delay;
 
@@ -94,7 +95,7 @@ use crate::state_machine::StateMachine;
 use crate::transport::{Network, Outbound, ReplicaAddress};
 use crate::types::{LeaderInfo, Member, ShardRaft};
 
-/// What to start.
+/// The parameters for starting a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSpec {
     /// The shard.
@@ -103,11 +104,11 @@ pub struct ReplicaSpec {
     pub replica: ReplicaId,
     /// The encoded keys it holds; used only when it is created.
     pub range: KeyRange,
-    /// How often that was changed; used only when it is created.
+    /// The version of the range; used only when the replica is created.
     pub range_epoch: u64,
     /// How long overwritten versions are kept; used only when it is created.
     pub retention: Duration,
-    /// Begins the group with these voters if, and only if, its log is empty.
+    /// Bootstraps the group with these voters if, and only if, the log is empty.
     pub initialize: Option<BTreeMap<ReplicaId, NodeId>>,
 }
 
@@ -123,7 +124,7 @@ pub struct Replica {
     load: Load,
     log: LogStore,
     outbound: Arc<Outbound>,
-    /// The last entries of snapshots that are on their way, whose receivers need the log after them.
+    /// The last log indexes of outgoing snapshots, whose receivers need the entries after them.
     needed: Holds<u64>,
     leader: watch::Sender<Option<LeaderInfo>>,
     sleep: Sleep,
@@ -131,20 +132,20 @@ pub struct Replica {
     candidacy: Candidacy,
     handover: Handover,
     expiries: Arc<NextExpiry>,
-    /// Keys that live by a lease.
+    /// The leases and their attached keys.
     leased: Arc<Leased>,
     locks: Arc<Locks>,
-    /// A task removes keys that have expired.
+    /// Whether a task is removing expired keys.
     removes_expired: AtomicBool,
     ends_leases: AtomicBool,
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
-    /// Since when its leader knows of leases.
+    /// When this leader started tracking leases.
     led_since: parking_lot::Mutex<Option<std::time::Instant>>,
     retention: Wanted,
     /// Last index known to be applied durably.
     durable: AtomicU64,
     checks: Checks,
-    /// Index of the check that found its content wrong.
+    /// The log index of the check that quarantined the replica.
     quarantined: watch::Receiver<Option<u64>>,
     changing: tokio::sync::Mutex<()>,
     tasks: TaskTracker,
@@ -153,7 +154,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens a replica this node holds, or creates it. When this returns, it takes messages.
+    /// Opens or creates a local replica. It accepts messages when this returns.
     pub async fn start(context: &RaftContext, spec: ReplicaSpec) -> Result<Arc<Self>, StartError> {
         let shared = Arc::clone(context.shared());
         let (shard, replica) = (spec.shard, spec.replica);
@@ -163,7 +164,7 @@ impl Replica {
         failpoint!("replica.start");
         let (record, created) = open_data(&shared.data, &spec).await?;
         failpoint!("replica.data_opened");
-        // It never voted, nor gave a lease away.
+        // A new replica has never voted or granted a leader lease.
         let is_new = created || (record.is_newborn() && !shared.log.shards().contains_key(&shard));
         let store = open_log(&shared.log, &record).await?;
         let wait = Arc::new(shared.log.log_wait(shard)?);
@@ -176,7 +177,7 @@ impl Replica {
         let leased = Arc::clone(&holding.leased);
         let locks = Arc::clone(&holding.locks);
 
-        // A process that just began does not know to whom its former self gave a lease; a new replica has none.
+        // A restarted process does not know whether it granted a leader lease, so it waits for any lease to expire.
         let votes_from = (!is_new).then(|| Instant::from(shared.started) + shared.timing.election_max);
         let votes_from = votes_from.filter(|from| *from > Instant::now());
         let config = shared.raft_config(shard, votes_from.is_none()).map_err(StartError::Consensus)?;
@@ -237,14 +238,14 @@ impl Replica {
             started.initialize(voters).await?;
         }
         if is_new && record.birth.is_some_and(|birth| birth.leader == replica) {
-            // All others were born at the same entry, and none of them stands before its time is up.
+            // The same split entry created the other replicas, and they campaign only after their election timeout.
             let _ = started.raft.trigger().elect(false).await;
         }
         tracing::info!(%shard, %replica, is_new, "replica started");
         Ok(started)
     }
 
-    /// Writes the first membership; a log that is not empty refuses, which is fine.
+    /// Writes the initial membership. Does nothing if the log is not empty.
     async fn initialize(&self, voters: BTreeMap<ReplicaId, NodeId>) -> Result<(), StartError> {
         let members: BTreeMap<u64, Member> =
             voters.into_iter().map(|(replica, node)| (replica.0, Member { node: node.0 })).collect();
@@ -271,13 +272,13 @@ impl Replica {
         self.replica
     }
 
-    /// Who leads, if known.
+    /// Returns the leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<LeaderInfo> {
         *self.leader.borrow()
     }
 
-    /// Who leads, whenever that changes.
+    /// Subscribes to leader changes.
     #[must_use]
     pub fn watch_leader(&self) -> watch::Receiver<Option<LeaderInfo>> {
         self.leader.subscribe()
@@ -289,7 +290,7 @@ impl Replica {
         self.leader().is_some_and(|leader| leader.replica == self.replica)
     }
 
-    /// Whether this replica may lead; one that may not hands leadership over and does not stand for election.
+    /// Sets whether this replica may lead. If not, it transfers leadership away and does not campaign.
     pub fn set_may_lead(&self, may_lead: bool) {
         if self.candidacy.may_lead.swap(may_lead, Ordering::AcqRel) == may_lead {
             return;
@@ -300,27 +301,27 @@ impl Replica {
         }
     }
 
-    /// Whether this replica may lead; one that may not and still does is handing leadership over.
+    /// Returns whether this replica may lead. A leader that may not is transferring leadership.
     #[must_use]
     pub fn may_lead(&self) -> bool {
         self.candidacy.may_lead.load(Ordering::Acquire)
     }
 
-    /// Ends consensus and waits for all tasks. What waits is answered; what was proposed may still apply.
+    /// Stops Raft and waits for all tasks. Queued commands fail, and proposed commands may still apply.
     pub async fn stop(&self) {
         self.stopping.cancel();
         self.context.unregister(self.shard, self.replica);
         self.proposals.fail_waiting(&ProposeError::Stopped);
         failpoint!("replica.stop");
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(shard = %self.shard, %error, "consensus did not end cleanly");
+            tracing::warn!(shard = %self.shard, %error, "Raft did not shut down cleanly");
         }
         self.machine_is_left.store(true, Ordering::Release);
         self.tasks.close();
         self.tasks.wait().await;
     }
 
-    /// Stops the replica and deletes its data and its log; its id never comes back to this node.
+    /// Stops the replica and deletes its data and log. This node never accepts its id again.
     pub async fn destroy(self: Arc<Self>) -> Result<(), StartError> {
         self.stop().await;
         let (data, shard) = (self.context.data.clone(), self.shard);
@@ -335,12 +336,12 @@ impl Replica {
         self.this.upgrade()
     }
 
-    /// Why consensus ended unasked, if it did.
+    /// Returns the fatal error, if there was one.
     fn failure(&self) -> Option<String> {
         self.context.failure()
     }
 
-    /// The leader that openraft names.
+    /// Returns the leader to which openraft redirects a request.
     fn forwarded(&self, forward: &ForwardToLeader<ShardRaft>) -> Option<LeaderInfo> {
         let named = forward.leader_id.zip(forward.leader_node);
         let known = self.leader().filter(|leader| leader.replica != self.replica);
@@ -354,7 +355,7 @@ impl Replica {
         }
     }
 
-    /// Follows role and leader; ends with consensus.
+    /// Tracks the role and the leader until Raft stops.
     async fn observe(self: Arc<Self>) {
         let mut watched = self.raft.server_metrics();
         loop {
@@ -369,7 +370,7 @@ impl Replica {
         }
         if !self.stopping.is_cancelled() {
             let reason = match &self.raft.metrics().borrow_watched().running_state {
-                Ok(()) => "consensus ended".to_owned(),
+                Ok(()) => "Raft stopped unexpectedly".to_owned(),
                 Err(fatal) => fatal.to_string(),
             };
             self.leader_is(None);
@@ -380,7 +381,7 @@ impl Replica {
 
     fn leader_is(&self, leader: Option<LeaderInfo>) {
         let leads = |info: Option<LeaderInfo>| info.is_some_and(|info| info.replica == self.replica);
-        // Before anyone can see that it leads.
+        // Reset this state before the new leadership becomes visible.
         if leads(leader) && self.leader() != leader {
             self.handover.lease_given_up.store(false, Ordering::SeqCst);
             self.begins_to_ask();
@@ -395,7 +396,7 @@ impl Replica {
             let term = leader.map_or(0, |leader| leader.term);
             #[cfg(kv_sim)]
             crate::simulated::saw(self.shard, crate::simulated::Event::Leads { term });
-            tracing::info!(shard = %self.shard, replica = %self.replica, term, "leads");
+            tracing::info!(shard = %self.shard, replica = %self.replica, term, "became leader");
             self.touch_and_wake();
             if !self.leads_if_elected()
                 && let Some(replica) = self.arc()
@@ -403,8 +404,8 @@ impl Replica {
                 self.tasks.spawn(replica.step_aside());
             }
         } else if leads(before) {
-            tracing::info!(shard = %self.shard, replica = %self.replica, ?leader, "leads no more");
-            // Those that wait for a handover are told who leads then.
+            tracing::info!(shard = %self.shard, replica = %self.replica, ?leader, "lost leadership");
+            // Commands that wait for a leader transfer are redirected when it ends.
             if !self.proposals.is_held() {
                 self.proposals.fail_waiting(&ProposeError::NotLeader { leader });
             }
@@ -427,21 +428,21 @@ async fn open_data(data: &DataEngine, spec: &ReplicaSpec) -> Result<(ReplicaReco
     }
 }
 
-/// The replica's log, which is an empty one for a replica that never applied anything. What lies in its place then is
-/// what a destruction that was cut short left behind of an earlier one: its data went first.
+/// Opens the replica's log, or creates an empty one if the replica has applied nothing. It deletes an earlier replica's
+/// log, which an interrupted removal leaves because the data is deleted first.
 async fn open_log(log: &LogEngine, record: &ReplicaRecord) -> Result<LogStore, StartError> {
     let (shard, replica) = (record.shard, record.replica);
     let found = log.shards().get(&shard).copied();
     if found != Some(replica) {
-        // Whatever is applied was in the log before, or came by a snapshot after a vote was saved there, or the replica was
-        // born with it. And replica ids only rise on a node: the log of a higher one is not what went before this one.
+        // Applied data implies a log, except in a new split child: it came from entries, or from a snapshot after a
+        // saved vote. Replica ids only increase on a node, so a higher replica's log is not a leftover.
         let had_log = record.applied.is_some() && !record.is_newborn();
         if had_log || found.is_some_and(|found| found > replica) {
             let folder = log.dir().to_owned();
             return Err(StartError::LogLost { shard, replica, folder, found });
         }
         if let Some(held) = found {
-            tracing::info!(%shard, %held, %replica, "deleting the log a destroyed replica left behind");
+            tracing::info!(%shard, %held, %replica, "deleting the leftover log of a destroyed replica");
             log.destroy(shard).await?;
         }
     }

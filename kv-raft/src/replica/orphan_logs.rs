@@ -1,8 +1,10 @@
-//! Logs whose replicas a crash unmade: their shards had been cut off others, and no table had been flushed since.
+//! Startup recovery for Raft logs without data. They occur when a node crashes after a shard split and before the next
+//! flush, which loses the child replica but not its log.
 //!
-//! The entry that made them is applied again, since whoever has such a log had applied it, and so knew that it is committed.
+//! The child's log proves that this node had applied the split entry. That entry is therefore marked committed, and
+//! replaying it recreates the child.
 //!
-//! Not here: logs that a destruction left behind (context).
+//! Not here: leftover logs of destroyed replicas (`context`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -17,7 +19,7 @@ use crate::admin_command::Order;
 use crate::data_engine::DataEngine;
 use crate::log_store::{LogEngine, LogError};
 
-/// Of shards that have a log here and no data, those that will be born again; what makes them is noted as committed.
+/// Returns the `orphans` that replaying a split will recreate, and marks those split entries as committed.
 pub(super) async fn expected(
     log: &LogEngine,
     data: &DataEngine,
@@ -44,7 +46,7 @@ pub(super) async fn expected(
                 let EntryPayload::Normal(batch) = &entry.payload else { continue };
                 if let Some((_, Order::Split(split) | Order::SplitWithPast(split))) = batch.changes_range()
                     && orphans.contains_key(&ShardId(split.child))
-                    // What was proposed again may never have been committed.
+                    // Only the first entry counts, because a repeated proposal may never have been committed.
                     && expected.insert(ShardId(split.child))
                 {
                     committed = committed.max(Some(entry.log_id));

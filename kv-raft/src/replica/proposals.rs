@@ -1,13 +1,16 @@
-//! Commands on their way into the log: those that wait together become one entry.
+//! The leader's proposal queue, which batches waiting commands into Raft log entries (group commit).
 //!
-//! Invariants: whatever waits when an entry is done goes into the next, which lingers only for the company of those just
-//! answered. A second entry is proposed beside one in flight only if that one is large. Every command taken from the
-//! queue is answered exactly once; one whose caller has gone, or was told that its time is up, before it was taken is never
-//! proposed, so a caller whose time runs out knows whether it may still apply. While anything waits a task proposes, and it
-//! fails those whose time is up, with one timer for all. While entries get no answer from a majority, what waits behind them is
-//! refused, not held.
+//! Invariants:
+//! - when an entry completes, the queued commands form the next one, after at most a short batching delay;
+//! - a second entry is pipelined only behind a large one;
+//! - every dequeued command gets exactly one result;
+//! - a command that is cancelled or times out in the queue is never proposed, so its caller knows whether it may still
+//!   apply;
+//! - while commands are queued, a task is proposing, and enforces all their deadlines with one timer;
+//! - while the entries in flight cannot reach a quorum, queued commands fail instead of waiting.
 //!
-//! Not here: handing an entry to consensus (entry); what commands do (state machine); which replica to ask (kv-node, router).
+//! Not here: proposing one entry (`entry`); applying commands (`state_machine`); finding the leader (kv-node,
+//! `router`).
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -28,28 +31,27 @@ use super::{ProposeError, Replica};
 use crate::command::{EncodedCommand, Reply};
 use crate::metrics::Stage;
 
-/// Entries of one replica proposed at once. Consensus costs per entry, so commands had better wait for company than set
-/// out alone; but while a large entry is sent and synced the next can be on its way.
+/// The maximum entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining, except
+/// while a large entry is sent and synced.
 const IN_FLIGHT: usize = 2;
 
-/// With so many bytes in flight another entry is proposed beside them.
+/// The bytes in flight from which a second entry is pipelined.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// An entry ends before it exceeds this many bytes, unless one command does: small enough that it does not hold up the
-/// next for long, and that the 64 entries openraft reads at once when it applies a log again at start fit in memory for
-/// several shards.
+/// The maximum entry size, unless a single command is larger. An entry then delays the next only briefly, and the 64
+/// entries that openraft reads at once during replay fit in memory for several shards.
 const ENTRY_BYTES_TARGET: usize = 256 << 10;
 
-/// Most commands of one entry; bounds the time one apply takes.
+/// The maximum commands per entry, which bounds the time to apply it.
 const ENTRY_COMMANDS_MAX: usize = 4096;
 
-/// Commands that may wait at one replica: a second's worth at full speed; beyond it waiting is of no use to anyone.
+/// The maximum queued commands per replica: one second's worth at full speed. Longer waits are useless.
 const QUEUE_COMMANDS: usize = 65_536;
 
-/// The same in bytes.
+/// The maximum queued bytes per replica.
 const QUEUE_BYTES: usize = 64 << 20;
 
-/// Looking at all that wait takes time, and they cannot be joined meanwhile: not for each whose time is up.
+/// The minimum interval between deadline scans, because a scan locks the whole queue.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 const _: () = assert!(QUEUE_BYTES > 2 * BATCH_BYTES_MAX);
@@ -66,14 +68,13 @@ struct Queue {
     bytes: usize,
     /// Tasks that propose entries. Invariant: at most [`IN_FLIGHT`].
     in_flight: usize,
-    /// Bytes of their entries.
+    /// The total size of the entries in flight.
     in_flight_bytes: usize,
-    /// When somebody looks next whose time is up: no deadline of those that wait is earlier, but for [`LOOK_EVERY`]. None if
-    /// none of them has any.
+    /// When to scan the deadlines next: at most [`LOOK_EVERY`] after the earliest. `None` if no queued command has one.
     next_look: Option<Deadline>,
-    /// The entries in flight wait for a majority that does not answer.
+    /// Whether the entries in flight cannot reach a quorum.
     silent: bool,
-    /// No entry is proposed: leadership is being handed over.
+    /// Whether proposals are paused for a leader transfer.
     held: bool,
 }
 
@@ -82,9 +83,9 @@ struct Queue {
 pub(super) struct Proposals {
     queue: Mutex<Queue>,
     batching_delay: BatchingDelay,
-    /// A command came whose deadline is the first.
+    /// Signals a new earliest deadline.
     look_earlier: Notify,
-    /// A task that proposed has ended.
+    /// Signals that a proposing task has ended.
     ended: Notify,
 }
 
@@ -93,7 +94,7 @@ impl Queue {
         self.waiting.len() >= QUEUE_COMMANDS || self.bytes >= QUEUE_BYTES
     }
 
-    /// Tells whether its deadline is the first of all.
+    /// Queues a command. Returns whether its deadline is the earliest.
     fn push(&mut self, waiting: Waiting) -> bool {
         let deadline = waiting.caller.deadline;
         let is_first = deadline.is_some_and(|deadline| self.next_look.is_none_or(|at| deadline < at));
@@ -114,7 +115,7 @@ impl Queue {
         Some(waiting)
     }
 
-    /// Takes those out whose time is up.
+    /// Removes and returns the commands whose deadline has passed.
     fn take_late(&mut self, now: Deadline) -> VecDeque<Waiting> {
         if self.next_look.is_none_or(|at| now < at) {
             return VecDeque::new();
@@ -132,7 +133,7 @@ impl Queue {
         !self.held && (others == 0 || (others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES))
     }
 
-    /// What the next entry holds and its bytes, for a task that has none in flight; None ends it.
+    /// Returns the next entry's commands and size, for a task with no entry in flight. On `None` the task must end.
     fn next_entry(&mut self) -> Option<(Vec<Waiting>, usize)> {
         let (taken, bytes) = if self.may_propose(self.in_flight - 1) { self.take() } else { Default::default() };
         if taken.is_empty() {
@@ -143,7 +144,7 @@ impl Queue {
         Some((taken, bytes))
     }
 
-    /// Whether what waits needs another task now; counts it.
+    /// Returns whether the caller must start another proposing task, and counts that task.
     fn begin_another(&mut self) -> bool {
         let begin = !self.waiting.is_empty() && self.may_propose(self.in_flight);
         self.in_flight += usize::from(begin);
@@ -154,7 +155,7 @@ impl Queue {
         std::iter::from_fn(|| self.pop()).collect()
     }
 
-    /// What the next entry holds, and its bytes; leaves out callers that have gone.
+    /// Dequeues the next entry's commands, skipping cancelled ones, and returns them with their size.
     fn take(&mut self) -> (Vec<Waiting>, usize) {
         let mut taken = Vec::new();
         let mut bytes = 0;
@@ -174,19 +175,19 @@ impl Queue {
 }
 
 impl Proposals {
-    /// Whether anything waits or is proposed.
+    /// Returns whether no command is queued or in flight.
     pub(super) fn is_idle(&self) -> bool {
         let queue = self.queue.lock();
         queue.in_flight == 0 && queue.waiting.is_empty()
     }
 
-    /// Answers what was not proposed yet.
+    /// Fails all queued commands.
     pub(super) fn fail_waiting(&self, error: &ProposeError) {
         let waiting = self.queue.lock().drain();
         refuse(waiting, error);
     }
 
-    /// Before the next entry: so many callers got their answers, and so many others read.
+    /// Applies the batching delay, given the numbers of just-answered writers and current readers.
     async fn gather(&self, answered: usize, reading: usize) {
         let (waiting, alone) = {
             let queue = self.queue.lock();
@@ -197,7 +198,7 @@ impl Proposals {
         }
     }
 
-    /// Proposes nothing from here on, or goes on; true if a task must begin to propose.
+    /// Pauses or resumes proposals. Returns whether the caller must start a proposing task.
     fn set_held(&self, held: bool) -> bool {
         let mut queue = self.queue.lock();
         queue.held = held;
@@ -208,20 +209,20 @@ impl Proposals {
         self.queue.lock().held
     }
 
-    /// Waits until nothing is in flight, while nothing more is proposed.
+    /// Waits until no entry is in flight. Proposals must be paused.
     pub(super) async fn landed(&self) {
         while self.queue.lock().in_flight > 0 {
             self.ended.notified().await;
         }
     }
 
-    /// Answers those that wait and whose time is up.
+    /// Fails the queued commands whose deadline has passed.
     fn fail_late(&self, now: Deadline) {
         let late = self.queue.lock().take_late(now);
         refuse(late, &ProposeError::TimedOut { proposed: false });
     }
 
-    /// Returns when the time of somebody who waits is up, or at this moment.
+    /// Waits until a queued command's deadline or until `at`, whichever is earlier.
     async fn late_by(&self, at: Option<Deadline>) {
         loop {
             let next_look = self.queue.lock().next_look;
@@ -236,7 +237,7 @@ impl Proposals {
         }
     }
 
-    /// Whether a majority answers the entries in flight; if not, what waits behind them is refused.
+    /// Sets whether the quorum is lost. If it is, the queued commands fail.
     fn set_silent(&self, silent: bool) {
         let waiting = {
             let mut queue = self.queue.lock();
@@ -253,7 +254,7 @@ fn refuse(waiting: impl IntoIterator<Item = Waiting>, error: &ProposeError) {
     }
 }
 
-/// While it lives nothing is proposed; then what waits goes on, or is answered if this replica leads no more.
+/// Pauses proposals until it is dropped. Queued commands then continue, or fail if the replica is no longer the leader.
 struct Held<'a>(&'a Replica);
 
 impl Drop for Held<'_> {
@@ -264,7 +265,7 @@ impl Drop for Held<'_> {
         }
         if replica.proposals.set_held(false)
             && let Some(replica) = replica.arc()
-            // Dropped with the runtime there is nobody left to propose anything.
+            // No task can be spawned while the runtime is being dropped.
             && Handle::try_current().is_ok()
         {
             replica.tasks.spawn(Arc::clone(&replica).proposer());
@@ -273,7 +274,7 @@ impl Drop for Held<'_> {
 }
 
 impl Replica {
-    /// Does something while no command is proposed. Those that wait are answered when their time is up.
+    /// Runs `work` with proposals paused. Queued commands still time out.
     pub(super) async fn without_proposals<T>(&self, work: impl Future<Output = T>) -> T {
         self.proposals.set_held(true);
         let _held = Held(self);
@@ -287,15 +288,15 @@ impl Replica {
         }
     }
 
-    /// Proposes a command and waits for its reply. Dropping the future gives the reply up; the command may still
-    /// apply.
+    /// Proposes a command and waits for its reply. The command may still apply if the future is dropped.
     pub async fn propose(&self, command: EncodedCommand) -> ProposeResult {
         let answers = ProposeResults::default();
         self.propose_into(command, None, &answers, 0)?;
         answers.only().await
     }
 
-    /// As [`Replica::propose_into`], for a command that nobody waits for: for so long it waits for others that it can go with.
+    /// Like [`Replica::propose_into`], for a command that is not urgent. It waits up to `patience` to share an entry
+    /// with others.
     pub fn propose_patiently(
         &self,
         command: EncodedCommand,
@@ -320,7 +321,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Has nobody in the queue wait for company any longer.
+    /// Proposes the queued commands without waiting for more.
     pub(super) fn hurry(&self) {
         if self.proposals.queue.lock().begin_another()
             && let Some(replica) = self.arc()
@@ -329,8 +330,8 @@ impl Replica {
         }
     }
 
-    /// The same for a task that proposes many: the command is proposed when this returns, and its answer comes under this
-    /// number; none comes after an error. After the deadline [`ProposeError::TimedOut`] tells whether it may still apply.
+    /// Queues a command, whose result arrives in `answers` under `number`. No result follows an error. After the
+    /// deadline, [`ProposeError::TimedOut`] says whether the command may still apply.
     pub fn propose_into(
         &self,
         command: EncodedCommand,
@@ -350,8 +351,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Puts a command into the queue. Its caller is made, and so answered, only if that succeeds. Tells whether its deadline is the
-    /// first of all, whether a task must begin to propose, and how many wait.
+    /// Queues a command, and creates its result sender only on success. Returns whether its deadline is the earliest,
+    /// whether a proposing task must start, and the queue length.
     fn enter(
         &self,
         command: EncodedCommand,
@@ -393,12 +394,12 @@ impl Replica {
         Err(ProposeError::NotLeader { leader: self.leader().filter(|leader| leader.replica != self.replica) })
     }
 
-    /// Boxed, since a task that proposes may begin another.
+    /// Returns the proposing task, boxed because it may spawn another.
     fn proposer(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(self.propose_waiting())
     }
 
-    /// Proposes entry after entry until nothing waits.
+    /// Proposes entries until the queue is empty.
     async fn propose_waiting(self: Arc<Self>) {
         loop {
             self.proposals.fail_late(Deadline::now());
@@ -411,7 +412,7 @@ impl Replica {
                 self.tasks.spawn(Arc::clone(&self).proposer());
             }
             let Some((taken, bytes)) = next else {
-                // What it was told of whose time is up first, the other task is to know.
+                // This task may have consumed a deadline notification that the other task needs.
                 self.proposals.look_earlier.notify_one();
                 self.proposals.ended.notify_one();
                 return;
@@ -436,8 +437,7 @@ impl Replica {
         }
     }
 
-    /// Proposes an entry. Meanwhile those whose time is up are told so, and while no majority answers, what waits behind it
-    /// is refused.
+    /// Proposes an entry. Meanwhile it enforces deadlines, and fails queued commands if the quorum is lost.
     async fn propose_watched(
         &self,
         commands: &[EncodedCommand],

@@ -1,14 +1,14 @@
-//! Up to where the logs are purged.
+//! Raft log compaction: decides how far each replica's log is purged.
 //!
-//! A log keeps its last entries, so that a replica that was away briefly goes on from them. It holds more for those that are
-//! about to need it: whoever gets a snapshot goes on after it, and would need another one at once if the log had gone on
-//! without it; and a follower that is behind gets its entries from there. What all logs of a node hold so is bounded: above
-//! it, whoever needs most gets a snapshot, again if need be.
+//! A log always keeps its most recent entries, so that a briefly absent follower can catch up from them. It retains
+//! more for lagging followers, and for receivers of a snapshot, which would otherwise need another one immediately.
+//! This extra retention has a node-wide budget. Above it, the follower that needs the most gets a snapshot, repeatedly
+//! if necessary.
 //!
-//! Invariants: a log is purged only up to what is durably applied, because only a flush tells consensus of it; nothing is
-//! held for a follower that gets no further, nor on a disk that is nearly full.
+//! Invariants: a log is purged only up to the durably applied index, because only a flush reports that to openraft;
+//! nothing extra is retained for a stalled follower or on a nearly full disk.
 //!
-//! Not here: what purging deletes (log_store); how a follower is told apart that needs a snapshot (openraft).
+//! Not here: deleting entries (`log_store`); detecting that a follower needs a snapshot (openraft).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,57 +24,58 @@ use super::Replica;
 use super::context::Shared;
 use crate::types::{LogId, ShardRaft};
 
-/// Between two looks at the logs that have more than they keep.
+/// How often to examine the logs that exceed their normal size.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Purged at least at once, so that purging does not cost more than it frees: so many entries, or so many bytes.
-const LEAST: (u64, u64) = (256, 256 << 10);
+/// A purge must free this many entries, or [`PURGE_BYTES_MIN`], to be worth its cost.
+const PURGE_ENTRIES_MIN: u64 = 256;
+const PURGE_BYTES_MIN: u64 = 256 << 10;
 
-/// A follower that got no further for this long is not catching up: its disk may be full, or its replica stopped.
+/// A follower without progress for this long is stalled. Its disk may be full, or its replica stopped.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// What is held takes at most this share of the disk by its bytes; with small writes, whose records are rounded up, four times as much.
+/// Extra retention is limited to 1/N of the disk. Small writes can occupy four times that, because records are padded.
 const DISK_SHARE: u64 = 8;
 
-/// The shards whose logs may have more than they keep.
+/// The shards whose logs may exceed their normal size.
 #[derive(Debug, Default)]
 pub(super) struct Surplus(Mutex<BTreeMap<ShardId, Remembered>>);
 
-/// What the last look at a shard saw.
+/// A shard's replication progress at the last poll.
 #[derive(Debug, Default)]
 struct Remembered {
-    /// From where on the receivers of snapshots need the log. It counts for one look more, until consensus has heard that they
-    /// arrived.
+    /// The first index that each snapshot receiver needs. It counts for one more poll, until openraft learns that the
+    /// snapshot arrived.
     sent: Vec<u64>,
-    /// The next entry of each follower, and since when.
+    /// Each follower's next index, and when it last changed.
     followers: BTreeMap<u64, (u64, Instant)>,
 }
 
-/// A log that has more than it keeps.
+/// A log that exceeds its normal size.
 struct Log {
     replica: Arc<Replica>,
     first: u64,
-    /// The first entry that it keeps.
+    /// The first index within the normal retention.
     kept: u64,
 }
 
-/// Somebody needs a log from an entry on.
+/// A follower's need for a log from an index on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Need {
     shard: ShardId,
     from: u64,
-    /// More than is kept anyway.
+    /// The bytes beyond the normal retention.
     bytes: u64,
 }
 
 impl Surplus {
-    /// More of a shard's log is durably applied.
+    /// Marks a shard for examination after its durable index has advanced.
     pub(super) fn add(&self, shard: ShardId) {
         self.0.lock().entry(shard).or_default();
     }
 }
 
-/// Looks until the end.
+/// Purges logs periodically until shutdown.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(LOOK.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -87,7 +88,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Purges what may go, but for what is needed and fits the room.
+/// Purges the logs, except for needed entries that fit in `room` bytes.
 async fn look(shared: &Shared, room: u64) {
     let (mut logs, mut needs) = (Vec::new(), Vec::new());
     shared.surplus.0.lock().retain(|shard, remembered| {
@@ -95,7 +96,7 @@ async fn look(shared: &Shared, room: u64) {
         let metrics = replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(log) = replica.surplus(metrics.snapshot) else {
-            // Consensus may not know yet of what the last flush made durable.
+            // openraft may not know of the last flush yet.
             return !replica.is_told_of_flush(metrics.snapshot);
         };
         let needed = if room > 0 { remembered.needed(&log, &metrics) } else { Vec::new() };
@@ -117,8 +118,8 @@ async fn look(shared: &Shared, room: u64) {
     }
 }
 
-/// Of each shard the need that is met, and with it all that need less. Those that cost least come first: the same room serves more
-/// of them.
+/// Returns each shard's largest need that fits the budget, which also covers its smaller needs. The cheapest come
+/// first, to serve the most followers.
 fn fitting(mut needs: Vec<Need>, mut room: u64) -> BTreeMap<ShardId, Need> {
     let mut held = BTreeMap::<ShardId, Need>::new();
     needs.sort_by_key(|need| (need.bytes, std::cmp::Reverse(need.from)));
@@ -129,14 +130,14 @@ fn fitting(mut needs: Vec<Need>, mut room: u64) -> BTreeMap<ShardId, Need> {
             held.insert(need.shard, need);
         } else {
             let mebibytes = need.bytes >> 20;
-            tracing::info!(shard = %need.shard, from = need.from, mebibytes, "the log is held no longer for who is behind");
+            tracing::info!(shard = %need.shard, from = need.from, mebibytes, "no longer retaining the log for a lagging follower");
         }
     }
     held
 }
 
 impl Remembered {
-    /// From where on the log is needed, by each who needs it.
+    /// Returns the first index that each follower and snapshot receiver needs.
     fn needed(&mut self, log: &Log, metrics: &RaftMetrics<ShardRaft>) -> Vec<u64> {
         let (replica, now) = (&log.replica, Instant::now());
         let mut needed: Vec<u64> = replica.needed.keys().into_iter().map(|last| last + 1).collect();
@@ -161,7 +162,8 @@ fn end(last: Option<LogId>) -> u64 {
 }
 
 impl Replica {
-    /// None if there is no more than is kept, or too little to be worth it. `durable` is what consensus knows to be.
+    /// Returns the purgeable part of the log, or `None` if it is too small. `durable` is the durable log id that
+    /// openraft knows.
     fn surplus(&self, durable: Option<LogId>) -> Option<Log> {
         let timing = &self.context.timing;
         let first = end(self.log.bounds().last_purged_log_id);
@@ -174,9 +176,9 @@ impl Replica {
 
     fn is_worth_purging(&self, first: u64, end: u64) -> bool {
         let bytes_from = |index: u64| self.context.log.bytes_after(self.shard, index.saturating_sub(1));
-        // Entries may come between the two looks.
+        // Entries may be appended between the two measurements.
         let bytes = || bytes_from(first).saturating_sub(bytes_from(end));
-        end > first && (end - first >= LEAST.0 || bytes() >= LEAST.1)
+        end > first && (end - first >= PURGE_ENTRIES_MIN || bytes() >= PURGE_BYTES_MIN)
     }
 
     fn is_told_of_flush(&self, durable: Option<LogId>) -> bool {
@@ -184,9 +186,9 @@ impl Replica {
     }
 
     async fn purge_below(&self, end: u64) {
-        // Fails only for a replica that stops.
+        // Fails only if the replica is stopping.
         let _ = self.raft.trigger().purge_log(end - 1).await;
-        // Consensus waits for followers that are sent entries from before.
+        // openraft postpones the purge while it sends older entries to a follower, so interrupt those streams.
         self.outbound.purge_below(end);
     }
 }

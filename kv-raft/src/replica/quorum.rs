@@ -1,21 +1,19 @@
-//! How a leader asks the others whether they follow, whether a majority answers, and what it does if none does.
+//! Leader heartbeats, and the detection and handling of a lost quorum.
 //!
-//! Heartbeats go out for all shards of a node together, at the interval that is set. openraft's own timer is off: it would
-//! also give an answer no more time than lies between two heartbeats, and further than that no leader is confirmed.
+//! A node sends the heartbeats of all its shards together. openraft's own timer is disabled, because it also uses the
+//! interval as the response timeout, so no leader could be confirmed over a longer round trip.
 //!
-//! A leader that is cut off does not step down by itself: it stays the leader of its term until it hears of another. So
-//! its role alone does not tell whether its shard serves.
+//! A partitioned leader does not step down until it hears of a newer term, so its role does not show whether the shard
+//! is available. Followers that still hear it also refuse to vote for a replacement, which may need their votes. A
+//! leader without a quorum therefore suspends its heartbeats in periods that are long enough for its lease to expire
+//! and for an election. openraft's `quorum_loss_probe_interval` does the same, but counts hibernation as time without a
+//! response, so half of all woken shards would start suspended.
 //!
-//! Such a leader would keep whoever still hears it from voting for another one, who may need that vote for a majority. So
-//! it sends no heartbeats in turns that are long enough for its lease to pass and for an election. openraft does the same
-//! (`quorum_loss_probe_interval`), but counts the time a shard slept as time without an answer: every other shard that
-//! woke would begin with a silent turn.
+//! Invariants: quorum loss is never reported while a majority responds, and is reported within [`Replica::patience`],
+//! even during hibernation; a leader never suspends heartbeats right after waking or being elected, or because
+//! responses are merely slow.
 //!
-//! Invariants: a leader is never said to lack its quorum while a majority answers; one that lacks it is said so within
-//! [`Replica::patience`], also while the shard sleeps; a leader that just woke or was just elected is never silent, nor one
-//! whose answers only take long.
-//!
-//! Not here: what is refused meanwhile (proposals); who leads (mod).
+//! Not here: failing writes without a quorum (`proposals`); tracking the leader (`replica`).
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,33 +30,35 @@ use tokio::task::unconstrained;
 use super::Replica;
 use crate::types::{Membership, ShardRaft};
 
-/// What a leader remembers of the answers to it.
+/// A leader's record of its quorum's responses.
 #[derive(Default)]
 pub(super) struct Silence {
-    /// From when on it counts against its quorum that nobody answers this leader, in milliseconds since the context began.
+    /// The time from which missing responses count, in milliseconds since the context started.
     asking_since: AtomicU64,
-    /// How many looks at this leader's quorum in a row found it unanswered.
+    /// The number of consecutive polls without a quorum response.
     unanswered: AtomicU32,
-    /// When that was asked which a majority had answered at that look.
+    /// The send time of the newest request that a quorum had acknowledged at the last poll.
     answered: Mutex<Option<openraft::alias::InstantOf<ShardRaft>>>,
 }
 
 impl Replica {
-    /// Sends heartbeats if it leads, unless it falls asleep.
+    /// Sends heartbeats if this replica leads and is not about to hibernate.
     pub(super) fn beat(&self) {
         if self.is_leader() && !self.sleep.is_dozing() {
-            // Never waits: a core without room for this stands still. Unconstrained, or tokio would skip some of many.
+            // Never wait: a Raft core with a full queue is stalled anyway. Unconstrained, or tokio's task budget would
+            // skip some shards.
             let _ = unconstrained(self.raft.trigger().heartbeat()).now_or_never();
         }
     }
 
-    /// A silence this long outlasts an election: there would be another leader if a majority could choose one.
+    /// Returns the time without responses after which the quorum counts as lost. A majority could have elected a new
+    /// leader by then.
     pub(super) fn patience(&self) -> Duration {
         self.context.timing.election_max * 3
     }
 
-    /// A silence is counted from now on at the earliest: it leads anew, or woke, or did not fall asleep after all, and has
-    /// asked nobody yet.
+    /// Restarts the quorum timer after an election, a wake-up or an abandoned hibernation, when no request has been
+    /// sent yet.
     pub(super) fn begins_to_ask(&self) {
         self.silence.asking_since.store(self.context.now_ms(), Ordering::Release);
         self.silence.unanswered.store(0, Ordering::Release);
@@ -69,7 +69,7 @@ impl Replica {
         Duration::from_millis(self.context.now_ms().saturating_sub(self.silence.asking_since.load(Ordering::Acquire)))
     }
 
-    /// Called once in an election timeout: begins and ends the turns in which a leader that no majority answers is silent.
+    /// Suspends or resumes the heartbeats of a leader without a quorum. Called once per election timeout.
     pub(super) fn consider_silence(&self) {
         if self.is_hibernated() || self.sleep.is_dozing() {
             return;
@@ -79,34 +79,34 @@ impl Replica {
         let looks = if unanswered { self.silence.unanswered.load(Ordering::Acquire).saturating_add(1) } else { 0 };
         self.silence.unanswered.store(looks, Ordering::Release);
         self.outbound.set_silent(is_silent_at(looks));
-        // It was elected or woken meanwhile.
+        // The replica was elected or woken concurrently.
         if self.silence.asking_since.load(Ordering::Acquire) != since {
             self.outbound.set_silent(false);
         }
     }
 
-    /// Whether a majority's answer came since the last look: from far away it comes late, and speaks of the time at which it
-    /// was asked for.
+    /// Returns whether a quorum has responded since the last poll. Its age is no guide, because it refers to the send
+    /// time and distant responses arrive late.
     fn was_answered(&self) -> bool {
         let answered = self.raft.metrics().borrow_watched().last_quorum_acked.map(|acked| acked.into_inner());
         std::mem::replace(&mut *self.silence.answered.lock(), answered) < answered
     }
 
-    /// Ends such a turn at once if an answer came, for somebody who waits for the next.
+    /// Resumes heartbeats immediately if a quorum has responded, for a caller that needs the next heartbeat.
     pub(super) fn end_silence(&self) {
         if self.outbound.is_silent() && !self.is_unanswered() {
             self.outbound.set_silent(false);
         }
     }
 
-    /// Whether it leads, and has asked in vain for so long that the lease it gave away has run out.
+    /// Returns whether this replica leads and has had no quorum response for a whole leader lease.
     fn is_unanswered(&self) -> bool {
         let metrics = self.raft.metrics();
         let unanswered = self.since_answer(&metrics.borrow_watched());
         unanswered.is_some_and(|since| since.min(self.asks_for()) >= self.context.timing.election_max)
     }
 
-    /// For how long no majority has answered this leader; None if it is none, or needs no other voter's answer.
+    /// Returns the time since a quorum responded, or `None` if this replica is not the leader or is the only voter.
     pub(super) fn since_answer(&self, metrics: &RaftMetrics<ShardRaft>) -> Option<Duration> {
         let leads = metrics.state == ServerState::Leader && self.is_leader();
         if !leads || metrics.membership_config.membership().voter_ids().eq([self.replica.0]) {
@@ -115,16 +115,16 @@ impl Replica {
         Some(metrics.last_quorum_acked.map_or(Duration::MAX, |acked| acked.into_inner().elapsed()))
     }
 
-    /// Whether it leads and no majority answers it.
+    /// Returns whether this replica is a leader that cannot reach a quorum.
     pub(super) fn lacks_quorum(&self, metrics: &RaftMetrics<ShardRaft>) -> bool {
         let patience = self.patience();
         if self.since_answer(metrics).is_none_or(|since| since < patience) {
             return false;
         }
-        // In the reverse order of waking, which notes the time before it is awake.
+        // Read in the reverse order of `wake`, which resets the timer before it clears the flag.
         let is_awake = !self.is_hibernated();
         let has_asked = is_awake && self.asks_for() >= patience;
-        // While nobody is asked, what comes from the voters' nodes stands in for their answers.
+        // While the shard sends no heartbeats, node liveness substitutes for the voters' responses.
         let membership = metrics.membership_config.membership();
         let is_heard = |voter| membership.get_node(&voter).is_some_and(|at| self.is_heard(NodeId(at.node), patience));
         has_asked || !has_majority(membership, is_heard)
@@ -136,18 +136,17 @@ impl Replica {
     }
 }
 
-/// Whether a leader is silent from this look on, after so many in a row, an election timeout apart, that found it unanswered.
-/// Turns are counted in looks: cut to the clock, a turn would lose whatever lies between its begin and the next look, which is
-/// the same part each time.
+/// Returns whether to suspend heartbeats after this many consecutive unanswered polls, one election timeout apart.
+/// Periods are counted in polls, because a timed period would always lose the part before its first poll.
 fn is_silent_at(looks: u32) -> bool {
-    /// A process that stood still for a while was not answered because it did not ask: one look is not enough.
+    /// One poll is not enough: a stalled process gets no response because it sent no request.
     const CERTAIN: u32 = 2;
-    /// One for the lease of whoever heard it last, two for an election.
+    /// One poll for the leader lease to expire, and two for an election.
     const TURN: u32 = 3;
     looks.checked_sub(CERTAIN).is_some_and(|looks| (looks / TURN).is_multiple_of(2))
 }
 
-/// Whether these are a majority of the voters, of both sets while they change.
+/// Returns whether `counts` selects a majority of the voters, in both sets during joint consensus.
 pub(super) fn has_majority(membership: &Membership, counts: impl Fn(u64) -> bool) -> bool {
     let mut sets = membership.get_joint_config().iter();
     sets.all(|voters| voters.iter().filter(|voter| counts(**voter)).count() * 2 > voters.len())

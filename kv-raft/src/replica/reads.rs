@@ -1,19 +1,19 @@
-//! Reads: which state of the shard a reader may see, and the wait until this replica has it.
+//! Read consistency: determines the log index that a read must see, and waits until this replica has applied it.
 //!
-//! A quorum round is shared: every reader that waits when one begins is served by it, and those that come meanwhile
-//! wait for the next. Clocks are trusted only where the caller asked for a lease.
+//! Linearizable reads use ReadIndex. One quorum round serves all reads that are waiting when it starts, and later reads
+//! wait for the next. Only lease reads replace that round with trust in clocks.
 //!
-//! A snapshot read at T must see every commit at or before T, now and for ever. Commit timestamps rise in log order,
-//! so it suffices that some applied commit is at or after T, on any replica; if none is, the leader has a command that does nothing make one.
+//! A snapshot read at T must see every commit at or before T, including future ones. Commit timestamps increase in log
+//! order, so any replica that has applied a commit at or after T can serve it. If there is no such commit, the leader
+//! proposes a no-op.
 //!
-//! A follower tells how old its state is at most by asking: what it has applied up to the index that the leader
-//! confirmed is no older than the moment at which it asked. The answer serves every read whose bound reaches back to
-//! that moment.
+//! For bounded staleness, a follower requests the leader's read index. Once applied, its state is no older than that
+//! request, so the response serves every read whose bound reaches back to it.
 //!
-//! Invariants: a linearizable read sees every write acknowledged before it began; one of bounded staleness every write
-//! acknowledged by its bound before it began, while this node's monotonic clock runs at nearly the true speed.
+//! Invariants: a linearizable read sees every write acknowledged before it began; a bounded-staleness read sees every
+//! write acknowledged at least the bound earlier, if this node's monotonic clock runs at nearly the true rate.
 //!
-//! Not here: reading keys (data_engine).
+//! Not here: reading keys (`data_engine`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,31 +38,30 @@ use crate::metrics::Stage;
 use crate::transport;
 use crate::types::ShardRaft;
 
-/// Readers that may wait for a quorum round: they hold a few words each; beyond this the shard is overloaded.
+/// The maximum reads waiting for a quorum round. Each is only a few words, but more means that the shard is overloaded.
 const READERS_MAX: usize = 65_536;
 
-/// How much of the leader's lease, or of a bound on staleness, is used: the rest is for clocks that run at different
-/// speeds.
+/// The usable fraction of the leader lease or of a staleness bound. The rest allows for clock drift.
 const LEASE_USED: f64 = 0.9;
 
-/// Heartbeats a follower may take to apply what its leader told, before the leader itself is asked: it may be far behind,
-/// have no room, or have left the group without knowing.
+/// The heartbeat intervals that a follower gets to apply the read index before the read is redirected to the leader. It
+/// may be far behind, out of disk space, or removed without knowing it.
 const CATCH_UP_HEARTBEATS: u32 = 2;
 
-/// Which state a reader asks for.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// Every write acknowledged before the read began; asks a majority.
+    /// Sees every write acknowledged before the read began. Contacts a quorum.
     Linearizable,
-    /// The same, if clocks run at nearly the same speed; asks nobody while the leader's lease holds.
+    /// Linearizable if clocks run at nearly the same rate. Sends no messages while the leader lease is valid.
     Lease,
-    /// What this replica has, leader or not, however old. With a bound: every write acknowledged so long before the read
-    /// began; asks the leader unless it was asked within the bound.
+    /// Reads the local state of any replica. With a bound, it sees every write acknowledged at least that long ago, and
+    /// contacts the leader unless it did so within the bound.
     Stale {
-        /// How old it may be.
+        /// The maximum age of the state. `None` accepts any age.
         max_staleness: Option<Duration>,
     },
-    /// The state at a timestamp: the same whenever it is read.
+    /// Reads the state at a timestamp, repeatably.
     Snapshot {
         /// A commit timestamp.
         at: Timestamp,
@@ -75,11 +74,11 @@ type Reader = oneshot::Sender<Result<u64, ReadError>>;
 struct Round {
     waiting: Vec<Reader>,
     running: bool,
-    /// Readers that the one under way serves.
+    /// The number of reads that the current round serves.
     served: usize,
 }
 
-/// Who says up to which index everything acknowledged reaches.
+/// The source that confirms a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Witness {
     /// A majority that still follows this leader.
@@ -88,14 +87,14 @@ enum Witness {
     Leader,
 }
 
-/// The rounds of one replica: readers of each kind that wait at the same moment share one.
+/// A replica's ReadIndex rounds. Concurrent reads of the same kind share a round.
 #[derive(Default)]
 pub(super) struct Reads {
     quorum: Mutex<Round>,
     leader: Mutex<Round>,
-    /// When the leader was asked last that answered, and its answer.
+    /// The send time and result of the last successful request to the leader.
     told: Mutex<Option<(Instant, u64)>>,
-    /// Who confirms quorum rounds.
+    /// The voters to contact first in a quorum round.
     witnesses: Mutex<Witnesses>,
 }
 
@@ -104,7 +103,7 @@ impl Reads {
         !self.quorum.lock().running && !self.leader.lock().running
     }
 
-    /// Readers that wait for a majority's word.
+    /// Returns the number of reads that are waiting for a quorum.
     pub(super) fn readers(&self) -> usize {
         let round = self.quorum.lock();
         round.waiting.len() + round.served
@@ -121,7 +120,7 @@ impl Reads {
         self.witnesses.lock()
     }
 
-    /// An index with everything acknowledged up to the bound before `begun`, if the leader told one.
+    /// Returns the cached read index if it was requested within `bound` before `begun`.
     fn within(&self, bound: Duration, begun: Instant) -> Option<u64> {
         let (asked, index) = (*self.told.lock())?;
         (begun.saturating_duration_since(asked) <= bound.mul_f64(LEASE_USED)).then_some(index)
@@ -129,7 +128,7 @@ impl Reads {
 }
 
 impl Replica {
-    /// A view of the state the mode asks for.
+    /// Returns a view with the requested consistency.
     pub async fn read(&self, mode: ReadMode) -> Result<ReadView, ReadError> {
         let begun = Instant::now();
         if self.is_quarantined() {
@@ -162,7 +161,7 @@ impl Replica {
                 Box::pin(self.snapshot_view(at)).await
             }
         }?;
-        // The verdict may have come while the read waited.
+        // The replica may have been quarantined while the read waited.
         if self.is_quarantined() {
             return Err(ReadError::NotLeader { leader: self.leader().filter(|leader| leader.replica != self.replica) });
         }
@@ -187,12 +186,12 @@ impl Replica {
         if self.stopping.is_cancelled() { Err(ReadError::Stopped) } else { Ok(()) }
     }
 
-    /// An index this replica was the leader of when asked, with everything acknowledged before in it.
+    /// Confirms leadership, and returns an index that covers all previously acknowledged writes.
     pub(super) async fn read_index(&self) -> Result<u64, ReadError> {
         self.confirmed(Witness::Quorum).await
     }
 
-    /// An index with everything acknowledged up to the bound before `begun` in it, on any replica.
+    /// Returns an index that covers all writes acknowledged at least `bound` before `begun`. Works on any replica.
     async fn recent_index(&self, bound: Duration, begun: Instant) -> Result<u64, ReadError> {
         self.check_runs()?;
         if self.is_leader() {
@@ -205,7 +204,8 @@ impl Replica {
         }
     }
 
-    /// What a follower has that has applied a commit at or after a timestamp: no other comes before that any more.
+    /// Serves a snapshot read on a follower. It needs an applied commit at or after `at`, which rules out new commits
+    /// before `at`.
     async fn snapshot_here(&self, at: Timestamp) -> Result<ReadView, ReadError> {
         self.check_runs()?;
         let view = self.view()?;
@@ -217,7 +217,7 @@ impl Replica {
         if view.last_commit() >= at { Ok(view) } else { Err(ReadError::NotLeader { leader: self.leader() }) }
     }
 
-    /// A follower asks for [`Replica::read_index`].
+    /// Handles a follower's request for [`Replica::read_index`].
     pub(super) async fn tell_index(&self, follower: ReplicaId) -> Result<Bytes, String> {
         self.check_reads_here().map_err(|e| e.to_string())?;
         self.touch_and_wake();
@@ -242,10 +242,10 @@ impl Replica {
         answered.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// Round after round until nobody waits.
+    /// Runs rounds until no read is waiting.
     async fn run_rounds(self: Arc<Self>, witness: Witness) {
         loop {
-            // What is ready to run may bring more readers; it costs nothing if nothing is.
+            // Let runnable tasks add more reads. This is free if there are none.
             tokio::task::yield_now().await;
             let readers = {
                 let mut round = self.reads.round(witness).lock();
@@ -280,34 +280,35 @@ impl Replica {
         }
     }
 
-    /// The same by consensus, which renews the leader's lease and makes followers of voters that did not know of it.
+    /// Confirms leadership through openraft, which also renews the leader lease and informs voters that did not know
+    /// the leader.
     pub(super) async fn quorum_round(&self) -> Result<u64, ReadError> {
         self.end_silence();
         self.linearizer(LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.round_within())).await
     }
 
-    /// How long a majority's answer to a heartbeat may take: the one before is waited for first.
+    /// Returns the timeout of a heartbeat round, which first waits for the previous heartbeat.
     pub(super) fn round_within(&self) -> Duration {
         self.context.timing.election_max + self.context.transport.farthest() * 2
     }
 
-    /// Asks the leader for an index; `NotLeader` if it does not answer, for whoever knows it better.
+    /// Requests a read index from the leader. Any failure is `NotLeader`, so that the caller locates the leader itself.
     async fn ask_leader(&self) -> Result<u64, ReadError> {
         let leader = self.leader().filter(|leader| leader.replica != self.replica);
         let Some(at) = leader else { return Err(ReadError::NotLeader { leader: None }) };
         let asked = Instant::now();
-        // Time for the round the leader is in and for the next, each first by votes and then by consensus.
+        // Allow for the leader's current round and the next, each with the fast path and the openraft fallback.
         let within = (self.round_within() + self.votes_within()) * 2;
         let answer = self.send(at.node, at.replica.0, FrameKind::ReadIndex, Bytes::new(), within);
         let Some(answer) = self.stopping.run_until_cancelled(answer).await else { return Err(ReadError::Stopped) };
         let index = match answer.map(|body| transport::decode_index(&body)) {
             Ok(Ok(index)) => index,
             Ok(Err(error)) => {
-                tracing::warn!(shard = %self.shard, %error, "the leader's answer to a read");
+                tracing::warn!(shard = %self.shard, %error, "cannot decode the leader's read index");
                 return Err(ReadError::NotLeader { leader });
             }
             Err(error) => {
-                tracing::debug!(shard = %self.shard, %error, "the leader does not say how far reads may go");
+                tracing::debug!(shard = %self.shard, %error, "cannot get a read index from the leader");
                 return Err(ReadError::NotLeader { leader });
             }
         };
@@ -327,7 +328,7 @@ impl Replica {
         }
     }
 
-    /// Boxed: every call that may come here would carry its two kilobytes, whatever it asks for.
+    /// Gets a read index from openraft. Boxed, or its 2 KiB future would enlarge the future of every read.
     fn linearizer(&self, option: LinearizerOption) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             match self.raft.get_read_linearizer(option).await {
@@ -348,7 +349,7 @@ impl Replica {
         }
     }
 
-    /// A view once this index is applied.
+    /// Returns a view after `index` is applied.
     async fn view_at(&self, index: u64) -> Result<ReadView, ReadError> {
         let view = self.view()?;
         if view.applied().is_some_and(|applied| applied.index >= index) {
@@ -358,7 +359,7 @@ impl Replica {
         self.view()
     }
 
-    /// The same on any replica, unless the leader would serve it sooner.
+    /// Like [`Replica::view_at`], but a follower that is slow to catch up redirects to the leader.
     async fn recent_view(&self, index: u64) -> Result<ReadView, ReadError> {
         if self.is_leader() {
             return self.view_at(index).await;
@@ -375,11 +376,11 @@ impl Replica {
         match applied.await {
             Ok(_) => Ok(()),
             Err(_) if self.stopping.is_cancelled() => Err(ReadError::Stopped),
-            Err(_) => Err(ReadError::Fatal("consensus has ended".to_owned())),
+            Err(_) => Err(ReadError::Fatal("Raft has stopped".to_owned())),
         }
     }
 
-    /// The commit timestamp of what was applied here last; 0 if the replica is gone.
+    /// Returns the last applied commit timestamp, or 0 if the replica was destroyed.
     #[must_use]
     pub fn last_commit(&self) -> Timestamp {
         self.context.data.holding(self.shard).map_or(Timestamp(0), |held| held.last_commit())
@@ -400,14 +401,14 @@ impl Replica {
     async fn snapshot_view(&self, at: Timestamp) -> Result<ReadView, ReadError> {
         let index = self.read_index().await?;
         let view = self.view_at(index).await?;
-        // A timestamp the shard gave is readable also if it was stamped by a clock far ahead of this one.
+        // A timestamp that the shard assigned is readable even if it is far ahead of this node's clock.
         if view.last_commit() >= at {
             return Ok(view);
         }
-        // Without a time the node cannot tell whether the timestamp is too far ahead.
+        // Without a time, the node cannot check whether the timestamp is too far ahead.
         self.stamp()?;
         self.context.clock.observe(at)?;
-        // Nothing was committed at or after it: a command that does nothing, stamped by a clock that is past it, is.
+        // No commit is at or after `at`, so commit a no-op. The clock is now past `at`.
         self.reach(at).await?;
         let view = self.view()?;
         // The clock may have been set back in between.

@@ -1,9 +1,11 @@
-//! For how long old versions stay readable: the leader has all replicas change that together.
+//! Applies the MVCC retention setting, the time for which old versions stay readable. The leader changes it through the
+//! Raft log, so all replicas switch together.
 //!
-//! Versions go once a commit is so much later than their end. Of a shard that nobody writes to any more the leader has a last commit made, or they
-//! would stay for ever, also those of a busy shard that was cut off it.
+//! A version becomes garbage only when a commit is a full retention period later than its replacement. The leader of an
+//! idle shard therefore commits a final no-op. Otherwise its old versions would stay forever, as would those of a busy
+//! shard that shares its storage after a split.
 //!
-//! Not here: what follows from it (data engine, holding); who says how long (kv-node, catalog).
+//! Not here: computing the safepoint (`data_engine::replica_state`); the setting itself (kv-node, `catalog`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,24 +22,23 @@ use crate::clock::millis;
 /// A shard that was written to within this time is not idle.
 const IDLE_MS: u64 = 60_000;
 
-/// What the cluster wants.
+/// The retention that the catalog requests.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
-    /// In milliseconds, and the epoch of the keyspace that says so. None while nobody has said anything.
+    /// The retention in milliseconds and its keyspace epoch. `None` until it is set.
     retention: Mutex<Option<(u64, u64)>>,
     is_changing: AtomicBool,
-    /// The commit that this leader had made so that old versions go.
+    /// The commit timestamp of this leader's last no-op for releasing old versions.
     last: AtomicU64,
 }
 
 impl Replica {
-    /// Old versions are to stay readable for so long, once the shard's leader has had that put into the log. Of several the one with the highest
-    /// epoch counts.
+    /// Sets the desired retention, which takes effect when the leader commits it. The highest epoch wins.
     pub fn set_retention(&self, retention: Duration, epoch: u64) {
         *self.retention.retention.lock() = Some((millis(retention), epoch));
     }
 
-    /// Begins to change it, if this replica leads and it is not what is wanted; or has old versions go.
+    /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.
     pub(super) fn consider_retention(&self, now: Timestamp) {
         let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
         let Ok(holding) = self.context.data.holding(self.shard) else { return };
@@ -58,11 +59,11 @@ impl Replica {
         }
     }
 
-    /// What fails is tried again at the next look, by whoever leads then.
+    /// Proposes the change or a no-op. After a failure, the leader retries at its next poll.
     async fn change_retention(self: Arc<Self>, order: Option<Order>, now: Timestamp) {
         if let Some(order) = order {
             let changed = self.stopping.run_until_cancelled(self.order(&order)).await;
-            tracing::info!(shard = %self.shard, ?order, ?changed, "the retention is changed");
+            tracing::info!(shard = %self.shard, ?order, ?changed, "proposed a retention change");
         } else if let Some(Ok(())) = self.stopping.run_until_cancelled(self.reach(now)).await
             && let Ok(view) = self.view()
         {

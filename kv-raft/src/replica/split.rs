@@ -1,9 +1,9 @@
-//! Cutting a shard in two, as its leader has it done.
+//! The leader's side of a shard split, and fencing against outdated splits and merges.
 //!
-//! Invariants: no replica is added or removed, and leadership is not handed over, while a split is proposed; one that was planned from
-//! an earlier range is never made.
+//! Invariants: no membership change or leader transfer runs while a split is proposed; a split that was planned for an
+//! earlier version of the range never applies.
 //!
-//! Not here: what the entry does (state machine, split); where to cut, and what the new shard is called (kv-node).
+//! Not here: applying the split (`state_machine::split`); choosing the split key and the new shard's id (kv-node).
 
 use std::time::Duration;
 
@@ -18,23 +18,23 @@ use crate::admin_command::{Order, Split};
 use crate::data_engine::DataError;
 use crate::failpoint;
 
-/// How long it is waited for a moment at which no transaction over several shards is going on.
+/// How long to wait for the shard to have no unresolved cross-shard transactions.
 const UNLOCKED_WITHIN: Duration = Duration::from_millis(500);
 
-/// And between two looks for one: those that have begun end within a few round trips.
+/// The poll interval of that wait. Running transactions finish within a few round trips.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Splits proposed at most, each at such a moment: another transaction may be prepared before the entry is applied.
+/// The maximum attempts of a split or freeze. An attempt fails if a transaction prepares before its entry is applied.
 pub(super) const TRIES: usize = 8;
 
 impl Replica {
-    /// The encoded keys that it holds, and how often that was changed.
+    /// Returns the encoded key range and its epoch.
     pub fn range(&self) -> Result<(KeyRange, u64), DataError> {
         let progress = self.context.data.holding(self.shard)?.progress();
         Ok((progress.range.clone(), progress.range_epoch))
     }
 
-    /// Whether it was cut off another shard and has applied nothing since.
+    /// Returns whether this is a split child that has applied no entry yet.
     #[must_use]
     pub fn is_newborn(&self) -> bool {
         self.context.data.holding(self.shard).is_ok_and(|held| held.progress().is_newborn())
@@ -47,7 +47,8 @@ impl Replica {
         found.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
     }
 
-    /// Cuts the shard in two at a key, if its range is still that of this epoch. Tells whether it was cut there, now or before.
+    /// Splits the shard at `key` if it is still at `range_epoch`. Returns whether this or an earlier call split it
+    /// there.
     pub async fn split(&self, key: &Bytes, child: ShardId, range_epoch: u64) -> Result<bool, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         for _ in 0..TRIES {
@@ -68,20 +69,20 @@ impl Replica {
         self.is_split(key, range_epoch)?.ok_or(MembershipError::Busy)
     }
 
-    /// Sees to it that no change of the range which was planned from this epoch is made any more. The range after that.
+    /// Ensures that no range change planned at `range_epoch` can still apply. Returns the resulting range.
     pub async fn fence(&self, range_epoch: u64) -> Result<KeyRange, MembershipError> {
         self.fence_since(Some(range_epoch)).await
     }
 
-    /// Sees to it that no change of the range which was planned until now is made any more.
+    /// Ensures that no range change planned so far can still apply.
     pub async fn fence_all(&self) -> Result<(), MembershipError> {
         self.fence_since(None).await.map(drop)
     }
 
-    /// None for the epoch of now.
+    /// Fences `range_epoch`, or the current epoch if it is `None`.
     async fn fence_since(&self, range_epoch: Option<u64>) -> Result<KeyRange, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
-        // A leader that was just elected may not have applied the last change before.
+        // A new leader may not have applied the last range change yet.
         self.confirmed_status().await?;
         let range = || self.range().map_err(|_| MembershipError::Stopped);
         let (_, before) = range()?;
@@ -93,13 +94,16 @@ impl Replica {
         if now > range_epoch { Ok(range) } else { Err(MembershipError::Busy) }
     }
 
-    /// Waits until no transaction over several shards goes by the shard, and little is left to write. None is prepared while what this gives lives.
+    /// Waits until the shard has no unresolved transactions, and drains its write buffer. New prepares wait until the
+    /// guard is dropped.
     pub(super) async fn rest(&self) -> Result<impl Drop + use<'_>, MembershipError> {
         let first = self.locks.read_first();
         let until = Instant::now() + UNLOCKED_WITHIN;
         while !self.locks.is_idle() {
             if Instant::now() >= until {
-                return Err(MembershipError::Refused("transactions over several shards do not end".to_owned()));
+                return Err(MembershipError::Refused(
+                    "timed out waiting for transactions over several shards".to_owned(),
+                ));
             }
             sleep(LOOK).await;
         }
@@ -109,13 +113,13 @@ impl Replica {
         Ok(first)
     }
 
-    /// Whether the shard ends at this key since the change that ended an epoch; None while that goes on.
+    /// Returns whether the shard now ends at `key`, or `None` if it is still at `range_epoch`.
     fn is_split(&self, key: &Bytes, range_epoch: u64) -> Result<Option<bool>, MembershipError> {
         let (range, now) = self.range().map_err(|_| MembershipError::Stopped)?;
         Ok((now > range_epoch).then(|| range.end() == key))
     }
 
-    /// Has an order applied, here and soon everywhere.
+    /// Commits an admin command, waits until it is applied locally, and prompts the followers to apply it.
     pub(super) async fn order(&self, order: &Order) -> Result<(), MembershipError> {
         let index = match self.propose_order(order).await {
             Ok(index) => index,
@@ -127,7 +131,7 @@ impl Replica {
             }
             Err(ProposeError::Stopped | ProposeError::Fatal(_)) => return Err(MembershipError::Stopped),
         };
-        // Those that follow need to hear that it is committed: the new half waits for a majority of them.
+        // Send the commit index now, because a split child needs a majority of the replicas to exist.
         self.standing().followers.iter().for_each(|follower| self.outbound.hurry(follower.replica));
         let within = Instant::now() + self.context.timing.election_max;
         let applied = timeout_at(within, self.wait_applied(index)).await;

@@ -1,6 +1,6 @@
-//! A replica's account of itself.
+//! Builds a replica's status report: role, log indexes, membership, replication lag and load.
 //!
-//! Not here: how it is shown (kv-node).
+//! Not here: presenting the status (kv-node).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use openraft::metrics::RaftMetrics;
 use super::Replica;
 use crate::types::{FollowerState, LeaderInfo, Membership, ReplicaState, Role, ShardRaft, Vote};
 
-/// The leader that consensus is or follows, if a majority granted it the durable vote and it is a member. The vote alone
-/// does not tell: a process that just began finds the one by which its former self led.
+/// Returns openraft's current leader if it is a member and a majority granted its vote. The vote alone is not enough,
+/// because a restarted leader still finds its old one.
 pub(super) fn leader(current: Option<u64>, vote: &Vote, membership: &Membership) -> Option<LeaderInfo> {
     let replica = current.filter(|leader| vote.committed && vote.leader_id.node_id == *leader)?;
     let member = membership.get_node(&replica)?;
@@ -22,7 +22,7 @@ pub(super) fn leader(current: Option<u64>, vote: &Vote, membership: &Membership)
 }
 
 impl Replica {
-    /// What it is and how far.
+    /// Returns the replica's status.
     #[must_use]
     pub fn status(&self) -> ReplicaState {
         let metrics = self.raft.metrics();
@@ -31,7 +31,7 @@ impl Replica {
         ReplicaState { data_bytes, ..self.status_of(&metrics) }
     }
 
-    /// The same but for the data's size, for which tables are looked up.
+    /// Like [`Replica::status`], but omits the data size, which needs a RocksDB lookup.
     #[must_use]
     pub fn standing(&self) -> ReplicaState {
         let metrics = self.raft.metrics();
@@ -39,7 +39,7 @@ impl Replica {
         self.status_of(&metrics)
     }
 
-    /// The same of metrics at hand.
+    /// Builds the status from `metrics`, without the data size.
     pub(super) fn status_of(&self, metrics: &RaftMetrics<ShardRaft>) -> ReplicaState {
         let membership = metrics.membership_config.membership();
         let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index);

@@ -1,11 +1,11 @@
-//! Applies a chunk of committed entries: decide, then all changes at once.
+//! Applies a chunk of committed Raft entries: evaluates each command, then publishes all changes atomically.
 //!
-//! Invariants: data, sessions, membership and the applied log id of a chunk change together; a command's commit timestamp
-//! is the later of its leader's stamp and the timestamp after the last commit, so log order is commit order; where
-//! chunks are cut changes nothing.
+//! Invariants: a chunk's data, sessions, membership and applied log id change together; a command commits at its
+//! leader's timestamp or just after the previous commit, whichever is later, so log order is commit order; chunk
+//! boundaries do not affect the result.
 //!
-//! Not here: waiting for the log (state machine); what a command does (decide); when RocksDB gets it (data engine,
-//! unwritten).
+//! Not here: waiting for the log's fsync (`state_machine`); evaluating a command (`decide`); writing to RocksDB
+//! (`data_engine::write_buffer`).
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::data_engine::{
 };
 use crate::types::{Entry, LogId, StoredMembership};
 
-/// A replica's state as far as applying changes it.
+/// The mutable state of a replica's state machine.
 pub(crate) struct Core {
     engine: DataEngine,
     holding: Arc<Holding>,
@@ -54,7 +54,8 @@ enum Content<'a> {
 }
 
 impl<'a> Chunk<'a> {
-    /// Entries must come in log order. An entry that does not decode was never proposed: it is damage.
+    /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
+    /// proposed.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
         let mut chunk = Self { entries: Vec::new(), reads: false, operations: 0 };
         for entry in entries {
@@ -87,21 +88,21 @@ fn reads(command: &Command<'_>) -> bool {
 }
 
 impl Core {
-    /// Loads the sessions. Blocking.
+    /// Loads the sessions and unresolved transactions. Blocking.
     pub(crate) fn load(engine: DataEngine, holding: Arc<Holding>) -> Result<Self, DataError> {
-        // Of a replica that was stopped in this process: they are read from RocksDB.
+        // A replica that was stopped in this process may have buffered rows, and loading reads only RocksDB.
         holding.write_out(engine.store())?;
         holding.locks.clear();
         let mut transactions = load_transactions(engine.store(), &holding, &holding.progress())?;
         transactions.release()?;
-        // Who followed at a node that is lost now may come here, for what the log is about to bring back.
+        // Watchers from a failed node may resume here, and need the changes that log replay is about to apply.
         holding.tail.begin(engine.store().tails(), &holding.progress());
         let mut core = Self { engine, holding, sessions: Sessions::default(), transactions };
         core.reload_sessions()?;
         Ok(core)
     }
 
-    /// Whether versions may be kept that the next commands end.
+    /// Returns whether the next commands may have to keep the versions that they replace.
     pub(crate) fn keeps_history(&self) -> bool {
         let progress = self.holding.progress();
         self.holding.keeps_history(&progress.cuts, progress.last_commit)
@@ -132,7 +133,7 @@ impl Core {
         self.sessions.clock()
     }
 
-    /// Reads the sessions of the extent the replica uses now.
+    /// Reloads the sessions from the replica's current journal.
     pub(crate) fn reload_sessions(&mut self) -> Result<(), DataError> {
         let store = self.engine.store();
         let (start, end) = Part::Sessions.in_journal(&self.holding.progress());
@@ -151,7 +152,7 @@ impl Core {
         Ok(())
     }
 
-    /// Before a chunk is applied while much is not written. Blocking.
+    /// Drains the write buffer, as backpressure when the buffers are full. Blocking.
     pub(crate) fn make_room(&self) -> Result<(), DataError> {
         self.holding.write_out(self.engine.store())
     }
@@ -175,7 +176,7 @@ impl Core {
         let mut changed = Changed::default();
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
-        // For those who follow: the place of each command that changed keys, and where its rows end.
+        // For the change buffer: the position of each command that changed keys, and the end index of its rows.
         let mut followed = holding.tail.is_kept().then(Vec::new);
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
@@ -201,7 +202,8 @@ impl Core {
                         }
                         let commit = (*stamp).max(progress.last_commit.next());
                         overlay.begin(commit);
-                        // What a transaction changes here is as of its commit, which may lie before this one.
+                        // A transaction's writes use its own commit timestamp, which may be earlier than this
+                        // command's.
                         let (Decision { reply, edits }, written) = match overlay.prepared(command) {
                             Some((tag, at, bytes)) => {
                                 let damaged = |_| rows::damaged("prepared transaction");
@@ -250,7 +252,7 @@ impl Core {
     }
 }
 
-/// Reads what a replica holds of transactions that have not ended. Blocking.
+/// Loads a replica's unresolved transactions. Blocking.
 pub(super) fn load_transactions(
     store: &Store,
     holding: &Holding,
@@ -271,7 +273,7 @@ pub(super) fn load_transactions(
     Ok(transactions)
 }
 
-/// Where a command's rows lie, and where in the log it stands.
+/// A command's storage prefixes and its position in the log.
 struct Place<'p> {
     areas: &'p Areas,
     journal: JournalId,
@@ -280,7 +282,7 @@ struct Place<'p> {
     place: u32,
 }
 
-/// Adds the edits of one command, as rows, to what the chunk changes.
+/// Converts the edits of one command to rows, and adds them to `changed`.
 fn put<'a>(
     changed: &mut Changed,
     at: &Place<'_>,

@@ -1,12 +1,14 @@
-//! What a command does: a pure function of the state, the commit timestamp and the command.
+//! Evaluates a command (a conditional write) as a pure function of the shard's state and the commit timestamp. The
+//! result is a reply and a list of edits.
 //!
-//! Invariants: nothing but its arguments decides; a refusal changes no key; the first condition that does not hold is
-//! the one reported; a write that was refused once is never applied later; within a command a later operation sees an
-//! earlier one; a key has expired once a command commits at or after that time, for all replicas alike, and does not come back; a lease ends by the
-//! shard's session clock, in which time that nobody could write does not count;
-//! what a prepared transaction has locked is not touched.
+//! Invariants:
+//! - a refused command changes no key, reports its first failed condition, and is never applied by a retry;
+//! - each operation sees the effects of earlier operations of the command;
+//! - a key expires permanently, on all replicas alike, when a command commits at or after its expiry time;
+//! - leases expire by the shard's session clock, which does not count outages;
+//! - keys that a prepared transaction has locked are not changed.
 //!
-//! Not here: where the state is read from (overlay); how edits are written (apply); steps of transactions over several shards (steps).
+//! Not here: reading the state (`overlay`); writing the edits (`apply`); two-phase commit (`steps`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,28 +30,28 @@ use crate::data_engine::rows::Stamp;
 use crate::data_engine::{Access, Held};
 use crate::transaction::TransactionId;
 
-/// What is stored under a key.
+/// The stored version of a key.
 pub(crate) struct Version<'a> {
     pub(crate) stamp: Stamp,
     pub(crate) value: Cow<'a, [u8]>,
 }
 
-/// The state a command finds, with keys that have expired and are not collected yet. Reading may fail: that is no reply but the end
-/// of the replica.
+/// The state that a command is evaluated against. It includes expired keys that are not yet removed. A read error is
+/// fatal for the replica.
 pub(crate) trait View {
     /// Why reading failed.
     type Error;
-    /// When a key was written; None if it does not exist.
+    /// Returns a key's commit timestamp and expiry, or `None` if it is absent.
     fn stamp(&self, key: &[u8]) -> Result<Option<Stamp>, Self::Error>;
     /// A key's latest version.
     fn version(&self, key: &[u8]) -> Result<Option<Version<'_>>, Self::Error>;
-    /// Goes through the keys of a range in order, until one is named that ends it.
+    /// Visits the keys of a range in order, until `ends` returns true.
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], Stamp) -> bool) -> Result<(), Self::Error>;
-    /// What is remembered of clients.
+    /// Returns the client sessions.
     fn sessions(&self) -> &Sessions;
-    /// What is held of transactions over several shards.
+    /// Returns the unresolved cross-shard transactions.
     fn transactions(&self) -> &Transactions;
-    /// Whose state it is.
+    /// Returns the shard's id.
     fn shard(&self) -> ShardId;
     /// Whether overwritten versions are kept.
     fn keeps_history(&self) -> bool;
@@ -58,27 +60,27 @@ pub(crate) trait View {
 /// One change of the state.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Edit<'a> {
-    /// Keeps a version that ends with this commit.
+    /// Moves the version that this commit replaces to the history.
     Keep { key: &'a [u8], stamp: Stamp, value: Vec<u8> },
     /// Writes a key.
     Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends },
-    /// Has a lease last longer: its version stays what it is.
+    /// Extends a lease without creating a new version.
     Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: Stamp },
     /// Deletes a key that exists.
     Delete { key: &'a [u8] },
-    /// Marks a key, so that it is found once it has expired.
+    /// Adds a key to the expiry index.
     Mark { key: &'a [u8], expires: Timestamp },
-    /// Removes such a mark.
+    /// Removes a key from the expiry index.
     Unmark { key: &'a [u8], expires: Timestamp },
-    /// Records the write in its session: what became of it, or that it came again.
+    /// Records the write's outcome in its session. `None` records only a retry.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
-    /// Keeps the state as of this commit readable for a while, and since an earlier moment if there is one.
+    /// Pins a snapshot at this commit, or from `since` on.
     Cut { keep_ms: u64, since: Option<Timestamp> },
-    /// What is held of a transaction from now on.
+    /// Sets or deletes a transaction's record.
     Hold { id: TransactionId, held: Option<Box<Held>> },
 }
 
-/// The reply and what changes.
+/// A command's reply and edits.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Decision<'a> {
     pub(crate) reply: Reply,
@@ -116,7 +118,7 @@ pub(crate) fn decide<'a, V: View>(
         return Ok(unchanged(refusal, Some(Outcome::Refused)));
     }
     if was_refused {
-        // Its caller may have been told so: it must not be applied, though it would be now.
+        // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
         return Ok(unchanged(Reply::SessionStale, None));
     }
     let (mut edits, deleted) = operate(view, commit, if is_refused { otherwise.unwrap_or_default() } else { then })?;
@@ -126,7 +128,7 @@ pub(crate) fn decide<'a, V: View>(
     Ok(Decision { reply: written.into(), edits })
 }
 
-/// That the moment of this command stays readable, if it asks for that.
+/// Returns the edit that pins a snapshot, if the command requests one.
 pub(super) fn cut<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
     let since = command
         .operations
@@ -156,7 +158,7 @@ pub(super) fn denial<V: View>(
     Ok(None)
 }
 
-/// The answer that the first condition gives which does not hold; None if all do.
+/// Returns the refusal for the first failed condition, or `None` if all hold.
 pub(super) fn refusal<V: View>(
     view: &V,
     at: Timestamp,
@@ -182,7 +184,7 @@ pub(super) fn refusal<V: View>(
     Ok(None)
 }
 
-/// What operations that commit together change, and how many deletes find a key.
+/// Returns the edits of `operations`, and the number of keys that they delete.
 pub(super) fn operate<'a, V: View>(
     view: &V,
     commit: Timestamp,
@@ -203,7 +205,7 @@ pub(super) fn operate<'a, V: View>(
             Operation::Expire { key, expiry } => {
                 changes.expire(key, expiry.map(|expiry| changes.ends(expiry)).unwrap_or_default())?;
             }
-            // What a transaction goes by stays as it is.
+            // Keep keys that a transaction has locked.
             Operation::Collect { key, .. } | Operation::Release { key, .. }
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
@@ -226,21 +228,21 @@ fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<
         }),
         Expected::WrittenAt(commit) => stamp()?.map(|stamp| stamp.commit) == Some(commit),
         Expected::Exists(exists) => stamp()?.is_some() == exists,
-        // It is of no key.
+        // Range conditions are checked by `has_others`.
         Expected::NoOthers(_) => false,
         // Checked by `denial`.
         Expected::OwnedBy { .. } => true,
     })
 }
 
-/// The keys of the client's conditions that are of one key.
+/// Returns the keys of the client's single-key conditions.
 fn named_keys<'a>(conditions: &[Condition<'a>]) -> BTreeSet<&'a [u8]> {
     let is_of_key =
         |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_) | Expected::OwnedBy { .. });
     conditions.iter().filter(is_of_key).map(|condition| condition.key).collect()
 }
 
-/// Whether a range holds a key that is not named.
+/// Returns whether the range contains a live key that is not in `named`.
 fn has_others<V: View>(
     view: &V,
     at: Timestamp,
@@ -257,7 +259,7 @@ fn has_others<V: View>(
     Ok(found)
 }
 
-/// A moment as a timestamp can have it.
+/// Converts Unix milliseconds to a timestamp, capped at the latest supported expiry.
 fn within_time(ms: u64) -> Timestamp {
     Timestamp::from_millis(ms.min(EXPIRES_MS_MAX))
 }
@@ -267,12 +269,12 @@ struct Changes<'a, 'v, V> {
     view: &'v V,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
-    /// What this command left of the keys that it changed; None if nothing of it asks.
+    /// The state of each key that this command has changed. `None` if no operation reads.
     touched: Option<BTreeMap<&'a [u8], Option<Stamp>>>,
 }
 
 impl<'a, V: View> Changes<'a, '_, V> {
-    /// What ends a version that is written now.
+    /// Resolves a requested expiry against the current time.
     fn ends(&self, expiry: Expiry) -> Ends {
         match expiry {
             Expiry::After(ms) => Ends::At(within_time(self.commit.millis().saturating_add(ms))),
@@ -283,7 +285,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
         }
     }
 
-    /// What leases end by.
+    /// Returns the session clock's time, by which leases expire.
     fn lived(&self) -> u64 {
         self.view.sessions().clock().now().0
     }
@@ -298,7 +300,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
         self.touched.as_ref()?.get(key).copied()
     }
 
-    /// What is under a key now, also if it has expired.
+    /// Returns the header of the key's current version, even if it has expired.
     fn found(&self, key: &[u8]) -> Result<Option<Stamp>, V::Error> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
@@ -311,7 +313,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
         Ok(())
     }
 
-    /// Tells whether there was a key that had not expired.
+    /// Deletes a key. Returns whether it existed and had not expired.
     fn delete(&mut self, key: &'a [u8]) -> Result<bool, V::Error> {
         let Some(found) = self.found(key)? else { return Ok(false) };
         self.unmark(key)?;
@@ -345,7 +347,8 @@ impl<'a, V: View> Changes<'a, '_, V> {
         self.put(key, value, ends)
     }
 
-    /// A key that was written again since has another mark, or none. `ended` is a lease that has.
+    /// Deletes a key if it has expired, or is attached to the lease `ended`. If the key was rewritten, only its stale
+    /// index entry is removed.
     fn collect(&mut self, key: &'a [u8], expired: Timestamp, ended: Option<LeaseId>) -> Result<(), V::Error> {
         let ends = self.found(key)?.map(|found| found.ends).unwrap_or_default();
         let is_over = match ends {
@@ -362,15 +365,16 @@ impl<'a, V: View> Changes<'a, '_, V> {
         Ok(())
     }
 
-    /// Removes the mark of what is under a key now. A put that does not expire leaves it, since it does not look: it is found to be
-    /// of no key when its time has come.
+    /// Removes the key's entry in the expiry index. A plain put does not read, so it leaves a stale entry that is
+    /// removed when it is due.
     fn unmark(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
         let expires = self.found(key)?.and_then(|found| found.ends.marked());
         self.edits.extend(expires.map(|expires| Edit::Unmark { key, expires }));
         Ok(())
     }
 
-    /// What the command itself wrote before never was a version of its own. A lease that it renewed still has its version.
+    /// Moves the key's version to the history, unless this command wrote it. A lease that this command renewed still
+    /// has its old version.
     fn keep(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
         let is_own = |left: Option<Stamp>| left.is_none_or(|left| left.commit == self.commit);
         if self.view.keeps_history()

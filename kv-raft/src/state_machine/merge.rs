@@ -1,12 +1,14 @@
-//! One shard takes over the keys that follow its last, piece by piece, until the shard that had them has none.
+//! Applies a shard merge. The target shard takes over the keys of the next shard (the source) piece by piece, until the
+//! source is empty.
 //!
-//! That one is frozen while a piece of it is copied through the log of the other, so that all replicas there hold the same, wherever they
-//! are. Only the entry that takes a piece in decides whose the keys are: if it is not made, the frozen shard goes on with all it had.
+//! The source is frozen while a piece is copied through the target's Raft log, so all target replicas get the same data
+//! wherever they run. Only the entry that absorbs a piece transfers ownership. If that entry has no effect, the source
+//! resumes with all its keys.
 //!
-//! Invariants: a key is served by one shard at most; whoever absorbs remembers what the other did of its clients' writes, and commits
-//! after all that the other committed; no moment ceases to be readable that was to stay so.
+//! Invariants: at most one shard serves a key; the target inherits the source's client sessions and commits after the
+//! source's last commit; pinned snapshots stay readable.
 //!
-//! Not here: who asks for it (replica, merge); reading a piece (data engine, piece).
+//! Not here: proposing these entries (`replica::merge`); reading a piece (`data_engine::piece`).
 
 use kv_proto::ids::ClientId;
 use kv_proto::key_range::KeyRange;
@@ -24,7 +26,7 @@ use crate::data_engine::{Cuts, DataError, Part, Progress, Table, keys};
 pub(super) const CARRIED_PIECES_MAX: usize = 512;
 
 impl Core {
-    /// Whether the range may change: it serves, and no transaction over several shards goes by it.
+    /// Returns whether the range may change: the shard is not frozen and has no unresolved transactions.
     pub(super) fn is_at_rest(&self, progress: &Progress) -> bool {
         !progress.frozen && self.transactions().is_empty()
     }
@@ -45,7 +47,7 @@ impl Core {
         }
     }
 
-    /// Takes a piece in, if it is the next one and both shards can still read what they are to.
+    /// Absorbs a piece if it is the next one and the pinned snapshots of both shards stay readable.
     pub(super) fn absorb(
         &mut self,
         progress: &mut Progress,
@@ -63,7 +65,7 @@ impl Core {
         let last_commit = progress.last_commit.max(Timestamp(piece.last_commit));
         let safepoint = progress.safepoint.max(Timestamp(piece.safepoint));
         let cuts: Vec<CutRow> = piece.cuts.iter().map(|(at, until)| CutRow { at: *at, until: *until }).collect();
-        // Shards that nobody writes to have a last commit from long ago, as of which no moment would ever be forgotten.
+        // An idle shard's last commit is old, and by that time its pins would never expire.
         let now = last_commit.max(stamp);
         let cuts = progress.cuts.with(&Cuts::load(&cuts), now);
         if cuts.first(now).is_some_and(|cut| cut < safepoint) {
@@ -75,7 +77,7 @@ impl Core {
             let latest = Part::Latest.under(extent.id().0, key);
             let (stamp, value) = read_version(row)?;
             if let Ends::Lease { until, owner } = stamp.ends {
-                // What is left of it is the same by this shard's clock.
+                // Translate the lease's remaining time to this shard's session clock.
                 let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
                 let ends = Ends::Lease { until, owner };
                 batch.put_cf(store.table(Table::Latest), latest, version(Stamp { ends, ..stamp }, value));

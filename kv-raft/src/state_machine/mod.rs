@@ -1,17 +1,18 @@
-//! What a committed entry does to a replica's state, and how that state travels as a snapshot.
+//! A replica's Raft state machine: applies committed entries, and creates and installs snapshots.
 //!
-//! Invariants: an entry is applied only after the local log is durable through it, since consensus hands over entries
-//! that may not be on this disk yet, and the state must never be ahead of the log; a snapshot takes the place of the state
-//! only once what it contradicts is gone from the log on disk; every responder is answered.
+//! Invariants: an entry is applied only after it is durable in the local log, because openraft may deliver it earlier
+//! and the state must never be ahead of the log; a snapshot is installed only after conflicting entries are durably
+//! truncated; every responder gets a reply.
 //!
-//! **Snapshots and purging.** Consensus purges the log up to the snapshot it knows of, so it may only know of state
-//! that is on disk. What it learns at run time comes from [`SnapshotBuilder`], which reports the state as of the last
-//! flush and holds no data. What it learns at start comes from `get_current_snapshot`, which flushes before it answers.
-//! The same call serves a follower that needs a snapshot: it pins a view of the state as applied at that moment and
-//! reports exactly that entry, which is at or after everything purged. So a snapshot's meta always names the entry its
-//! data belongs to. Whoever gets the view goes on with the entries after it, so they are held as long as the view lives.
+//! **Snapshots and purging.** openraft purges the log up to its latest snapshot, so it must learn only of durable
+//! state. At run time, [`SnapshotBuilder`] reports the state of the last flush, without any data. At startup,
+//! `get_current_snapshot` flushes before it returns.
 //!
-//! Not here: where the data lies (data engine); the way over the network (transport).
+//! That call also serves a follower that needs a snapshot. It pins a view of the applied state and reports exactly that
+//! entry, which is at or after the last purged one, so a snapshot's metadata always matches its data. The follower
+//! continues with the later entries, so they are retained while the view exists.
+//!
+//! Not here: storage (`data_engine`); sending snapshots (`transport`).
 
 mod apply;
 mod decide;
@@ -58,21 +59,21 @@ use crate::pins::Holds;
 use crate::transaction::Unfinished;
 use crate::types::{LeaderId, LogId, Member, ShardRaft, SnapshotMeta, StoredMembership};
 
-/// Entries of one write: enough to hide its cost, few enough that replies do not wait for each other.
+/// The maximum entries per chunk: enough to amortize a write, and few enough not to delay replies.
 const CHUNK_ENTRIES: usize = 256;
 
-/// Bytes of one write, but for a single larger entry.
+/// The size at which a chunk ends. A single entry may be larger.
 const CHUNK_BYTES: usize = 2 << 20;
 
-/// Chunks longer than this leave the async threads: copying them takes about as long as handing them over.
+/// Larger chunks are applied off the async threads. At this size, copying costs about as much as the handoff.
 const INLINE_BYTES: usize = 64 << 10;
 
-/// A shard's log, as far as apply must wait for it.
+/// Lets the state machine wait for the local log to become durable.
 pub trait LogWait: Send + Sync + 'static {
     /// Returns once the local log is durable through `index`; at once if it is already.
     fn wait_durable(&self, index: u64) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Returns once every change of the local log that was asked for is durable.
+    /// Waits until every queued change to the local log is durable.
     fn wait_written(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 
@@ -86,7 +87,7 @@ impl LogWait for log_store::LogWait {
     }
 }
 
-/// What [`RaftStateMachine`] calls a snapshot.
+/// The snapshot type of [`RaftStateMachine`].
 pub type ShardSnapshot = Snapshot<LeaderId, u64, Member, SnapshotData>;
 
 /// A replica's state machine.
@@ -101,7 +102,7 @@ pub struct StateMachine {
 }
 
 impl DataEngine {
-    /// The state machine of a replica held here. Blocking: loads its sessions.
+    /// Creates the state machine of a local replica. Blocks to load its sessions.
     pub fn state_machine(
         &self,
         shard: ShardId,
@@ -118,37 +119,37 @@ impl DataEngine {
         Ok(StateMachine { shard, core, log, metrics, checks: None, needed: Holds::default(), is_left: Arc::default() })
     }
 
-    /// Transactions that had not ended at a replica that no state machine runs for. Blocking.
+    /// Returns the unresolved transactions of a replica whose state machine is not running. Blocking.
     pub(crate) fn unfinished(&self, shard: ShardId) -> Result<Vec<Unfinished>, DataError> {
         let holding = self.holding(shard)?;
         load_transactions(self.store(), &holding, &holding.progress())?;
         Ok(holding.locks.unfinished())
     }
 
-    /// Allots an extent for a snapshot that is about to be received, and a folder for its files. What is dropped before
-    /// it is installed leaves nothing behind. Blocking now and then.
+    /// Allocates an extent and a scratch directory for an incoming snapshot. Both are freed if the snapshot is dropped
+    /// uninstalled. Occasionally blocks.
     pub fn receive_snapshot(&self, shard: ShardId, meta: SnapshotMeta) -> Result<SnapshotSink, DataError> {
         SnapshotSink::new(self.clone(), shard, meta)
     }
 }
 
 impl StateMachine {
-    /// Where the views come that are to be compared with other replicas'.
+    /// Returns the slot that receives the views for consistency checks.
     pub(crate) fn checks(&mut self) -> Arc<NewestView> {
         Arc::clone(self.checks.get_or_insert_default())
     }
 
-    /// The last entries of the states that are on their way to other replicas, which need the log after them.
+    /// Returns the last log indexes of outgoing snapshots, whose receivers need the entries after them.
     pub(crate) fn needed(&self) -> Holds<u64> {
         self.needed.clone()
     }
 
-    /// To be set once consensus has ended: nobody learns any more what becomes of entries.
+    /// Returns the flag to set after Raft has shut down, when the results of applying no longer matter.
     pub(crate) fn is_left(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_left)
     }
 
-    /// The entry just applied may ask for a check: the view shows exactly its state.
+    /// If the entry just applied starts a consistency check, takes a view of exactly this state.
     fn take_check(&self, batch: Option<&CommandBatch>) -> Result<(), DataError> {
         let Some(checks) = &self.checks else { return Ok(()) };
         let order = batch.and_then(|batch| batch.decode_order().ok()).map(|(_, order)| order);
@@ -257,7 +258,7 @@ impl StateMachine {
     }
 }
 
-/// Runs what may block so that other tasks go on elsewhere; a runtime of one thread has no elsewhere.
+/// Runs blocking work while other tasks move to another thread. A single-threaded runtime runs it inline.
 fn off_async_threads<T>(run: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
@@ -280,7 +281,8 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         Strm: Stream<Item = io::Result<EntryResponder<ShardRaft>>> + Unpin + OptionalSend,
     {
         let applied = self.apply_all(&mut entries).await;
-        // Consensus ends without waiting for this, so data and log may have been destroyed under it, which is no fault.
+        // openraft shuts down without waiting for this call, so the data and log may already be destroyed. That is not
+        // an error.
         if applied.is_err() && self.is_left.load(Ordering::Acquire) {
             while let Some(Ok(_)) = entries.next().await {}
             return Ok(());
@@ -309,8 +311,8 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
             }
             SnapshotData::Durable => return Err(DataError::BadSnapshot("it holds no data".to_owned()).into()),
         };
-        // Consensus has cut off the entries that the snapshot contradicts. If they came back after a power cut, the state
-        // would be ahead of a log that it does not continue, and the replica would not start.
+        // openraft has truncated the entries that conflict with the snapshot. If a power loss restored them, the state
+        // would be ahead of a diverged log, and the replica could not start.
         self.log.wait_written().await?;
         let expected = meta.clone();
         self.blocking(move |core| core.install(&expected, received)).await?;

@@ -1,9 +1,9 @@
-//! The state as a command in the middle of a chunk finds it: what is stored, and over it what earlier commands of the
-//! chunk did.
+//! The state that a command sees while a batch (chunk) of log entries is applied: the stored data, overlaid with the
+//! writes of earlier commands in the chunk.
 //!
-//! Invariants: chunks that never read keep no overlay.
+//! Invariants: a chunk without reads does not track its writes.
 //!
-//! Not here: reads of clients (data engine, read).
+//! Not here: client reads (`data_engine::read`).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,22 +23,22 @@ use crate::data_engine::rows::{Stamp, damaged, read_version};
 use crate::data_engine::{Areas, Cuts, DataError, Held, Holding, Store, Table, keys};
 use crate::transaction::{Commit, Step};
 
-/// What earlier commands of the chunk did to keys.
+/// The writes of earlier commands in the chunk. `None` is a deletion.
 type Written<'a> = BTreeMap<&'a [u8], Option<Stored<'a>>>;
 
-/// A version as a command left it.
+/// A version written earlier in the chunk.
 type Stored<'a> = (Stamp, Cow<'a, [u8]>);
 
-/// See the module.
+/// The stored state combined with the current chunk's writes.
 pub(crate) struct Overlay<'a, 's> {
     store: &'s Store,
     holding: &'s Holding,
     areas: &'s Areas,
     sessions: &'s mut Sessions,
     transactions: &'s mut Transactions,
-    /// Moments that stay readable.
+    /// The pinned snapshots.
     cuts: Cuts,
-    /// Whether versions are kept that the command ends which is being decided.
+    /// Whether the current command keeps the versions that it replaces.
     keeps_history: bool,
     /// None if no command of the chunk reads.
     written: Option<Written<'a>>,
@@ -56,7 +56,7 @@ impl<'a, 's> Overlay<'a, 's> {
         Self { store, holding, areas, sessions, transactions, cuts, keeps_history, written: reads.then(Written::new) }
     }
 
-    /// A command that stands at this time in the log is decided next.
+    /// Prepares to evaluate a command at `commit`.
     pub(crate) fn begin(&mut self, commit: Timestamp) {
         self.keeps_history = self.holding.keeps_history(&self.cuts, commit);
     }
@@ -65,7 +65,7 @@ impl<'a, 's> Overlay<'a, 's> {
         &mut self.cuts
     }
 
-    /// Later commands find this under the key.
+    /// Makes a write visible to later commands.
     pub(crate) fn record(&mut self, key: &'a [u8], version: impl FnOnce() -> Option<Stored<'a>>) {
         if let Some(written) = &mut self.written {
             written.insert(key, version());
@@ -80,7 +80,7 @@ impl<'a, 's> Overlay<'a, 's> {
         self.transactions
     }
 
-    /// What a command ends that is prepared here: which transaction, how, and as what it came.
+    /// If `command` resolves a prepared transaction, returns its tag, the decision and the encoded prepare command.
     pub(crate) fn prepared(&self, command: &Command<'_>) -> Option<(SessionTag, Option<Commit>, Bytes)> {
         let Some(Step::Finish { commit }) = command.step() else { return None };
         let tag = command.session?;
@@ -94,7 +94,7 @@ impl<'a, 's> Overlay<'a, 's> {
         self.written.as_ref().and_then(|written| written.get(key)).map(Option::as_ref)
     }
 
-    /// What earlier commands of the chunk did to keys of a range.
+    /// Returns the chunk's earlier writes in `range`.
     fn written_within(&self, range: &KeyRange) -> impl Iterator<Item = (&'a [u8], &Option<Stored<'a>>)> {
         let end = if range.end().is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end().as_ref()) };
         let bounds = (Bound::Included(range.start().as_ref()), end);
@@ -104,7 +104,7 @@ impl<'a, 's> Overlay<'a, 's> {
             .map(|(key, version)| (*key, version))
     }
 
-    /// Walks over keys that lie in one extent; tells whether it was told to end.
+    /// Visits the keys of a range in one extent. Returns whether `ends` stopped the iteration.
     fn walk_in(
         &self,
         extent: ExtentId,
@@ -172,7 +172,7 @@ impl View for Overlay<'_, '_> {
     }
 
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], Stamp) -> bool) -> Result<(), DataError> {
-        // What is gathered has no order.
+        // The write buffer is unordered, so drain it first.
         self.holding.write_out(self.store)?;
         for (extent, stretch) in self.areas.within(range) {
             if self.walk_in(extent, &stretch, ends)? {

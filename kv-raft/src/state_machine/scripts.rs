@@ -1,14 +1,22 @@
-//! Runs the decision scripts of `scripts/`: each line is a command, below it stand its reply and its edits.
+//! Runs the golden scripts in `scripts/`, which test command evaluation. Each command is followed by its expected reply
+//! and edits. Timestamps are written as `MILLIS.COUNTER`.
 //!
-//! Arguments of `write`: `put.K=V`, `delete=K`, conditions `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`,
-//! `alone.FROM=BEFORE`, a session `client=N seq=N low=N`, and the leader's stamp `time=MILLIS`. After `ttl=MILLIS` what is put expires; `expire=K` changes when, to
-//! never without a `ttl`, and `collect.K=MILLIS` removes what is left. After `lease=MILLIS` a key is a lease, which `expire=K` renews and
-//! `collect.K=lease` ends; after `with=N` it lives as long as lease N, whose end `release.K=N` tells. `pass seconds=N` has the leader write every second for so
-//! long. `lease.USER=MILLIS` makes leases of a user; `own.K=USER` and `own_or_unowned.K=USER` require that owner. Timestamps are shown as
-//! milliseconds and counter.
+//! Arguments of `write`:
+//! - operations: `put.K=V`, `delete=K`;
+//! - conditions: `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`, `alone.FROM=BEFORE`;
+//! - the session, `client=N seq=N low=N`, and the leader's timestamp, `time=MILLIS`;
+//! - expiry: `ttl=MILLIS` applies to later puts, `expire=K` sets it (or removes it without `ttl`), and
+//!   `collect.K=MILLIS` removes an expired key;
+//! - leases: after `lease=MILLIS` a put creates a lease, which `expire=K` renews and `collect.K=lease` ends. After
+//!   `with=N` a put attaches its key to lease N, and `release.K=N` deletes that key;
+//! - lease owners: `lease.USER=MILLIS` creates a user's leases, and `own.K=USER` and `own_or_unowned.K=USER` require
+//!   that owner.
 //!
-//! Steps of a transaction over several shards, of which this is shard 1, are commands of their own with the same arguments: `prepare`
-//! with `shards=HOME/OTHER` and perhaps `latest=MILLIS`; `inquire`; `finish`, with `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP` unless it is given up; `forget`.
+//! `pass seconds=N` makes the leader write once per second for N seconds.
+//!
+//! The script's shard is shard 1. The steps of a cross-shard transaction take the same arguments: `prepare` with
+//! `shards=PRIMARY/OTHER` and optionally `latest=MILLIS`; `inquire`; `finish`, which aborts unless it has
+//! `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP`; and `forget`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -79,7 +87,7 @@ fn stamp(timestamp: Timestamp) -> String {
     format!("{}.{}", timestamp.millis(), timestamp.0 & 0xffff)
 }
 
-/// Under which time a key is marked.
+/// Formats the timestamp of an entry in the expiry index.
 fn mark(expires: Timestamp) -> String {
     if expires == LEASED { "its lease".to_owned() } else { stamp(expires) }
 }
@@ -172,7 +180,7 @@ impl Model {
         Ok(self.apply(&command))
     }
 
-    /// As [`super::apply::Core`] does it.
+    /// Evaluates a command as [`super::apply::Core`] does.
     fn decide<'a>(&mut self, command: &Command<'a>, prepared: Option<&Command<'a>>) -> (Timestamp, Decision<'a>) {
         let commit = self.time.max(self.last_commit.next());
         self.sessions.advance(self.time);

@@ -1,17 +1,17 @@
-//! What a shard remembers of its clients, so that a write is applied once however often it is sent.
+//! Client sessions, which deduplicate retried writes so that each is applied exactly once.
 //!
-//! A session keeps what became of every write that its client has not declared finished: the reply of one that was
-//! applied, and of one that was refused that it was, not what it saw. A refused write that comes again is decided again
-//! to be refused with what is there by then, but is never applied: its caller may know of the refusal already.
+//! A session stores the outcome of every write that its client has not declared finished: the reply of an applied
+//! write, or only the fact of a refusal. A retry of a refused write is evaluated again to report the current value, but
+//! is never applied, because the client may have seen the refusal.
 //!
-//! Room is made by giving up what is least likely to be asked for again: the older half of the replies of the session
-//! used longest ago. A write whose reply was given up is stale, so it is not applied again.
+//! When the table is full, the least recently used session loses the older half of its replies. A retry of such a write
+//! is rejected as stale.
 //!
-//! Invariants: what a session holds depends only on the entries applied, never on when or in which chunks; at most
-//! [`CLIENTS_MAX`] sessions, of at most [`REPLIES_MAX`] replies each and [`TOTAL_MAX`] in all; a client that was active
-//! within [`ACTIVE`] is never forgotten to make room; sessions age by the shard's session clock, never by wall clocks.
+//! Invariants: sessions depend only on the applied entries, not on timing or batching; there are at most
+//! [`CLIENTS_MAX`] sessions, [`REPLIES_MAX`] replies per session and [`TOTAL_MAX`] replies in total; a client that
+//! wrote within [`ACTIVE`] is never evicted; sessions age by the shard's replicated clock, never by a wall clock.
 //!
-//! Not here: what a command does otherwise (decide).
+//! Not here: evaluating commands (`decide`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,23 +31,23 @@ const CLIENTS_MAX: usize = SHARD_CLIENTS_MAX;
 const REPLIES_MAX: usize = SESSION_REPLIES_MAX;
 const TOTAL_MAX: usize = SHARD_REPLIES_MAX;
 
-/// A session unused for so long is forgotten, by the session clock.
+/// An unused session expires after this time on the session clock.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// A client that wrote within this time may still send the same write again: twice the longest a request may wait.
+/// A client that wrote within this time may still retry. It is twice the maximum request timeout.
 const ACTIVE: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 
-/// Sessions forgotten per write at most: more than can come to be.
+/// The maximum number of sessions expired per write. It exceeds the number that a write can create.
 const EXPIRED_AT_ONCE: usize = 4;
 
 const _: () = assert!(ACTIVE.as_secs() < IDLE.as_secs());
 
-/// A reply as it is remembered.
+/// The stored reply to an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Remembered {
     pub(crate) commit: Timestamp,
     pub(crate) deleted: u32,
-    /// A condition did not hold, and what was to be done then was.
+    /// Whether the failure branch was applied.
     pub(crate) otherwise: bool,
 }
 
@@ -57,7 +57,7 @@ impl From<Remembered> for Reply {
     }
 }
 
-/// What became of a write.
+/// The stored outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Applied, with this reply.
@@ -66,16 +66,16 @@ pub(crate) enum Outcome {
     Refused,
 }
 
-/// What a session says to a write.
+/// The result of looking up a write in its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Not seen before.
     Fresh,
     /// Decided before, with this outcome.
     Repeated(Outcome),
-    /// Below what its client declared finished, or given up.
+    /// The client has declared the write finished, or its outcome was evicted.
     Stale,
-    /// No room for a new client.
+    /// The table has no capacity for a new client.
     Full,
 }
 
@@ -97,14 +97,14 @@ pub(crate) struct Sessions {
     by_use: BTreeSet<(SessionTime, ClientId)>,
     /// Invariant: one entry per session that has outcomes.
     holding: BTreeSet<(SessionTime, ClientId)>,
-    /// Invariant: the outcomes of all sessions.
+    /// Invariant: the number of outcomes in all sessions.
     total: usize,
-    /// Clients whose row is not what is stored.
+    /// The clients whose stored row is out of date.
     changed: BTreeSet<ClientId>,
 }
 
 impl Sessions {
-    /// None yet, at this time.
+    /// Creates an empty session table.
     pub(crate) fn new(clock: SessionClock) -> Self {
         Self { clock, ..Self::default() }
     }
@@ -113,12 +113,12 @@ impl Sessions {
         self.clock
     }
 
-    /// An entry stamped so is being applied.
+    /// Advances the session clock for an entry with this stamp.
     pub(crate) fn advance(&mut self, stamp: Timestamp) {
         self.clock.advance(stamp);
     }
 
-    /// What becomes of a write.
+    /// Looks up whether a write is new, a retry, or must be rejected.
     pub(crate) fn admit(&self, tag: &SessionTag) -> Admission {
         let sequence = tag.sequence.0;
         let Some(session) = self.by_client.get(&tag.client) else {
@@ -142,7 +142,7 @@ impl Sessions {
             || self.by_use.first().is_some_and(|(last_use, _)| self.is_older(*last_use, ACTIVE))
     }
 
-    /// Records that a write was decided, or that it came again, which changes nothing but the time of use.
+    /// Records a write's outcome. `None` records a retry, which only updates the time of last use.
     pub(crate) fn settle(&mut self, tag: &SessionTag, outcome: Option<Outcome>) {
         let (client, floor, last_use) = (tag.client, tag.lowest_unfinished.0, self.clock.now());
         let mut is_new = false;
@@ -152,7 +152,7 @@ impl Sessions {
         });
         let before = (session.last_use, session.outcomes.len());
         session.last_use = last_use;
-        // A transaction may end here after its client has declared it finished.
+        // A transaction may be resolved here after its client has declared it finished.
         if let Some(outcome) = outcome.filter(|_| tag.sequence.0 >= session.floor) {
             session.outcomes.insert(tag.sequence.0, outcome);
         }
@@ -160,7 +160,7 @@ impl Sessions {
         session.give_up(session.outcomes.len().saturating_sub(REPLIES_MAX));
         let held = session.outcomes.len();
         self.total = self.total + held - before.1;
-        // Writes of one moment leave a session where it is.
+        // Writes at the same session time do not change the LRU order.
         if (before.0, before.1 > 0) != (last_use, held > 0) || is_new {
             move_entry(&mut self.by_use, (before.0, client), Some((last_use, client)));
             move_entry(&mut self.holding, (before.0, client), (held > 0).then_some((last_use, client)));
@@ -199,7 +199,8 @@ impl Sessions {
         }
     }
 
-    /// Half at a time, so that rows are not written again for each reply given up.
+    /// Evicts replies until the total fits. It takes half of a session at a time, to avoid rewriting its row for each
+    /// reply.
     fn make_room(&mut self) {
         while self.total > TOTAL_MAX
             && let Some((_, client)) = self.holding.first().copied()
@@ -215,13 +216,13 @@ impl Sessions {
         self.clock.now().0.saturating_sub(last_use.0) > millis(than)
     }
 
-    /// The rows to write since the last call: None for sessions that are forgotten.
+    /// Returns the rows changed since the last call, with `None` for removed sessions.
     pub(crate) fn take_changed(&mut self) -> Vec<(ClientId, Option<Vec<u8>>)> {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|client| (client, self.by_client.get(&client).map(Session::encode))).collect()
     }
 
-    /// All of them, as rows.
+    /// Returns all sessions as rows.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (ClientId, Vec<u8>)> {
         self.by_client.iter().map(|(client, session)| (*client, session.encode()))
     }
@@ -232,7 +233,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Takes in what another shard remembers of a client, as of a reading of that shard's clock.
+    /// Merges in a session from another shard, whose session clock showed `then`.
     pub(crate) fn absorb(&mut self, client: ClientId, row: &[u8], then: SessionTime) -> Result<(), DataError> {
         let other = Session::decode(row)?;
         let age = then.0.saturating_sub(other.last_use.0);
@@ -240,7 +241,7 @@ impl Sessions {
         let own = self.take(client).unwrap_or(Session { floor: 0, last_use, outcomes: BTreeMap::new() });
         let (floor, last_use) = (own.floor.max(other.floor), own.last_use.max(last_use));
         let mut outcomes = other.outcomes;
-        // Of a write that both know, each was told what it did itself.
+        // If both shards know a write, each stored its own part's outcome. Keep this shard's.
         outcomes.extend(own.outcomes);
         outcomes.retain(|sequence, _| *sequence >= floor);
         let mut session = Session { floor, last_use, outcomes };
@@ -251,38 +252,38 @@ impl Sessions {
         Ok(())
     }
 
-    /// How many there are.
+    /// Returns the number of sessions.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.by_client.len()
     }
 }
 
-/// Takes an entry out of an order, if it is there, and puts another in.
+/// Removes `from` if it is present, and inserts `to`.
 fn move_entry<T: Ord>(order: &mut BTreeSet<T>, from: T, to: Option<T>) {
     order.remove(&from);
     order.extend(to);
 }
 
-/// A session as it is stored: outcomes by distance from the one before, replies by age from the newest, which are short.
+/// The stored form of a session. Sequence numbers and timestamps are delta-encoded to keep it small.
 #[derive(Encode, Decode)]
 struct SessionRow {
     floor: u64,
     last_use: SessionTime,
     /// The latest commit timestamp of a reply.
     newest: Timestamp,
-    /// No reply for what was refused.
+    /// Each sequence number's distance from the previous one, with the reply or `None` for a refusal.
     outcomes: Vec<(u64, Option<ReplyRow>)>,
 }
 
 #[derive(Encode, Decode)]
 struct ReplyRow {
     age: u64,
-    /// With [`OTHERWISE`].
+    /// The number of deleted keys, combined with the [`OTHERWISE`] flag.
     deleted: u32,
 }
 
-/// A bit that no number of deletes reaches.
+/// Marks a reply of the failure branch. No count of deleted keys reaches this bit.
 const OTHERWISE: u32 = 1 << 31;
 
 impl Session {
@@ -295,7 +296,7 @@ impl Session {
         }
     }
 
-    /// Gives up the oldest outcomes: those sequences are stale from now on.
+    /// Evicts the oldest outcomes, which makes their sequence numbers stale.
     fn give_up(&mut self, count: usize) {
         for _ in 0..count {
             let Some((oldest, _)) = self.outcomes.pop_first() else { return };

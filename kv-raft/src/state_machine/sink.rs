@@ -1,9 +1,9 @@
-//! A snapshot on its way in: files taken chunk by chunk into a scratch folder.
+//! Writes the SST files of an incoming Raft snapshot, chunk by chunk, to a scratch directory.
 //!
-//! Invariants: a file is complete and its checksum right before the next one begins, over however many streams it came;
-//! memory holds one chunk at a time; what is not installed goes when it is dropped, its extent and its folder.
+//! Invariants: each file is complete and verified before the next starts, even across reconnects; only one chunk is in
+//! memory; dropping an uninstalled snapshot frees its directory and its key prefix (extent).
 //!
-//! Not here: installing (snapshot); making the files (source).
+//! Not here: installing (`snapshot`); creating the files (`source`).
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -20,10 +20,10 @@ use crate::data_engine::{DataEngine, DataError, Extent, Journal, Table};
 use crate::failpoint;
 use crate::types::SnapshotMeta;
 
-/// Chunks of a snapshot copied within a node.
+/// The chunk size for copying a snapshot within a node.
 const COPY_BYTES: usize = 256 << 10;
 
-/// Takes the files of a snapshot into a scratch folder of the engine.
+/// Receives the files of a snapshot into a scratch directory.
 pub struct SnapshotSink {
     extent: ExtentId,
     state: Arc<Mutex<State>>,
@@ -44,7 +44,7 @@ struct OpenFile {
     checksum: u32,
 }
 
-/// All files of a snapshot, checked, on this node's disk.
+/// A complete, verified snapshot on this node's disk.
 pub struct ReceivedSnapshot {
     shard: ShardId,
     meta: SnapshotMeta,
@@ -68,39 +68,39 @@ impl SnapshotSink {
         Ok(Self { extent: id, state: Arc::new(Mutex::new(State { received, open: None })) })
     }
 
-    /// The extent the files' keys must lie under.
+    /// Returns the extent with which the sender must prefix all keys.
     #[must_use]
     pub fn extent(&self) -> ExtentId {
         self.extent
     }
 
-    /// How far it has come: all files before the one named first, and of that one this many bytes.
+    /// Returns the number of complete files, and the bytes received of the next file.
     #[must_use]
     pub fn position(&self) -> (u32, u64) {
         let state = self.state.lock();
         (state.received.count(), state.open.as_ref().map_or(0, |open| open.written))
     }
 
-    /// Begins a file; files come in order, each complete before the next. One that was begun may be announced again, as
-    /// the same, and goes on after what came of it.
+    /// Starts the next file; the previous one must be complete. Announcing the current file again with the same
+    /// metadata resumes it.
     pub async fn begin_file(&mut self, file: u32, table: &str, bytes: u64, checksum: u32) -> Result<(), DataError> {
-        let Some(table) = Table::of_name(table) else { return refuse(format!("there is no table {table:?}")) };
+        let Some(table) = Table::of_name(table) else { return refuse(format!("unknown table {table:?}")) };
         self.run(move |state| state.begin_file(file, table, bytes, checksum)).await
     }
 
-    /// Appends to the file begun last; refuses gaps and altered data.
+    /// Appends a chunk to the current file. Fails on a gap or a checksum mismatch.
     pub async fn write_chunk(&mut self, file: u32, offset: u64, data: Bytes, checksum: u32) -> Result<(), DataError> {
         self.run(move |state| state.write_chunk(file, offset, &data, checksum)).await
     }
 
-    /// Ends the snapshot: the number of files must be what came, each complete.
+    /// Completes the snapshot. Fails unless exactly `files` complete files were received.
     pub async fn finish(self, files: u32) -> Result<SnapshotData, DataError> {
         self.run(move |state| state.end_file()).await?;
         let Some(state) = Arc::into_inner(self.state) else { return refuse("it is still being written".to_owned()) };
         failpoint!("snapshot.received");
         let received = state.into_inner().received;
         if received.count() != files {
-            return refuse(format!("{files} files were announced, {} came", received.count()));
+            return refuse(format!("{files} files were announced, but {} were received", received.count()));
         }
         Ok(SnapshotData::Received(Box::new(received)))
     }
@@ -112,7 +112,7 @@ impl SnapshotSink {
         let state = Arc::clone(&self.state);
         let done = crate::blocking::spawn_blocking(move || {
             let result = run(&mut state.lock());
-            // Given back before the caller goes on.
+            // Release the reference before the caller continues, because `finish` needs sole ownership.
             drop(state);
             result
         });
@@ -124,11 +124,11 @@ impl State {
     fn begin_file(&mut self, file: u32, table: Table, bytes: u64, checksum: u32) -> Result<(), DataError> {
         if let Some(open) = self.open.as_ref().filter(|_| file == self.received.count()) {
             let same = (open.table, open.bytes, open.checksum) == (table, bytes, checksum);
-            return if same { Ok(()) } else { refuse(format!("file {file} is another one than was begun")) };
+            return if same { Ok(()) } else { refuse(format!("file {file} differs from the partially received file")) };
         }
         self.end_file()?;
         if file != self.received.count() {
-            return refuse(format!("file {file} came, file {} was due", self.received.count()));
+            return refuse(format!("received file {file}, expected file {}", self.received.count()));
         }
         failpoint!("snapshot.file", DataError::BadSnapshot("a failpoint".to_owned()));
         let path = self.received.folder.file(file);
@@ -140,14 +140,17 @@ impl State {
     fn write_chunk(&mut self, file: u32, offset: u64, data: &[u8], checksum: u32) -> Result<(), DataError> {
         let due = self.received.count();
         let Some(open) = self.open.as_mut().filter(|_| file == due) else {
-            return refuse(format!("a chunk of file {file} came, which was not begun"));
+            return refuse(format!("received a chunk of file {file}, which was not announced"));
         };
         let length = u64::try_from(data.len()).unwrap_or(u64::MAX);
         if offset != open.written || open.written.saturating_add(length) > open.bytes {
-            return refuse(format!("file {file}: {length} bytes at {offset} came, {} were due", open.written));
+            return refuse(format!(
+                "file {file}: received {length} bytes at offset {offset}, which do not fit after offset {}",
+                open.written
+            ));
         }
         if crc32c::crc32c(data) != checksum {
-            return refuse(format!("file {file}: the chunk at {offset} was altered on its way"));
+            return refuse(format!("file {file}: checksum mismatch in the chunk at offset {offset}"));
         }
         failpoint!("snapshot.chunk", DataError::BadSnapshot("a failpoint".to_owned()));
         open.file.write_all(data).map_err(|error| at(&open.path, &error))?;
@@ -159,7 +162,7 @@ impl State {
     fn end_file(&mut self) -> Result<(), DataError> {
         let Some(open) = self.open.take() else { return Ok(()) };
         if open.written != open.bytes || open.so_far != open.checksum {
-            return refuse(format!("file {} is not complete or was altered", self.received.count()));
+            return refuse(format!("file {} is incomplete or corrupt", self.received.count()));
         }
         self.received.files.push((open.table, open.path));
         Ok(())
@@ -171,7 +174,7 @@ impl ReceivedSnapshot {
         u32::try_from(self.files.len()).unwrap_or(u32::MAX)
     }
 
-    /// Where its rows lie once they are taken in.
+    /// Returns the extent and journal that hold the rows after ingestion.
     pub(super) fn places(&self) -> (Extent, Journal) {
         (self.extent.clone(), self.journal.clone())
     }
@@ -180,7 +183,7 @@ impl ReceivedSnapshot {
         self.files.iter().filter(|(of, _)| *of == table).map(|(_, path)| path.clone()).collect()
     }
 
-    /// Refuses to be installed as what it is not.
+    /// Fails if the snapshot was received for another shard or with other metadata.
     pub(super) fn check_announced(&self, shard: ShardId, meta: &SnapshotMeta) -> Result<(), DataError> {
         if self.shard != shard || self.meta != *meta {
             return refuse(format!("it was received for shard {} as {}", self.shard, self.meta));
@@ -189,7 +192,7 @@ impl ReceivedSnapshot {
     }
 }
 
-/// Makes and takes all files within one node.
+/// Copies a snapshot from a view to a sink on the same node.
 pub(super) async fn copy(view: Box<SnapshotView>, mut sink: SnapshotSink) -> Result<Box<ReceivedSnapshot>, DataError> {
     let mut source = SnapshotSource::new(view, sink.extent())?;
     let mut files = 0;
@@ -210,6 +213,8 @@ pub(super) async fn copy(view: Box<SnapshotView>, mut sink: SnapshotSink) -> Res
     }
     match sink.finish(files).await? {
         SnapshotData::Received(received) => Ok(received),
-        SnapshotData::View(_) | SnapshotData::Durable => refuse("a sink gives received snapshots only".to_owned()),
+        SnapshotData::View(_) | SnapshotData::Durable => {
+            refuse("the sink did not return a received snapshot".to_owned())
+        }
     }
 }

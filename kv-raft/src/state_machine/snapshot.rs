@@ -1,9 +1,9 @@
-//! What openraft hands around as a snapshot, and installing one.
+//! The snapshot handles that openraft works with, and the installation of a received snapshot.
 //!
-//! Invariants: a view's meta names exactly the entry its data belongs to; a snapshot is installed under an extent of
-//! its own and takes effect with one write, after which the old extent goes.
+//! Invariants: a snapshot's metadata names exactly the entry that its data reflects; a snapshot is ingested under a new
+//! key prefix (extent) and activated by one atomic write, after which the old data is deleted.
 //!
-//! Not here: files on their way out (source) and in (sink).
+//! Not here: creating snapshot files (`source`) and receiving them (`sink`).
 
 use std::io;
 use std::path::PathBuf;
@@ -31,29 +31,29 @@ use crate::failpoint;
 use crate::pins::{Held, Holds};
 use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
 
-/// What openraft hands around as a snapshot: cheap, holds no data in memory. Small, since every replica has queues with
-/// room for thousands.
+/// A snapshot handle, which holds no data in memory. It must be small, because every replica has queues with thousands
+/// of slots.
 pub enum SnapshotData {
     /// A consistent view of a replica held here; to be sent by a [`SnapshotSource`](super::SnapshotSource).
     View(Box<SnapshotView>),
     /// Files received by a [`SnapshotSink`](super::SnapshotSink); to be installed.
     Received(Box<ReceivedSnapshot>),
-    /// Says only up to where the state is durable.
+    /// A marker without data, which only reports how far the state is durable.
     Durable,
 }
 
-/// A replica's state at one applied entry, pinned until dropped: what it shows takes disk space until then.
+/// A replica's state at one applied entry. Its data occupies disk space until the view is dropped.
 pub struct SnapshotView {
     pub(super) pinned: Pinned,
     pub(super) progress: Arc<Progress>,
     pub(super) scratch: PathBuf,
-    /// The replica's content is known to be wrong: nobody must get it.
+    /// Whether the replica's data is known to be corrupt, and so must not be sent.
     pub(super) quarantined: bool,
-    /// In milliseconds, and the epoch that it is of.
+    /// The retention in milliseconds, and its keyspace epoch.
     pub(super) retention: (u64, u64),
     /// Dropped after the view.
     _held: HeldSafepoint,
-    /// The log after it, for whoever gets it.
+    /// Retains the later log entries for the receiver.
     _log: Option<Held<u64>>,
 }
 
@@ -62,7 +62,7 @@ impl SnapshotView {
     pub(super) fn take(engine: &DataEngine, holding: &Holding) -> Result<Self, DataError> {
         failpoint!("snapshot.view");
         let (pinned, progress, held) = engine.pin(holding)?;
-        // What a newborn replica has comes back with the entry that it was born of.
+        // A new split child needs no flush, because replaying the split entry recreates its state.
         if !progress.is_newborn() {
             engine.flush_through(holding, progress.applied)?;
         }
@@ -72,13 +72,13 @@ impl SnapshotView {
         Ok(Self { pinned, progress, scratch, quarantined, retention, _held: held, _log: None })
     }
 
-    /// Holds the log after it.
+    /// Pins the log entries after the snapshot.
     pub(super) fn needing(mut self, needed: &Holds<u64>) -> Self {
         self._log = self.progress.applied.map(|applied| needed.hold(applied.index));
         self
     }
 
-    /// What it covers.
+    /// Returns the snapshot's last log id and membership.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         meta_of(&self.progress)
@@ -95,7 +95,7 @@ impl From<SnapshotView> for ShardSnapshot {
     }
 }
 
-/// How often files are offered to RocksDB again, and the pause before: longer than a flush takes.
+/// The number of ingestion retries. With the backoff, they outlast a flush.
 const INGEST_TRIES: u32 = 500;
 const INGEST_PAUSE: Duration = Duration::from_millis(10);
 
@@ -107,7 +107,7 @@ fn meta_of(progress: &Progress) -> SnapshotMeta {
 pub struct SnapshotBuilder {
     engine: DataEngine,
     holding: Arc<Holding>,
-    /// Whether everything applied is asked for, so that a flush is worth it.
+    /// Whether the snapshot must cover all applied entries, which justifies a flush.
     everything: bool,
 }
 
@@ -131,7 +131,7 @@ impl RaftSnapshotBuilder<ShardRaft> for SnapshotBuilder {
 }
 
 impl Core {
-    /// Puts a received snapshot in the place of the replica's state; durable when this returns. Blocking.
+    /// Durably replaces the replica's state with a received snapshot. Blocking.
     pub(super) fn install(&mut self, meta: &SnapshotMeta, received: Box<ReceivedSnapshot>) -> Result<(), DataError> {
         let holding = Arc::clone(self.holding());
         received.check_announced(holding.shard, meta)?;
@@ -147,7 +147,7 @@ impl Core {
         if writer.destroyed {
             return Err(DataError::NotHeld(holding.shard));
         }
-        // For those that still read the old extent, and lest it is written after this.
+        // Drain the write buffer for readers of the old extent, and so that it is not written after the switch.
         holding.write_out(&store)?;
         let mut batch = WriteBatch::default();
         retention.into_iter().for_each(|(retention_ms, epoch)| holding.set_retention(retention_ms, epoch));
@@ -159,7 +159,7 @@ impl Core {
         store.write(batch)?;
         failpoint!("snapshot.switched");
         let (applied, has_range_changed) = (progress.applied, progress.range_epoch != before.range_epoch);
-        // Nobody must read what came before its locks are there.
+        // Load the snapshot's locks before its data becomes readable.
         let mut transactions = load_transactions(&store, &holding, &progress)?;
         holding.publish(Arc::new(progress));
         holding.tail.restart(&holding.progress());
@@ -181,7 +181,7 @@ impl Core {
     }
 }
 
-/// Takes the files into the tables, under an extent that nothing names yet.
+/// Ingests the files into RocksDB, under an extent that no replica refers to yet.
 pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), DataError> {
     let mut options = IngestExternalFileOptions::default();
     options.set_move_files(true);
@@ -189,7 +189,7 @@ pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), D
         let files: Vec<PathBuf> = received.files_of(table);
         let take = || store.db().ingest_external_file_cf_opts(store.table(table), &options, files.clone());
         let mut taken = if files.is_empty() { Ok(()) } else { take() };
-        // A flush that goes on at the same moment turns it away, and leaves the files where they are.
+        // A concurrent flush makes ingestion fail with `TryAgain`, and leaves the files in place.
         for _ in 0..INGEST_TRIES {
             if !taken.as_ref().is_err_and(|error| error.kind() == ErrorKind::TryAgain) {
                 break;
@@ -202,7 +202,7 @@ pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), D
     Ok(())
 }
 
-/// The progress and the retention that a snapshot's summary tells, if that is what was announced and fits the replica.
+/// Returns the progress and retention from a snapshot's summary, after checking them against `meta` and the replica.
 fn announced(
     store: &Store,
     (extent, journal): (Extent, Journal),
@@ -215,12 +215,13 @@ fn announced(
     let applied = state.applied.map(LogId::from);
     let membership = summary.membership.unwrap_or_default().restore()?;
     if applied != meta.last_log_id || membership != meta.last_membership {
-        return Err(refuse("it covers another entry or membership than announced"));
+        return Err(refuse("its log id or membership differs from the announced one"));
     }
     let range = KeyRange::new(summary.start, summary.end).ok_or_else(|| refuse("its key range is empty"))?;
-    // The replica may have missed a change of its range. One that has applied nothing may know of a change that the sender has not applied.
+    // A different range is valid if the replica missed a split or merge. An empty replica may also know of a change
+    // that the sender has not applied.
     if range != before.range && summary.range_epoch <= before.range_epoch && before.applied.is_some() {
-        return Err(refuse("it covers another key range than the replica"));
+        return Err(refuse("its key range differs from the replica's"));
     }
     let progress = Progress {
         areas: Areas::one(extent, &range),
@@ -243,12 +244,12 @@ fn announced(
     Ok((progress, summary.retention_ms.map(|retention_ms| (retention_ms, epoch))))
 }
 
-/// As builds of any feature level send it.
+/// Reads a snapshot's summary in the format of any feature level.
 fn summary(store: &Store, extent: ExtentId) -> Result<Option<SummaryRow>, DataError> {
     let row = |letter| store.checked(store.db().get_cf(store.table(Table::Meta), keys::meta_summary(letter, extent)));
     if let Some(row) = row(keys::META_SUMMARY)? {
         #[cfg(kv_sim)]
-        assert!(store.knows_level(SNAPSHOT_FIELDS), "a snapshot came that this node does not know how to read");
+        assert!(store.knows_level(SNAPSHOT_FIELDS), "received a snapshot in a format that this node does not support");
         return rows::decode(&row, "snapshot summary").map(Some);
     }
     let first: Option<format1::SummaryRow> =

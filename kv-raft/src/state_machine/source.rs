@@ -1,9 +1,9 @@
-//! A snapshot on its way out: the view as SST files for the receiver's extent, one at a time.
+//! Creates the SST files of an outgoing Raft snapshot, one at a time.
 //!
-//! Invariants: at most one file is on disk, of bounded length, until the next is asked for; keys lie under the receiver's
-//! extent; old versions that may not be read are left out.
+//! Invariants: at most one file of bounded size is on disk, until the next is requested; keys already have the
+//! receiver's prefix (extent); versions that are no longer readable are omitted.
 //!
-//! Not here: sending (transport); receiving (sink).
+//! Not here: sending (`transport::snapshot`); receiving (`sink`).
 
 use std::fs::File;
 use std::io::Read as _;
@@ -21,13 +21,13 @@ use crate::data_engine::rows::{self, MembershipRow, SummaryRow};
 use crate::data_engine::{DataError, Part, format1, keys, snapshot_file};
 use crate::failpoint;
 
-/// A file ends once it is this long: small enough to make while the one before is sent, large enough to ingest whole.
+/// The target file size: small enough to build in the time that sending one takes, and large enough to ingest whole.
 const FILE_BYTES: u64 = 32 << 20;
 
-/// Read at once while a file's checksum is taken.
+/// The read size for checksumming a file.
 const READ_BYTES: usize = 256 << 10;
 
-/// A folder of its own below the engine's scratch folder, which goes with it.
+/// A temporary directory below the engine's scratch directory. It is deleted on drop.
 #[derive(Debug)]
 pub(super) struct Folder(PathBuf);
 
@@ -47,12 +47,12 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "a scratch folder stays until the next start");
+            tracing::warn!(folder = %self.0.display(), %error, "cannot remove a scratch directory; the next start removes it");
         }
     }
 }
 
-/// An error of the file system, with the file.
+/// Adds the path to a file system error.
 pub(super) fn at(path: &Path, error: &std::io::Error) -> DataError {
     DataError::Failed(format!("{}: {error}", path.display()))
 }
@@ -60,11 +60,11 @@ pub(super) fn at(path: &Path, error: &std::io::Error) -> DataError {
 /// One file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Position, from 0.
+    /// The file's index, from 0.
     pub file: u32,
     /// "latest", "history", "changes" or "meta".
     pub table: &'static str,
-    /// Where it lies.
+    /// The file's path.
     pub path: PathBuf,
     /// Its length.
     pub bytes: u64,
@@ -84,24 +84,23 @@ struct Cursor {
     folder: Folder,
     /// Files made so far.
     made: u32,
-    /// What is left, the next one last.
+    /// The remaining ranges, with the next one last.
     left: Vec<Stretch>,
     /// See [`SNAPSHOT_FIELDS`].
     has_fields: bool,
 }
 
-/// Rows of one part that lie together.
+/// A contiguous range of rows of one kind.
 struct Stretch {
     part: Part,
     start: Vec<u8>,
     end: Vec<u8>,
-    /// Whether none of it was written yet.
+    /// Whether none of these rows has been written yet.
     begins: bool,
 }
 
 impl SnapshotSource {
-    /// Files are made in a scratch folder of the engine; each is deleted when the next one is asked for, the last one
-    /// when the source is dropped.
+    /// Creates a source. Each file is deleted when the next is requested, and the last when the source is dropped.
     pub fn new(view: Box<SnapshotView>, extent: ExtentId) -> Result<Self, DataError> {
         if view.quarantined {
             return Err(DataError::BadSnapshot("the sender's content differs from that of its peers".to_owned()));
@@ -117,7 +116,7 @@ impl SnapshotSource {
         Ok(Self { extent, cursor })
     }
 
-    /// The extent the files' keys lie under.
+    /// Returns the extent that prefixes the keys in the files.
     #[must_use]
     pub fn extent(&self) -> ExtentId {
         self.extent
@@ -153,7 +152,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// How many rows were written and where to go on, if it is not done.
+    /// Writes one file. Returns the number of rows and, if the range is unfinished, the key to continue from.
     fn write_file(&self, stretch: &Stretch, path: &Path) -> Result<(u64, Option<Vec<u8>>), DataError> {
         let Stretch { part, start, end, begins } = stretch;
         let part = *part;
@@ -170,7 +169,7 @@ impl Cursor {
         rows.seek(start);
         if part == Part::Sessions && *begins {
             writer.open(path).map_err(failed)?;
-            // Its key sorts before those of sessions.
+            // The summary's key sorts before the session keys.
             let (key, row) = self.summary();
             writer.put(key, row).map_err(failed)?;
             written = 1;
@@ -197,13 +196,13 @@ impl Cursor {
         Ok((written, next))
     }
 
-    /// The key under the receiver's extent, as the receiver's build knows it.
+    /// Rewrites a key for the receiver's extent and feature level.
     fn moved(&self, part: Part, key: &[u8]) -> Vec<u8> {
         let key = if self.has_fields { key } else { part.at_first_level(key) };
         part.moved(key, self.extent)
     }
 
-    /// What the snapshot says of itself: its key and row.
+    /// Returns the key and row of the snapshot's metadata.
     fn summary(&self) -> (Vec<u8>, Vec<u8>) {
         let progress = &self.view.progress;
         let summary = SummaryRow {

@@ -1,13 +1,14 @@
-//! Cuts a replica in two: no row moves, and both halves go on from the same state.
+//! Applies a shard split, and dispatches the other entries that change a shard's range. A split moves no data: both
+//! shards continue from the same rows.
 //!
-//! The new half begins as any group does whose first entry is applied. It has the members, the sessions, the times and the old versions of
-//! the one that it was part of. Until the next flush it is in memory only: after a crash the entry that split them is applied again,
-//! and then the log of the new half, which is a log of its own from the beginning.
+//! The child starts like a Raft group that has applied its first entry, with the parent's members, sessions, timestamps
+//! and old versions. It has its own log from the start, but its state is only in memory until the next flush. After a
+//! crash, the parent replays the split entry, and then the child replays its log.
 //!
-//! Invariants: both halves change together, in one write; whether a split is made depends on the entries applied only, so all replicas
-//! make it or none; a transaction over several shards is never cut.
+//! Invariants: both shards change in one atomic write; the outcome depends only on applied entries, so all replicas
+//! split or none does; a shard with unresolved cross-shard transactions is not split.
 //!
-//! Not here: who asks for it (replica, split); starting the new half (kv-node, host).
+//! Not here: proposing the split (`replica::split`); starting the child (kv-node, `cluster::host`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::failpoint;
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
 
 impl Core {
-    /// Applies an entry that changes the range, or does not any more. Blocking.
+    /// Applies an admin command that changes the range or retention. An outdated command has no effect. Blocking.
     pub(super) fn change_range(&mut self, log_id: LogId, stamp: Timestamp, order: &Order) -> Result<(), DataError> {
         let (engine, holding) = (self.engine().clone(), Arc::clone(self.holding()));
         let store = Arc::clone(engine.store());
@@ -34,7 +35,7 @@ impl Core {
         if writer.destroyed {
             return Err(DataError::NotHeld(holding.shard));
         }
-        // What was applied before this entry, so that all it changes is one write.
+        // Drain earlier changes first, so that this entry's changes form one write.
         holding.write_out(&store)?;
         let before = holding.progress();
         assert!(Some(log_id) > before.applied, "entries are applied in log order");
@@ -75,7 +76,7 @@ impl Core {
         self.put_sessions(&progress, &mut batch);
         holding.raise_floor(progress.safepoint);
         failpoint!("split.write");
-        // What is read meanwhile is not remembered, nor what was read of the wider range.
+        // Keep concurrent reads, and reads of the old range, from filling the row cache.
         let writing = store.rows().begin_write(&holding.gate);
         store.write(batch)?;
         if let Some(mut child) = child {
@@ -92,7 +93,7 @@ impl Core {
         Ok(())
     }
 
-    /// What both halves hold; None if the split is not made.
+    /// Returns the ranges of the parent and the child, or `None` if the split does not apply.
     fn halves(&self, before: &Progress, split: &Split) -> Option<(KeyRange, KeyRange)> {
         let is_settled = before.membership.membership().get_joint_config().len() == 1;
         let is_due = before.range_epoch == split.range_epoch && is_settled && self.is_at_rest(before);
@@ -102,7 +103,8 @@ impl Core {
         Some((left, KeyRange::new(split.key.clone(), range.end().clone())?))
     }
 
-    /// The replica of the new half, and its rows; None on a node that is no member, or that had it and gave it up.
+    /// Creates the child replica and adds its rows to `batch`. Returns `None` if this node is not a member, or has or
+    /// had that replica.
     fn child(
         &mut self,
         parent: &Progress,
@@ -123,7 +125,7 @@ impl Core {
         let (past, joined_at) = if has_past {
             (parent.past.followed_by(&parent.journal, parent.last_commit, parent.safepoint), parent.joined_at)
         } else {
-            // It knows of nothing before.
+            // The child inherits no change history.
             (Past::default(), parent.last_commit)
         };
         let progress = Progress {

@@ -1,9 +1,10 @@
-//! What a step of a transaction over several shards does to one of them: pure functions, as of any command.
+//! A participant's side of two-phase commit: evaluates prepare, inquire, finish and forget as pure functions.
+//! [`crate::transaction`] describes the protocol.
 //!
-//! Invariants: the protocol's, which [`crate::transaction`] tells, as far as one shard keeps them: a refusal is final; what was
-//! decided first stays; a part that is prepared answers for itself, whatever its session remembers.
+//! Invariants: a refusal is final; the first decision stands; a prepared record takes precedence over the client's
+//! session.
 //!
-//! Not here: what is held (transactions); commands of one shard (decide).
+//! Not here: storing transaction records (`transactions`); single-shard commands (`decide`).
 
 use kv_proto::timestamp::Timestamp;
 
@@ -13,7 +14,7 @@ use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::Held;
 use crate::transaction::{Commit, Prepared, Step, decode_participants};
 
-/// Decides a step that stands at `commit` in the log. A step that finishes is decided by [`finish`].
+/// Evaluates a step at `commit`. [`finish`] handles the step that resolves a prepared transaction.
 pub(super) fn decide<'a, V: View>(
     view: &V,
     commit: Timestamp,
@@ -26,7 +27,7 @@ pub(super) fn decide<'a, V: View>(
             if let Some(Held::Prepared { command: before, .. }) = view.transactions().held(tag.transaction())
                 && !is_same(before, command)
             {
-                // Its caller found other shards this time, or other keys in them. The first attempt has to end before.
+                // This retry was routed to different shards or keys. The first attempt must be resolved before it.
                 return Ok(unchanged(Reply::Locked));
             }
             prepare(view, commit, command, tag, latest)
@@ -44,7 +45,7 @@ fn unchanged<'a>(reply: Reply) -> Decision<'a> {
     Decision { reply, edits: Vec::new() }
 }
 
-/// Whether a part that was prepared is the one that is to be prepared: between the same participants, and of the same keys.
+/// Returns whether `command` repeats the prepared command, with the same participants, conditions and writes.
 fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     let participants = |command: &Command<'_>| {
         if let Some(Step::Prepare { participants, .. }) = command.step() { participants.to_vec() } else { Vec::new() }
@@ -60,7 +61,7 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     })
 }
 
-/// What became of a transaction here; None if nothing is known of it.
+/// Returns the transaction's recorded state as a reply, or `None` if this shard has not seen it.
 fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
     match view.transactions().held(tag.transaction()) {
         Some(Held::Prepared { prepared, .. }) => return Some(Reply::Prepared(*prepared)),
@@ -104,7 +105,7 @@ fn prepare<'a, V: View>(
         return Ok(Decision { reply: refusal, edits: vec![refused] });
     }
     if known.is_some() {
-        // Its caller may have been told so, though it could be prepared now.
+        // The client may have seen the abort, so the transaction must not prepare now.
         return Ok(unchanged(Reply::Aborted));
     }
     if commit > latest {
@@ -123,20 +124,20 @@ fn prepare<'a, V: View>(
         }
     }
     let held = Held::Prepared { command: EncodedCommand::new(command).as_bytes().clone(), prepared, expiring };
-    // Nothing changes from now until the transaction commits, but time may pass.
+    // The locks keep the state unchanged until the commit, but time may pass, so pin the snapshot now.
     let cut = cut(command);
     let edits = cut.into_iter().chain([Edit::Hold { id: tag.transaction(), held: Some(Box::new(held)) }]).collect();
     Ok(Decision { reply: Reply::Prepared(prepared), edits })
 }
 
-/// How many deletes find a key. The keys are locked: they will find what they would find now.
+/// Counts the keys that `operations` will delete. The keys are locked, so the count still holds at commit.
 fn deletes<V: View>(view: &V, commit: Timestamp, operations: &[Operation<'_>]) -> Result<u32, V::Error> {
     let any = operations.iter().any(|operation| matches!(operation, Operation::Delete { .. }));
     if any { Ok(operate(view, commit, operations)?.1) } else { Ok(0) }
 }
 
-/// What became of a transaction here; it will never be prepared if it is not yet. That is remembered also where a new client would be
-/// turned away: the other participants wait for it.
+/// Returns the transaction's state, and aborts it if it has not prepared. The abort is recorded even if the session
+/// table is full, because the other participants are waiting.
 fn give_up<'a, V: View>(view: &V, tag: SessionTag) -> Decision<'a> {
     known(view, tag).filter(|reply| *reply != Reply::SessionsFull).map_or_else(
         || Decision { reply: Reply::Aborted, edits: vec![Edit::Settle { tag, outcome: Some(Outcome::Refused) }] },
@@ -144,7 +145,7 @@ fn give_up<'a, V: View>(view: &V, tag: SessionTag) -> Decision<'a> {
     )
 }
 
-/// Applies what is held back of a transaction, or drops it. `prepared` is what it was prepared with.
+/// Commits or aborts a prepared transaction. `prepared` is its prepare command.
 pub(super) fn finish<'a, V: View>(
     view: &V,
     tag: SessionTag,

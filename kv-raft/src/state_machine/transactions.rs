@@ -1,10 +1,10 @@
-//! What a shard holds of transactions over several shards that have not ended: parts that are prepared, and at the home what was
-//! decided until all others know.
+//! A shard's table of unresolved cross-shard transactions: prepared writes and, on a transaction's primary shard, its
+//! commit decision until all participants have applied it.
 //!
-//! Invariants: what is held depends only on the entries applied; its locks are noted at once and released only when the chunk
-//! that ends it can be read.
+//! Invariants: the table depends only on applied entries; locks are taken immediately, and released only when the
+//! writes that resolve the transaction are readable.
 //!
-//! Not here: what a step does (steps); who waits (data engine, locks).
+//! Not here: evaluating the protocol's steps (`steps`); waiting for locks (`data_engine::txn::locks`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use crate::command::Command;
 use crate::data_engine::{Access, DataError, Held, Locks, accesses, ranges};
 use crate::transaction::TransactionId;
 
-/// See the module.
+/// The records of a shard's unresolved transactions.
 #[derive(Default)]
 pub(crate) struct Transactions {
     held: BTreeMap<TransactionId, Held>,
     locks: Arc<Locks>,
-    /// Ended or committed by the chunk that is being applied.
+    /// The transactions that the current chunk has committed or removed.
     changed: Vec<TransactionId>,
 }
 
 impl Transactions {
-    /// None yet.
+    /// Creates an empty table.
     pub(crate) fn new(locks: Arc<Locks>) -> Self {
         Self { locks, ..Self::default() }
     }
 
-    /// Whether nothing is held.
+    /// Returns whether there are no records.
     pub(crate) fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
@@ -37,12 +37,12 @@ impl Transactions {
         self.held.get(&id)
     }
 
-    /// Adds what is stored.
+    /// Adds a record from its stored row.
     pub(crate) fn load(&mut self, id: TransactionId, row: &[u8]) -> Result<(), DataError> {
         self.set(id, Some(Held::decode(row)?))
     }
 
-    /// From now on the shard holds this.
+    /// Sets or removes a transaction's record.
     pub(crate) fn set(&mut self, id: TransactionId, held: Option<Held>) -> Result<(), DataError> {
         match held {
             Some(held @ Held::Prepared { .. }) => {
@@ -61,7 +61,7 @@ impl Transactions {
         Ok(())
     }
 
-    /// Once what was applied can be read.
+    /// Releases the locks of resolved transactions. Call it after their writes have become readable.
     pub(crate) fn release(&mut self) -> Result<(), DataError> {
         if self.changed.is_empty() {
             return Ok(());
@@ -77,20 +77,20 @@ impl Transactions {
         Ok(())
     }
 
-    /// The same after a snapshot took the place of all that was held `before`.
+    /// Releases the locks of the transactions in `before` that an installed snapshot has resolved.
     pub(crate) fn replace(&mut self, before: &Self) -> Result<(), DataError> {
         self.changed.extend(before.held.keys().filter(|id| !self.held.contains_key(id)));
         self.release()
     }
 
-    /// Whether a prepared transaction keeps a command out.
+    /// Returns whether `command` conflicts with a prepared transaction.
     pub(crate) fn lock_out(&self, command: &Command<'_>) -> bool {
         !self.held.is_empty()
             && (accesses(command).any(|(key, access)| self.is_locked(key, access))
                 || ranges(command).any(|range| self.locks.changes_within(&range, |id| self.is_prepared(id))))
     }
 
-    /// Whether a prepared transaction keeps a key from being used so.
+    /// Returns whether a prepared transaction's lock conflicts with this access.
     pub(crate) fn is_locked(&self, key: &[u8], access: Access) -> bool {
         !self.held.is_empty() && self.locks.keeps_out(key, access, |id| self.is_prepared(id))
     }

@@ -1,12 +1,13 @@
-//! The stream of appends from a leader's replica to another.
+//! The pipelined stream of AppendEntries requests from a leader to one follower.
 //!
-//! What nobody waits for is held for a moment, for company: a request that only tells a newer committed index, and a lone caller's
-//! entries for a follower that a majority does without (deferral). A follower that waits for what is held says so.
+//! Requests that are not on the commit path are delayed briefly so that they can be combined: commit index updates, and
+//! small entries for a follower that the quorum does not need (see `deferral`). A follower that needs them sooner ends
+//! the delay.
 //!
-//! Invariants: requests are sent and answered in the order of the log, several at a time; nothing is held for longer than it
-//! may; an error ends the stream, and openraft starts over from what it knows to match.
+//! Invariants: requests and responses stay in log order; every delay is bounded; an error ends the stream, and openraft
+//! restarts from the last matched index.
 //!
-//! Not here: how a request travels (network, link).
+//! Not here: transmitting requests (`network`, `link`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,61 +26,62 @@ use super::deferral::Deferral;
 use crate::codec;
 use crate::types::{LogId, ShardRaft};
 
-/// Append requests on their way to one replica at once: enough to hide a round trip and an fsync; what the follower
-/// has not answered, it holds in memory.
+/// The maximum requests in flight per follower: enough to hide a round trip and an fsync. The follower holds them in
+/// memory.
 const IN_FLIGHT: usize = 16;
 
-/// The same in bytes.
+/// The maximum bytes in flight per follower.
 const BYTES_IN_FLIGHT: usize = STREAM_WINDOW_BYTES as usize;
 
-/// How long a request that carries nothing but a newer committed index waits for entries to travel with. Nobody waits for it but the
-/// follower's own state, and under load it would double the messages. tokio's timers add up to a millisecond.
+/// How long a commit index update waits for entries to piggyback on. Only the follower's state depends on it, and
+/// sending it alone would double the messages under load. tokio's timers add up to a millisecond.
 const NOTICE_WAITS: Duration = Duration::from_millis(2);
 
-/// How long entries for a deferred follower wait, and what is told of commits meanwhile. A lone caller's writes, most of a
-/// millisecond each, come to ten or so in one message; twice as many hardly cost less.
+/// How long entries and commit updates for a deferred follower wait. That combines about ten of a single client's
+/// writes, and twice as many would save little more.
 const DEFERRED_WAITS: Duration = Duration::from_millis(10);
 
-/// Entries of so many commands are those of a lone caller: what more callers wait for together is worth a message, and whichever follower
-/// is faster at the moment had better commit it.
+/// The maximum commands in a request that may be delayed. A larger one serves several clients, is worth a message, and
+/// should be committed by the fastest follower.
 const LONE_COMMANDS: usize = 2;
 
-/// And of so many bytes, which a batch of a hundred short rows has. Above it they cost more than their message.
+/// The maximum size of a request that may be delayed, about a hundred short rows. Above it, the payload costs more than
+/// the message.
 const LONE_BYTES: usize = 32 << 10;
 
-/// What waits has at most so many bytes: those of a lone caller for as long as they wait. All shards together hold what the disk takes in
-/// that time.
+/// The maximum delayed bytes per follower, which covers a single client's writes during the delay. The disk's
+/// throughput bounds the total across shards.
 const WAITING_BYTES: usize = 256 << 10;
 
 pub(super) type Request = AppendEntriesRequest<ShardRaft>;
 pub(super) type Answer = Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>>;
 pub(super) type Appended = Result<StreamAppendResult<ShardRaft>, RPCError<ShardRaft>>;
 
-/// A request on its way.
+/// A request in flight.
 pub(super) struct Append {
     pub(super) answer: BoxFuture<'static, Answer>,
     /// Its size.
     pub(super) bytes: usize,
 }
 
-/// When what is held is sent at the latest.
+/// The limits on delaying a request.
 pub(super) struct Holding {
-    /// At once.
+    /// Ends the delay immediately.
     hurry: Arc<Notify>,
     notice: Duration,
     deferred: Duration,
 }
 
 impl Holding {
-    /// For the usual times, or until somebody is in a hurry.
+    /// Uses the default delays, which `hurry` can cut short.
     pub(super) fn until(hurry: Arc<Notify>) -> Self {
         Self { hurry, notice: NOTICE_WAITS, deferred: DEFERRED_WAITS }
     }
 }
 
-/// See the module. `send` queues a request at once.
+/// The append pipeline to one follower. `send` queues a request immediately.
 pub(super) struct Appends<S, F> {
-    /// None once it ended, or after an error.
+    /// The requests from openraft. `None` after their end or an error.
     input: Option<S>,
     send: F,
     in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
@@ -87,31 +89,32 @@ pub(super) struct Appends<S, F> {
     bytes: usize,
     held: Option<Held>,
     holding: Holding,
-    /// Entries were sent: what follows them is no probe.
+    /// Whether entries were sent, so that later empty requests are not probes.
     begun: bool,
     deferral: Deferral,
 }
 
-/// What an answer is about.
+/// The metadata of a request in flight.
 #[derive(Clone, Copy)]
 struct Sent {
     prev: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
-    /// Of a lone caller, sent at once, and not known to be committed: whether the follower is late shows in it.
+    /// Whether the response shows if the follower is late: the request is small, was not delayed and is not known to be
+    /// committed.
     shows: bool,
 }
 
-/// A request that waits for company.
+/// A delayed request.
 struct Held {
     request: Request,
-    /// Of its entries.
+    /// The size of its entries.
     bytes: usize,
     until: Instant,
 }
 
 impl Held {
-    /// Whether these are entries that a request continues, and there is room for it.
+    /// Returns whether `request` continues these entries and fits the size limit.
     fn takes(&self, request: &Request, bytes: usize) -> bool {
         let last = self.request.entries.last().map(|entry| entry.log_id);
         last.is_some() && request.prev_log_id == last && self.bytes + bytes <= WAITING_BYTES
@@ -143,7 +146,7 @@ where
         }
     }
 
-    /// The next answer; for [`futures::stream::unfold`].
+    /// Returns the next response, in the form of [`futures::stream::unfold`].
     pub(super) async fn next(mut self) -> Option<(Appended, Self)> {
         loop {
             let has_room = self.sent.len() < IN_FLIGHT && self.bytes < BYTES_IN_FLIGHT;
@@ -155,7 +158,7 @@ where
             }
             let held_until = self.held.as_ref().map(|held| held.until);
             tokio::select! {
-                // What has come tells whether what is held is committed.
+                // Handle input before the timer, because it shows whether the delayed entries are committed.
                 biased;
                 Some(answer) = self.in_flight.next(), if !self.sent.is_empty() => {
                     let appended = self.appended(answer);
@@ -177,7 +180,7 @@ where
         }
     }
 
-    /// Sends a request, or holds it.
+    /// Sends or delays a request.
     fn accept(&mut self, request: Request) {
         self.note_committed(request.leader_commit);
         let bytes = request.entries.iter().map(codec::entry_bytes).sum();
@@ -186,7 +189,7 @@ where
             held.add(request, bytes);
             return;
         }
-        // What was held to tell a committed index is told by this one: an answer speaks for all that was asked before.
+        // This request supersedes a delayed commit update, because a response covers all earlier requests.
         let told = self.held.take_if(|held| held.request.entries.is_empty());
         self.send_held(false);
         let until = if request.entries.is_empty() {
@@ -201,7 +204,7 @@ where
         }
     }
 
-    /// Sends what is held. Only once its time is over does it say that the follower was missed if it is not committed.
+    /// Sends the delayed request. If it is still uncommitted after the full delay, the quorum needs this follower.
     fn send_held(&mut self, time_is_over: bool) {
         let Some(held) = self.held.take() else { return };
         if let Some(first) = held.request.entries.first() {
@@ -235,13 +238,15 @@ where
             self.deferral.was_in_time();
         }
         if response.is_conflict() && sent.prev.is_none() {
-            return Err(RPCError::Network(NetworkError::from_string("a conflict with the very beginning of the log")));
+            return Err(RPCError::Network(NetworkError::from_string(
+                "the follower reported a conflict at the start of the log",
+            )));
         }
         Ok(response.into_stream_result(sent.prev, sent.last))
     }
 }
 
-/// Whether a request may wait for company.
+/// Returns whether a request is small enough to be delayed.
 fn is_lone(request: &Request, bytes: usize) -> bool {
     let commands = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(batch) => batch.count(),
@@ -250,7 +255,7 @@ fn is_lone(request: &Request, bytes: usize) -> bool {
     bytes <= LONE_BYTES && commands.sum::<usize>() <= LONE_COMMANDS
 }
 
-/// Never, if there is no time to wait for.
+/// Sleeps until `until`, or forever if it is `None`.
 async fn passed(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,

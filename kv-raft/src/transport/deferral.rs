@@ -1,27 +1,26 @@
-//! Which followers get a lone caller's entries at once, and which a moment later, several in one message.
+//! Thrifty replication: decides which followers get small log entries immediately, and which get them batched a little
+//! later.
 //!
-//! An entry is committed once a majority has it, and for an entry of a command or two, sending it costs more than what it
-//! carries. So a follower whose answers come after the commit is deferred: such entries for it wait for company. EPaxos calls it
-//! thrifty to ask no more than a quorum (Moraru, Andersen, Kaminsky: "There is more consensus in egalitarian
-//! parliaments", SOSP 2013).
+//! An entry commits once a majority has it, and for a command or two the message costs more than its payload. A
+//! follower that keeps responding after the commit is therefore *deferred*. The term "thrifty" is from EPaxos (Moraru,
+//! Andersen, Kaminsky: "There is more consensus in egalitarian parliaments", SOSP 2013).
 //!
-//! The stream to each follower learns this by itself, from what it is told of commits: it need not know how many voters
-//! there are, nor which of the others answer.
+//! Each follower's stream decides from the commit index alone, without knowing the membership or the other responses.
 //!
-//! Invariants: a follower without which nothing is committed is not deferred after the first entries that waited in vain; nobody is
-//! deferred for longer than [`TURNS`] without being as fast as it can once more.
+//! Invariants: a follower that the quorum needs stops being deferred after one delay without a commit; every deferral
+//! ends after [`TURNS`] delays.
 //!
-//! Not here: what is held, and how long (appends).
+//! Not here: delaying the requests (`appends`).
 
-/// So many entries in a row must be committed before a follower answers, until it is deferred. Few, since two equals take turns
-/// in being late, and one that is deferred wrongly costs one wait.
+/// The consecutive late responses after which a follower is deferred. It is low, because equally fast followers
+/// alternate in being late, and a wrong deferral costs only one delay.
 const LATE: u32 = 3;
 
-/// So many times entries for it wait until it takes part again like everybody: those that are not deferred may have become
-/// slow, though not so slow that it is missed. A second's worth.
+/// The delays, about a second's worth, after which a follower is tested again. The others may have slowed down without
+/// stalling commits.
 const TURNS: u32 = 100;
 
-/// What is known of one follower.
+/// One follower's deferral state.
 #[derive(Debug, Default)]
 pub(super) struct Deferral {
     late: u32,
@@ -29,24 +28,24 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Whether a lone caller's entries for it may wait.
+    /// Returns whether small entries for the follower may be delayed.
     pub(super) fn is_deferred(&self) -> bool {
         self.late >= LATE
     }
 
-    /// Such an entry was sent at once, and committed before it answered.
+    /// Records that an undelayed entry committed before the follower responded.
     pub(super) fn was_late(&mut self) {
         self.late += u32::from(!self.is_deferred());
     }
 
-    /// It answered before the entry was committed, perhaps as one of the majority.
+    /// Records that the follower responded before the commit, possibly as part of the quorum.
     pub(super) fn was_in_time(&mut self) {
         if !self.is_deferred() {
             self.late = 0;
         }
     }
 
-    /// Entries for it have waited; `committed` says whether they are, without it.
+    /// Records a completed delay. `committed` says whether the entries committed without this follower.
     pub(super) fn has_waited(&mut self, committed: bool) {
         self.turns += 1;
         if !committed || self.turns >= TURNS {

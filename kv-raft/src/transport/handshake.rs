@@ -1,12 +1,12 @@
-//! How two processes introduce themselves, and whether each takes the other for the node that it says it is.
+//! The handshake between nodes, which rejects a duplicate process or an outdated copy of a node's data directory.
 //!
-//! The first message each way on a stream says what the sender knows of its data folder. Whoever is not taken for its node
-//! is told so, and the stream ends; it then takes part in nothing more.
+//! The first message in each direction describes the sender's data directory. A rejected process gets the reason, its
+//! stream ends, and it stops participating in the cluster.
 //!
-//! Invariants: no frame counts before both ends have taken each other for their nodes; of several processes that say they are
-//! one node, at most one is taken for it; one that its peers refuse ends all its streams by itself.
+//! Invariants: no Raft frame is processed before both sides accept each other; at most one process is accepted per node
+//! id; a rejected process closes all its streams.
 //!
-//! Not here: which folder is the newest (starts); which process is alive (peers); what a refused node does (kv-node).
+//! Not here: detecting outdated directories (`starts`); liveness (`peers`); how a rejected node reacts (kv-node).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,30 +22,30 @@ use super::peers::Presence;
 use super::starts::judge;
 use super::{Inner, TRANSPORT_FORMAT, Transport};
 
-/// How often what others said of their logs is kept: what is lost with this process only matters if a node is put back to an
-/// older copy that was made since.
+/// How often the peers' log positions are persisted. Losing an update matters only if a peer is restored from a copy
+/// made since the last save.
 const KEEP_EVERY: Duration = Duration::from_secs(10);
 
-/// A refused process asks again every second or two; one that was silent for longer has gone.
+/// How long a rejection is listed. A rejected process retries every second or two, so after this time it has stopped.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
-/// Refused processes that are remembered; there is rarely more than one.
+/// The maximum rejections listed. There is rarely more than one.
 const REFUSED_MAX: usize = 16;
 
-/// A process that says it is a node of the cluster, and is not taken for it.
+/// A process that claimed to be a cluster node and was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The node it says it is.
+    /// The node id that it claimed.
     pub node: NodeId,
-    /// Where it says it is reached.
+    /// Its advertised address.
     pub address: String,
-    /// Why.
+    /// The reason for the rejection.
     pub why: String,
-    /// What to do about it; empty: start it with an empty data folder.
+    /// The remedy. If empty, start the process with an empty data directory.
     pub help: String,
 }
 
-/// Who was refused lately, by node and address.
+/// Recent rejections, by node and address.
 #[derive(Debug, Default)]
 pub(super) struct RefusedLately(Mutex<BTreeMap<(NodeId, String), (Instant, Refusal)>>);
 
@@ -72,45 +72,46 @@ impl RefusedLately {
 }
 
 impl Transport {
-    /// What this process says of itself to whoever answers at an address.
+    /// Returns this process's handshake for a peer whose node id is unknown.
     #[must_use]
     pub fn introduction(&self) -> Hello {
         self.inner().introduction(NodeId(0), 0)
     }
 
-    /// The answer to a process that asks whether it would be taken for its node. It is remembered only if not.
+    /// Responds to a process that asks whether it would be accepted. Only a rejection is recorded.
     #[must_use]
     pub fn answer(&self, hello: &Hello) -> Hello {
         let refusal = self.inner().review(hello).err();
         Hello { refusal, ..self.inner().introduction(NodeId(hello.from_node_id), hello.sent_us) }
     }
 
-    /// Processes that said lately that they are a node of the cluster, and are not taken for it.
+    /// Returns the recently rejected processes.
     #[must_use]
     pub fn refused(&self) -> Vec<Refused> {
         self.inner().refused.list()
     }
 
-    /// Nodes whose data was given up for the recovery of a shard: with it they are never taken for their nodes again.
+    /// Returns the nodes whose data was abandoned in a forced recovery. They are never accepted again with that data.
     #[must_use]
     pub fn given_up(&self) -> Vec<NodeId> {
         self.inner().starts.given_up()
     }
 
-    /// Whether a node's process is refused and no other one is that node: what was known of its replicas is void.
+    /// Returns whether a node has a rejected process and no live one, which invalidates the known state of its
+    /// replicas.
     #[must_use]
     pub fn is_refused(&self, node: NodeId) -> bool {
         !self.alive(node) && self.refused().iter().any(|refused| refused.node == node)
     }
 
-    /// Completes once peers do not take this process for its node, with the reason. It takes part in nothing from then on.
+    /// Waits until a peer rejects this process, and returns the reason. The transport has then stopped.
     pub async fn outcast(&self) -> String {
         self.inner().outcast.wait().await
     }
 }
 
 impl Inner {
-    /// What is said once per heartbeat; `echo_us` is what the hello it answers said of its time, or 0.
+    /// Builds a heartbeat. `echo_us` is the send time of the heartbeat that it responds to, or 0.
     pub(super) fn hello(&self, to: NodeId, echo_us: u64) -> Hello {
         let reading = self.clock.read();
         Hello {
@@ -129,7 +130,7 @@ impl Inner {
         }
     }
 
-    /// What is said first.
+    /// Builds the first message of a stream.
     pub(super) fn introduction(&self, to: NodeId, echo_us: u64) -> Hello {
         Hello {
             starts: self.starts.own().to_vec(),
@@ -139,11 +140,12 @@ impl Inner {
         }
     }
 
-    /// Takes a peer's word in, or says why it is not accepted; `expected` is who it must be, where that is known.
+    /// Validates the format, cluster and node ids of a message, and returns its sender, which must be `expected` if
+    /// that is set.
     pub(super) fn check_hello(&self, hello: &Hello, expected: Option<NodeId>) -> Result<NodeId, String> {
         let from = NodeId(hello.from_node_id);
         if hello.format != TRANSPORT_FORMAT {
-            return Err(format!("transport format {} is not known, only {TRANSPORT_FORMAT}", hello.format));
+            return Err(format!("unsupported transport format {}, expected {TRANSPORT_FORMAT}", hello.format));
         }
         if hello.cluster_id != self.config.cluster_id {
             return Err(format!(
@@ -163,7 +165,8 @@ impl Inner {
         Ok(from)
     }
 
-    /// Takes a process that introduced itself for its node, unless that is another one. Its hello was checked.
+    /// Accepts a process as its node, unless it is outdated or a duplicate. `hello` must have passed
+    /// [`Inner::check_hello`].
     pub(super) async fn admit(&self, hello: &Hello) -> Result<Presence, Refusal> {
         let node = NodeId(hello.from_node_id);
         self.review(hello)?;
@@ -180,18 +183,18 @@ impl Inner {
         Ok(presence)
     }
 
-    /// Takes in what a hello says besides who the sender is.
+    /// Records a peer's liveness, disk state and log position.
     pub(super) fn note(&self, hello: &Hello, presence: &Presence) {
         presence.cell().heard();
         presence.cell().set_full(hello.full);
         self.starts.advance(NodeId(hello.from_node_id), presence.incarnation(), hello.position);
     }
 
-    /// Whether a process would be taken for its node.
+    /// Checks whether a process would be accepted as its node.
     fn review(&self, hello: &Hello) -> Result<(), Refusal> {
         let node = NodeId(hello.from_node_id);
         if hello.cluster_id != self.config.cluster_id || hello.incarnation == self.config.incarnation {
-            // Nothing of ours to judge, or this process itself, which met its own door.
+            // The sender belongs to another cluster, or this process has connected to itself.
             return Ok(());
         }
         self.check_level(hello).map_err(|refusal| self.refuse(hello, refusal))?;
@@ -205,38 +208,38 @@ impl Inner {
         reviewed.map_err(|refusal| self.refuse(hello, refusal))
     }
 
-    /// A build that does not know the cluster's feature level would not understand what it is sent.
+    /// Rejects a build that does not support the cluster's feature level, because it could not decode its messages.
     fn check_level(&self, hello: &Hello) -> Result<(), Refusal> {
         let (known, level) = (hello.known_feature_level.max(FIRST), self.level.load(Ordering::Relaxed));
         if known >= level {
             return Ok(());
         }
-        let why = format!("its build knows feature levels up to {known}, the cluster is at {level}");
+        let why = format!("its build supports feature levels up to {known}, but the cluster is at {level}");
         Err(Refusal { why, outdated: false, help: "start a newer build".to_owned() })
     }
 
     fn refuse(&self, hello: &Hello, refusal: Refusal) -> Refusal {
         self.refused.add(hello, &refusal);
         if refusal.outdated {
-            // The copy may have been made since how far the node had come was last kept.
+            // The copy may be newer than the node's last persisted position.
             self.keep_now.notify_one();
         }
         refusal
     }
 
-    /// A peer does not take this process for its node: it takes part in nothing more.
+    /// Stops the transport because a peer has rejected this process.
     pub(super) fn cast_out(&self, by: NodeId, refusal: &Refusal) {
-        if self.outcast.set(&format!("node {by} refuses it: {}", refusal.why)) {
+        if self.outcast.set(&format!("node {by} rejected it: {}", refusal.why)) {
             self.cancel.cancel();
         }
     }
 }
 
 fn taken(node: NodeId) -> Refusal {
-    Refusal { why: format!("another process is alive as node {node}"), ..Refusal::default() }
+    Refusal { why: format!("another process is running as node {node}"), ..Refusal::default() }
 }
 
-/// Keeps what others say of their logs now and then, and at the end.
+/// Persists the peers' log positions periodically and at shutdown.
 pub(super) async fn remember(inner: Arc<Inner>) {
     let is_due = || async {
         tokio::select! {

@@ -1,11 +1,11 @@
-//! Our end of the stream to one node: a bounded queue of frames, the calls that wait for their answers, and the task
-//! that keeps the stream up.
+//! The client side of the Raft stream to one node: a bounded queue of frames (Raft messages), the pending calls, and a
+//! task that reconnects.
 //!
-//! Invariants: an answer reaches the call with its request id, at most once; when a stream breaks, every call that
-//! waits fails at once and what was queued is dropped, so nothing is ever sent twice; a call that is dropped leaves
-//! nothing behind; no frame is sent before both ends have taken each other for their nodes.
+//! Invariants: a response reaches the call with its request id at most once; when the stream breaks, pending calls fail
+//! immediately and queued frames are dropped, so nothing is sent twice; a cancelled call leaks nothing; no frame is
+//! sent before the handshake succeeds.
 //!
-//! Not here: what frames hold (messages); the other end (service).
+//! Not here: frame contents (`messages`); the server side (`service`).
 
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
@@ -31,37 +31,37 @@ use super::peers::{PeerCell, Presence};
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
 use crate::failpoint;
 
-/// Frames that may wait for one peer: a window of appends, a heartbeat and a vote for each of a thousand shards
-/// would not fill it unless the peer hangs.
+/// The maximum queued frames per peer. The appends, heartbeats and votes of a thousand shards fill it only if the peer
+/// hangs.
 const LINK_QUEUE_FRAMES: usize = 8192;
 
-/// Bytes that may wait for one peer; a peer that hangs costs no more.
+/// The maximum queued bytes per peer, which bounds the cost of a hung peer.
 const LINK_QUEUE_BYTES: usize = 64 << 20;
 
-/// Calls that may wait for answers of one peer; they hold no bodies.
+/// The maximum pending calls per peer. They hold no payloads.
 const LINK_CALLS_MAX: usize = 65_536;
 
 /// Frames taken from the queue at once.
 const GATHER_FRAMES: usize = 1024;
 
-/// Messages handed to HTTP/2 ahead of its flow control: one is on its way while the next gathers.
+/// The messages buffered ahead of HTTP/2 flow control. One is sent while the next is assembled.
 const MESSAGES_AHEAD: usize = 1;
 
-/// First and longest pause between attempts to connect.
+/// The initial backoff between connection attempts.
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// Why a call has no answer.
+/// A failed call to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// There is no stream to the node, or it broke while the call waited.
     #[error("node {node} is not reachable: {reason}")]
     Unreachable { node: NodeId, reason: String },
-    /// Too much waits for the node already.
-    #[error("too many frames wait for node {0}")]
+    /// The link's queue is full.
+    #[error("the send queue for node {0} is full")]
     QueueFull(NodeId),
-    /// No answer in time.
-    #[error("node {node} did not answer within {after:?}")]
+    /// The call timed out.
+    #[error("node {node} did not respond within {after:?}")]
     Timeout { node: NodeId, after: Duration },
     /// The node refused the frame before Raft saw it.
     #[error("node {node} refused: {reason}")]
@@ -82,7 +82,7 @@ pub(crate) struct Link {
     cancel: CancellationToken,
 }
 
-/// Removes a call that is dropped before its answer came.
+/// Unregisters a pending call when it is dropped.
 struct WaitingCall {
     link: Arc<Link>,
     request: u64,
@@ -181,11 +181,11 @@ impl Link {
         } else {
             Err(CallError::Refused { node: self.node, reason: frame.refusal })
         };
-        // A call that was dropped meanwhile does not want its answer.
+        // The call may have been cancelled.
         let _ = answer.send(result);
     }
 
-    /// Fails what waits and drops what is queued.
+    /// Fails the pending calls and drops the queued frames.
     fn broken(&self, queue: &mut mpsc::Receiver<Frame>, reason: &str) {
         while let Ok(frame) = queue.try_recv() {
             self.queued_bytes.fetch_sub(frame.body.len(), Ordering::Relaxed);
@@ -213,7 +213,7 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
             (pause, told) = (RECONNECT_MIN, false);
         }
         if let Some(refusal) = &ended.refusal {
-            // The process before this one may only seem to be alive, for as long as it takes to notice its end.
+            // The peer may consider this node's previous process alive until it detects the exit.
             let since = taken.get_or_insert_with(Instant::now);
             if refusal.outdated || since.elapsed() > inner.config.timing.silence() * 4 {
                 inner.cast_out(link.node, refusal);
@@ -242,7 +242,7 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
 struct Ended {
     was_up: bool,
     reason: String,
-    /// The node does not take this process for its node.
+    /// Set if the peer rejected this process.
     refusal: Option<Refusal>,
 }
 
@@ -252,7 +252,7 @@ impl Ended {
     }
 }
 
-/// One connection from first to last message; says why it ended.
+/// Runs one connection, and returns why it ended.
 async fn session(inner: &Arc<Inner>, link: &Arc<Link>, cell: &PeerCell, queue: &mut mpsc::Receiver<Frame>) -> Ended {
     let (outgoing, mut incoming) = match open(inner, link.node).await {
         Ok(opened) => opened,
@@ -270,7 +270,7 @@ async fn session(inner: &Arc<Inner>, link: &Arc<Link>, cell: &PeerCell, queue: &
     Ended { was_up: true, reason, refusal: None }
 }
 
-/// Waits for the node's introduction, and tells it if it is not taken for the node.
+/// Waits for the peer's handshake, and notifies the peer if it is rejected.
 async fn greet(
     inner: &Arc<Inner>,
     node: NodeId,
@@ -279,10 +279,10 @@ async fn greet(
 ) -> Result<Presence, Ended> {
     let within = inner.config.timing.election_max * 2;
     let first = tokio::time::timeout(within, incoming.message()).await;
-    let first = first.map_err(|_| Ended::before_it_was_up("the node did not introduce itself"))?;
+    let first = first.map_err(|_| Ended::before_it_was_up("the node sent no handshake"))?;
     let hello = match first {
         Ok(Some(ExchangeResponse { hello: Some(hello), .. })) => hello,
-        Ok(_) => return Err(Ended::before_it_was_up("the node did not introduce itself")),
+        Ok(_) => return Err(Ended::before_it_was_up("the node sent no handshake")),
         Err(status) => return Err(Ended::before_it_was_up(format!("{:?}: {}", status.code(), status.message()))),
     };
     if let Some(refusal) = hello.refusal {
@@ -294,7 +294,7 @@ async fn greet(
         Err(refusal) => {
             let reason = format!("refused: {}", refusal.why);
             let hello = Some(Hello { refusal: Some(refusal), ..inner.hello(node, 0) });
-            // It ends the stream once it has read that.
+            // The peer closes the stream after reading the rejection.
             let told = async {
                 outgoing.send(ExchangeRequest { hello, frames: Vec::new() }).await.ok()?;
                 incoming.message().await.ok()
@@ -305,7 +305,7 @@ async fn greet(
     }
 }
 
-/// A connection of its own to a node, as all of the transport makes them.
+/// Opens a dedicated connection to a node, with the transport's settings.
 pub(super) async fn connect(inner: &Inner, node: NodeId) -> Result<TransportServiceClient<Channel>, String> {
     failpoint!("transport.connect", "a failpoint".to_owned());
     let address = inner.directory.address(node).ok_or_else(|| format!("the address of node {node} is not known"))?;
@@ -329,12 +329,12 @@ async fn open(inner: &Arc<Inner>, node: NodeId) -> Result<Opened, String> {
     let opened = client.exchange(ReceiverStream::new(requests));
     let response = tokio::time::timeout(inner.config.timing.election_max * 2, opened)
         .await
-        .map_err(|_| "the node did not answer the first message".to_owned())?
+        .map_err(|_| "the node did not respond to the handshake".to_owned())?
         .map_err(|status| format!("{:?}: {}", status.code(), status.message()))?;
     Ok((outgoing, response.into_inner()))
 }
 
-/// Sends what is queued and takes answers until something ends it.
+/// Sends queued frames and receives responses until the stream ends. Returns the reason.
 async fn exchange(
     inner: &Arc<Inner>,
     link: &Arc<Link>,
@@ -363,7 +363,7 @@ async fn exchange(
                 failpoint!("transport.answered");
                 last_answer = Instant::now();
                 if !presence.is_current() {
-                    return "another process is the node now".to_owned();
+                    return "another process has replaced the node".to_owned();
                 }
                 presence.cell().heard();
                 if let Some(hello) = answer.hello {
@@ -371,9 +371,11 @@ async fn exchange(
                         return reason;
                     }
                     inner.note(&hello, presence);
-                    // Read before the round trip is, which then covers a stall in between.
+                    // Read the clock before measuring the round trip, so that the round trip covers any stall in
+                    // between.
                     let (cell, own) = (presence.cell(), inner.clock.read());
-                    // A node that does not say which hello it answers answers the last, if it is near.
+                    // If the peer does not echo the send time, assume that it responds to the last heartbeat, as a
+                    // nearby peer does.
                     let round_trip = (hello.echo_us > 0)
                         .then(|| Duration::from_micros(inner.peers.now_us().saturating_sub(hello.echo_us)));
                     if let Some(round_trip) = round_trip {
@@ -388,7 +390,7 @@ async fn exchange(
             }
             permit = outgoing.reserve(), if something => {
                 let Ok(permit) = permit else { return "the connection was closed".to_owned() };
-                // What is ready to run may bring more frames; it costs nothing if nothing is.
+                // Let runnable tasks add more frames. This is free if there are none.
                 tokio::task::yield_now().await;
                 while let Ok(frame) = queue.try_recv() {
                     gathered.push_back(frame);
@@ -415,14 +417,14 @@ async fn exchange(
             _ = hellos.tick() => {
                 hello_due = true;
                 if last_answer.elapsed() > timing.silence() * 2 {
-                    return format!("the node was silent for {:?}", last_answer.elapsed());
+                    return format!("the node has not responded for {:?}", last_answer.elapsed());
                 }
             }
         }
     }
 }
 
-/// The frames of the next message: until the target size is reached, at least one.
+/// Takes the frames for the next message, up to the target size but at least one.
 fn cut(link: &Link, gathered: &mut VecDeque<Frame>) -> Vec<Frame> {
     let mut frames = Vec::with_capacity(gathered.len());
     let mut bytes = 0;

@@ -1,10 +1,9 @@
-//! Bodies of frames: Raft's messages as bytes.
+//! The wire encoding of Raft messages between replicas.
 //!
-//! Invariants: what is encoded decodes to the same message, or is refused with a typed error; entries are encoded as
-//! the log stores them, checksum and all. The one exception is a commit index that does not belong to the sender's term
-//! ([`commit_within_term`]).
+//! Invariants: encoding round-trips, except for a commit index from a later term than the sender's
+//! ([`commit_within_term`]); invalid input is a typed error; entries use the log's encoding, including the checksum.
 //!
-//! Not here: how an entry is encoded (codec); how frames travel (link).
+//! Not here: the encoding of entries (`codec`); sending messages (`link`).
 
 use bincode::{Decode, Encode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -16,15 +15,15 @@ use openraft::raft::{
 use crate::codec::{decode_entry, encode_entry};
 use crate::types::{LeaderId, LogId, ShardRaft, Vote};
 
-/// Bytes that are no message.
+/// An error from decoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a {message}: {reason}")]
+#[error("invalid {message}: {reason}")]
 pub(crate) struct MessageError {
     message: &'static str,
     reason: String,
 }
 
-/// Of the parts that are not entries; far above what they take.
+/// A generous size limit for the parts of a message other than entries.
 const PART_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy, Encode, Decode)]
@@ -98,7 +97,7 @@ fn commit_within_term(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
     commit.filter(|commit| commit.leader_id <= vote.leader_id)
 }
 
-/// Vote, previous log id, commit, number of entries; then each entry behind its length.
+/// Encodes the vote, previous log id, commit and entry count, followed by the length-prefixed entries.
 pub(super) fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes {
     let head = (
         WireVote::from(&request.vote),
@@ -123,8 +122,8 @@ pub(super) fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes 
     body.freeze()
 }
 
-/// A body up to this size is copied out of the message it came in: its entries stay in memory as recent entries of the
-/// log, and would keep the whole message, with the frames of all other shards, for as long.
+/// Bodies up to this size are copied out of their message. Otherwise their entries in the log cache would keep the
+/// whole message alive, including other shards' frames.
 const COPIED_BYTES_MAX: usize = 128 << 10;
 
 /// Undoes [`encode_append`]; entries share the body's memory.
@@ -142,7 +141,7 @@ pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendEntriesRequest<Shar
         let bytes = body.try_get_u32_le().map_err(|e| error(e.to_string()))?;
         let bytes = usize::try_from(bytes).map_err(|e| error(e.to_string()))?;
         if bytes > body.len() {
-            return Err(error(format!("an entry of {bytes} bytes, but only {} are there", body.len())));
+            return Err(error(format!("an entry has {bytes} bytes, but only {} remain", body.len())));
         }
         entries.push(decode_entry(body.split_to(bytes)).map_err(|e| error(e.to_string()))?);
     }
@@ -245,7 +244,7 @@ pub(crate) fn decode_transferred(body: &[u8]) -> Result<TransferLeaderResponse<S
     })
 }
 
-/// A leader's proposal to sleep: who leads, and where its log ends, all of it committed.
+/// A leader's request to hibernate, with its vote and its last log id, which is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hibernate {
     pub(crate) vote: Vote,
@@ -276,7 +275,7 @@ pub(crate) fn decode_checked(body: &[u8]) -> Result<Checked, MessageError> {
     decode_whole("checksum report", body)
 }
 
-/// An index up to which a follower may read.
+/// Encodes a read index for a follower.
 pub(crate) fn encode_index(index: u64) -> Bytes {
     encode_part(&index)
 }
@@ -285,7 +284,7 @@ pub(crate) fn decode_index(body: &[u8]) -> Result<u64, MessageError> {
     decode_whole("read index", body)
 }
 
-/// Whether the one that was asked agrees: to sleep, or that it still votes for the leader that asks.
+/// Encodes the response to a hibernation request or a leadership confirmation.
 pub(crate) fn encode_agreement(agreed: bool) -> Bytes {
     encode_part(&agreed)
 }
@@ -294,7 +293,7 @@ pub(crate) fn decode_agreement(body: &[u8]) -> Result<bool, MessageError> {
     decode_whole("yes or no", body)
 }
 
-/// A vote: in a snapshot's header the sender's, in a question the one that is asked about.
+/// Encodes a vote, for a snapshot header or a leadership confirmation.
 pub(crate) fn encode_vote_alone(vote: &Vote) -> Bytes {
     encode_part(&WireVote::from(vote))
 }

@@ -1,15 +1,16 @@
-//! Raft messages of all shards between two nodes, over one long-lived stream per ordered node pair.
+//! The Raft transport, which multiplexes the messages of all shards over one long-lived gRPC stream per ordered pair of
+//! nodes.
 //!
-//! A node sends requests on the stream it opened and gets the answers on the same stream. A message carries whatever
-//! frames wait at that moment, of whichever shards; no frame ever waits to be joined by more (what nobody waits for may wait before it
-//! becomes one: appends). Snapshots have connections of their own, so that they never stand before a heartbeat.
+//! A node sends requests on the stream that it opened, and receives the responses there. Each Raft message is a
+//! *frame*, and a gRPC message carries all frames that are queued at the time. Frames are never delayed for batching,
+//! although `appends` may delay a request before it becomes a frame. Snapshots use separate connections, so they never
+//! block heartbeats.
 //!
-//! Invariants: every queue is bounded, and a full one fails the new call, so a peer that hangs costs its own link's
-//! memory and no other peer's time; frames of one shard to one peer keep their order; a stream of another cluster,
-//! for another node, of an unknown format or of a process that is not its node is refused before any frame is read; every
-//! call ends within its time.
+//! Invariants: every queue is bounded and fails new calls when full, so a hung peer does not affect other peers; a
+//! shard's frames to one peer stay in order; a stream with the wrong cluster, node, format or process is rejected
+//! before any frame is read; every call has a timeout.
 //!
-//! Not here: what a frame means to a replica (replica, inbound); which nodes there are (kv-node, directory).
+//! Not here: handling frames (`replica::inbound`); cluster membership and addresses (kv-node, through [`Directory`]).
 
 mod service;
 
@@ -75,50 +76,50 @@ use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 use crate::timing::Timing;
 
-/// What this node speaks; a peer refuses what it does not know.
+/// The transport protocol version. Peers reject versions that they do not support.
 pub const TRANSPORT_FORMAT: u32 = 1;
 
-/// A message is sent once its frames reach this size: large enough that the cost of a message does not count, small
-/// enough that the heartbeats behind it do not wait long.
+/// The size at which a message is full: large enough to amortize its overhead, and small enough not to delay
+/// heartbeats.
 pub(crate) const MESSAGE_BYTES_TARGET: usize = 1 << 20;
 
-/// Largest message either way: one frame that begins below the target and holds a largest append request, which is
-/// one full read of the log or one largest batch.
+/// The maximum message size. It covers a nearly full message plus the largest append, which is one full log read or one
+/// maximal batch.
 pub(crate) const TRANSPORT_MESSAGE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
-/// What may be on its way to a node over one stream: HTTP/2 lets no more pass in a round trip. An endpoint's window limits what it
-/// receives, so this is for the server that other nodes call. As much is on its way to one replica, and TCP lets hardly more pass.
+/// The HTTP/2 stream window, which limits the bytes per round trip. The receiver sets it, so it applies to the server
+/// that other nodes call. It equals the in-flight limit per follower, and TCP allows little more.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
 const _: () = assert!(MESSAGE_BYTES_TARGET + BATCH_BYTES_MAX + (4 << 20) < TRANSPORT_MESSAGE_BYTES_MAX);
 
-/// Where nodes are.
+/// Resolves node ids to addresses.
 pub trait Directory: Send + Sync + 'static {
-    /// `host:port` of a node's gRPC door; None if the node is not known.
+    /// Returns the `host:port` of a node's gRPC server, or `None` for an unknown node.
     fn address(&self, node: NodeId) -> Option<String>;
 
-    /// A node said that it is reached here.
+    /// Records the address that a node advertised.
     fn found(&self, _node: NodeId, _address: &str) {}
 }
 
-/// Who this node is and how fast it must be.
+/// This node's identity and transport settings.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
     /// Streams of other clusters are refused.
     pub cluster_id: String,
     /// This node.
     pub node: NodeId,
-    /// Where others reach this node; empty if it does not tell.
+    /// This node's advertised address. Empty advertises none.
     pub address: String,
     /// Identifies this process start: a random number, or the start time.
     pub incarnation: u64,
-    /// What came before it.
+    /// The history of process starts on this node and its peers.
     pub past: Past,
-    /// The newest feature level that this process knows.
+    /// The highest feature level that this process supports.
     pub known_level: u32,
     /// Heartbeats and time limits.
     pub timing: Timing,
-    /// What secures links.
+    /// The TLS connector for links.
     pub tls: Connector,
 }
 
@@ -137,13 +138,13 @@ pub(crate) struct Inner {
     peers: Peers,
     starts: Starts,
     refused: RefusedLately,
-    /// What is known of other nodes' starts is kept at once.
+    /// Requests that the peers' starts be persisted immediately.
     keep_now: Notify,
-    /// Why peers do not take this process for its node, once they said so.
+    /// The reason, once a peer has rejected this process.
     outcast: Failure,
     links: Mutex<HashMap<NodeId, Arc<Link>>>,
     snapshots: Transfers,
-    /// Whether this node's disk is nearly full, which its peers are told.
+    /// Whether this node's disk is nearly full. Heartbeats report it to peers.
     full: AtomicBool,
     /// The cluster's feature level, as far as this node knows.
     level: AtomicU32,
@@ -152,7 +153,7 @@ pub(crate) struct Inner {
 }
 
 impl Transport {
-    /// Opens no link yet: that happens when a node is named by [`Transport::set_members`] or first written to.
+    /// Creates the transport. A link opens when [`Transport::set_members`] names its node, or on first use.
     #[must_use]
     pub fn new(
         mut config: TransportConfig,
@@ -225,38 +226,39 @@ impl Transport {
         }
     }
 
-    /// All nodes this one heard of, in order of their id.
+    /// Returns all known peers, ordered by id.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerState> {
         self.inner.peers.states()
     }
 
-    /// How long ago anything came from a node.
+    /// Returns the time since the last message from a node.
     #[must_use]
     pub fn last_heard(&self, node: NodeId) -> Option<Duration> {
         self.inner.peers.last_heard(node)
     }
 
-    /// The longest way to a living node and back; zero until one was measured.
+    /// Returns the longest round trip to a live node, or zero before the first measurement.
     #[must_use]
     pub fn farthest(&self) -> Duration {
         self.inner.peers.farthest()
     }
 
-    /// Whether a node was heard of lately; this node always is.
+    /// Returns whether a node has recently sent a message. This node is always alive.
     #[must_use]
     pub fn alive(&self, node: NodeId) -> bool {
         node == self.node() || self.last_heard(node).is_some_and(|heard| heard <= self.inner.config.timing.silence())
     }
 
-    /// Whether a node is alive and has room on its disk, as far as it said.
+    /// Returns whether a node is alive and has not reported a nearly full disk.
     #[must_use]
     pub fn has_room(&self, node: NodeId) -> bool {
         let is_full = if node == self.node() { self.inner.is_full() } else { self.inner.peers.is_full(node) };
         !is_full && self.alive(node)
     }
 
-    /// Whether a node's clock is further from ours than those of leaders may be, unless most living nodes say that ours is off.
+    /// Returns whether a node's clock offset is too large for a leader, unless most live nodes indicate that our clock
+    /// is the wrong one.
     pub(crate) fn is_clock_off(&self, node: NodeId) -> bool {
         self.inner.peers.is_clock_off(node, self.inner.clock.apart_max_ms(), self.inner.config.timing.silence())
     }
@@ -267,7 +269,7 @@ impl Transport {
         self.inner.peers.clock_samples(age_max)
     }
 
-    /// Tells whenever this node's clock was compared with that of another process for the first time.
+    /// Subscribes to the first clock measurement of each peer process.
     #[must_use]
     pub fn watch_clocks(&self) -> watch::Receiver<()> {
         self.inner.peers.watch_compared()
@@ -277,17 +279,17 @@ impl Transport {
         self.inner.snapshots.set_rate(bytes_per_second);
     }
 
-    /// Tells the peers, with the next heartbeat, whether this node's disk is nearly full.
+    /// Sets whether this node's disk is nearly full. The next heartbeat reports it.
     pub(crate) fn set_full(&self, full: bool) {
         self.inner.full.store(full, Ordering::Relaxed);
     }
 
-    /// Nodes whose build does not know this feature level are refused from now on.
+    /// Rejects nodes that do not support this feature level from now on.
     pub fn set_level(&self, level: u32) {
         self.inner.level.fetch_max(level, Ordering::Relaxed);
     }
 
-    /// The newest feature level that a living node knows.
+    /// Returns the highest feature level that a live node supports.
     #[must_use]
     pub fn known_level(&self, node: NodeId) -> Option<u32> {
         if node == self.node() {
@@ -296,7 +298,7 @@ impl Transport {
         self.alive(node).then(|| self.inner.peers.known_level(node)).flatten()
     }
 
-    /// The living nodes with their incarnations, whenever that changes.
+    /// Subscribes to the set of live nodes and their incarnations.
     #[must_use]
     pub fn watch_alive(&self) -> watch::Receiver<Alive> {
         self.inner.peers.watch()
@@ -315,7 +317,7 @@ impl Transport {
 }
 
 impl Inner {
-    /// The link to a node, set up if it is new.
+    /// Returns the link to a node, creating it if necessary.
     pub(crate) fn link(self: &Arc<Self>, node: NodeId) -> Arc<Link> {
         let mut links = self.links.lock();
         if let Some(link) = links.get(&node) {
@@ -332,7 +334,7 @@ impl Inner {
     }
 }
 
-/// Says who is alive, once per heartbeat.
+/// Publishes node liveness once per heartbeat interval.
 async fn sweep(inner: Arc<Inner>) {
     let mut ticks = tokio::time::interval(inner.config.timing.heartbeat);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);

@@ -1,8 +1,8 @@
-//! openraft's network, over links.
+//! Implements openraft's network traits on top of the shared links between nodes.
 //!
-//! Invariants: every call ends within its time limit; a pre-vote is asked, never assumed.
+//! Invariants: every call has a timeout; a pre-vote is always sent, never assumed to be granted.
 //!
-//! Not here: how frames travel (link); which appends are sent when (appends); snapshots (snapshot).
+//! Not here: sending frames (`link`); pipelining appends (`appends`); snapshot transfer (`snapshot`).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -36,25 +36,25 @@ use crate::metrics::Stage;
 use crate::state_machine::SnapshotData;
 use crate::types::{Member, ShardRaft, SnapshotMeta, Vote};
 
-/// Sender and shard of what a replica sends.
+/// The shard and replica that send a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaAddress {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
 }
 
-/// What a replica and its way to the others know of each other.
+/// The state that a replica shares with its outgoing connections.
 #[derive(Debug, Default)]
 pub(crate) struct Outbound {
     committed: AtomicU64,
     silent: AtomicBool,
     first: AtomicU64,
-    /// For whom what is held is wanted now.
+    /// Per follower, the signal to send delayed requests immediately.
     hurry: Mutex<BTreeMap<ReplicaId, Arc<Notify>>>,
 }
 
 impl Outbound {
-    /// The highest committed index that another replica may have been told; it rises before one is.
+    /// Returns the highest commit index that may have been sent to another replica. It is raised before sending.
     pub(crate) fn told_committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
@@ -63,7 +63,7 @@ impl Outbound {
         self.committed.fetch_max(committed, Ordering::AcqRel);
     }
 
-    /// While silent no append without entries is sent.
+    /// Suspends or resumes heartbeats, which are appends without entries.
     pub(crate) fn set_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::Release);
     }
@@ -72,31 +72,32 @@ impl Outbound {
         self.silent.load(Ordering::Acquire)
     }
 
-    /// The log is to begin with this index: whoever still needs an entry before it gets a snapshot instead.
+    /// Stops sending entries below `first`. A follower that still needs them gets a snapshot.
     pub(crate) fn purge_below(&self, first: u64) {
         self.first.fetch_max(first, Ordering::AcqRel);
     }
 
-    /// Whether a request carries entries that are to go.
+    /// Returns whether a request contains entries that are about to be purged.
     fn is_too_late(&self, request: &Request) -> bool {
         let first = request.entries.first().map(|entry| entry.log_id.index);
         first.is_some_and(|first| first < self.first.load(Ordering::Acquire))
     }
 
-    /// What is held for a replica is sent at once, or else what would be held next: it waits for what it does not have yet.
+    /// Sends the follower's delayed request immediately, or its next one if none is delayed, because the follower is
+    /// waiting for it.
     pub(crate) fn hurry(&self, to: ReplicaId) {
         if let Some(hurry) = self.hurry.lock().get(&to) {
             hurry.notify_one();
         }
     }
 
-    /// Told when what is held for a replica is wanted.
+    /// Returns the signal that [`Outbound::hurry`] raises for a follower.
     pub(crate) fn hurry_of(&self, to: ReplicaId) -> Arc<Notify> {
         Arc::clone(self.hurry.lock().entry(to).or_default())
     }
 }
 
-/// One replica's way to the other replicas of its shard.
+/// Creates a replica's connections to the other replicas of its shard.
 pub(crate) struct Network {
     inner: Arc<Inner>,
     from: ReplicaAddress,
@@ -121,7 +122,7 @@ impl RaftNetworkFactory<ShardRaft> for Network {
     }
 }
 
-/// One replica's way to another.
+/// A logical connection from one replica to another.
 pub(crate) struct Connection {
     inner: Arc<Inner>,
     link: Arc<Link>,
@@ -129,12 +130,12 @@ pub(crate) struct Connection {
     to: ReplicaId,
     outbound: Arc<Outbound>,
     hurry: Arc<Notify>,
-    /// For the snapshot that is sent next.
+    /// The permit for the next snapshot transfer.
     place: Option<snapshot::Place>,
 }
 
 impl Connection {
-    /// The link; another one if the node was dropped and is named again.
+    /// Returns the link, or a new one if the node was removed and added again.
     fn link(&self) -> Arc<Link> {
         let node = self.link.node();
         if self.link.is_closed() && self.inner.directory.address(node).is_some() {
@@ -163,7 +164,7 @@ impl Connection {
         )
     }
 
-    /// What a call's error is to openraft.
+    /// Returns a converter from call errors to openraft's errors.
     fn error(&self, action: RPCTypes) -> impl Fn(CallError) -> RPCError<ShardRaft> + use<> {
         let (id, target) = (self.from.replica.0, self.to.0);
         move |error| match error {
@@ -179,13 +180,15 @@ impl Connection {
     fn append(&self, request: &Request, within: Duration) -> Append {
         let error = self.error(RPCTypes::AppendEntries);
         if self.outbound.is_too_late(request) {
-            // Consensus keeps the log as long as it is read for a follower that answers. After an error it looks again.
+            // openraft does not purge while it replicates to a responsive follower. An error makes it reconsider.
             let late = Error::Network(NetworkError::from_string("the follower is too far behind for the log"));
             return Append { answer: Box::pin(std::future::ready(Err(late))), bytes: 0 };
         }
         if request.entries.is_empty() && self.outbound.is_silent() {
-            let silent =
-                CallError::Unreachable { node: self.link.node(), reason: "no majority answers: silent".to_owned() };
+            let silent = CallError::Unreachable {
+                node: self.link.node(),
+                reason: "heartbeats are suspended: no quorum".to_owned(),
+            };
             return Append { answer: Box::pin(std::future::ready(Err(error(silent)))), bytes: 0 };
         }
         self.outbound.tell_committed(request.leader_commit.map_or(0, |id| id.index));
@@ -206,7 +209,7 @@ impl Connection {
         Append { answer: Box::pin(answer), bytes }
     }
 
-    /// Takes the next free place among those who send snapshots. The error makes openraft take a new view at once.
+    /// Waits for a snapshot permit. The returned error makes openraft retry immediately with a new view.
     async fn wait_for_place(&mut self, cancel: impl Future<Output = ReplicationClosed>) -> StreamingError<ShardRaft> {
         let (id, target, began) = (self.from.replica.0, self.to.0, Instant::now());
         tokio::select! {
@@ -236,7 +239,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
     where
         S: Stream<Item = AppendEntriesRequest<ShardRaft>> + OptionalSend + Unpin + 'static,
     {
-        // The option's time is a heartbeat's; entries wait for an fsync as well.
+        // The option's timeout is meant for heartbeats, but entries also wait for an fsync.
         let within = option.soft_ttl().max(self.inner.config.timing.append_answer());
         Box::pin(async move {
             let this = &*self;
@@ -274,7 +277,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<ShardRaft>, StreamingError<ShardRaft>> {
         let Some(place) = self.place.take().or_else(|| self.inner.snapshots.free_place()) else {
-            // What waits with a view keeps its disk space, and sends what is old by then.
+            // Holding the view while waiting would pin disk space and then send outdated data.
             drop(snapshot);
             return Err(self.wait_for_place(cancel).await);
         };
@@ -283,7 +286,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         tokio::select! {
             sent = snapshot::send(&self.inner, place, sending, snapshot.snapshot) => {
                 sent.map(SnapshotResponse::new).map_err(|error| {
-                    tracing::info!(shard = %self.from.shard, to = %self.to, %error, "snapshot was not sent");
+                    tracing::info!(shard = %self.from.shard, to = %self.to, %error, "cannot send snapshot");
                     StreamingError::Unreachable(Unreachable::from_string(error))
                 })
             }

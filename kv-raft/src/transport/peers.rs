@@ -1,10 +1,11 @@
-//! What this node heard from others, and when: the liveness that stands in for sleeping shards.
+//! Tracks each peer node's liveness, round trip time and clock offset. Hibernated shards rely on this instead of their
+//! own heartbeats.
 //!
-//! Invariants: a node counts as alive only if something came from it within the silence limit; a node that restarted
-//! shows another incarnation, so that a quick restart is not mistaken for an unbroken life; one process at a time is a
-//! node, and nothing that another one says counts.
+//! Invariants: a node is alive only if it sent a message within the liveness timeout; each process has its own
+//! incarnation number, so even a quick restart is detected; one process at a time represents a node, and others are
+//! ignored.
 //!
-//! Not here: how messages travel (link, service); which process may be a node at all (starts).
+//! Not here: sending messages (`link`, `service`); rejecting outdated data directories (`starts`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,63 +19,63 @@ use tokio::sync::watch;
 
 use crate::clock::{ClockSample, Reading, millis, signed};
 
-/// The living nodes with their incarnations.
+/// The live nodes with their incarnations.
 pub type Alive = BTreeMap<NodeId, u64>;
 
-/// What is known of another node.
+/// This node's view of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerState {
     /// The node.
     pub node: NodeId,
     /// Whether our link to it is up.
     pub connected: bool,
-    /// How long ago anything came from it; None if nothing ever did.
+    /// The time since the peer's last message, or `None` if it never sent one.
     pub last_heard: Option<Duration>,
     /// By how much its wall clock is ahead of ours, in milliseconds, give or take a round trip.
     pub clock_offset_ms: i64,
-    /// Whether that was measured with the process that is the node now.
+    /// Whether the offset was measured with the peer's current process.
     pub is_clock_compared: bool,
-    /// There and back, without what passes: it falls at once and rises slowly. None if it was not measured.
+    /// The smoothed round trip time, which falls immediately and rises slowly. `None` until it is measured.
     pub round_trip: Option<Duration>,
-    /// Its process start; 0 if it never said.
+    /// Identifies the peer's process. 0 if unknown.
     pub incarnation: u64,
 }
 
-/// One node's cell; written by links and streams, read by everyone.
+/// The shared state of one peer, which its links and streams update.
 pub(super) struct PeerCell {
     origin: Instant,
     /// Milliseconds since `origin`, plus one; 0 is never.
     heard: AtomicU64,
     offset_ms: AtomicI64,
     is_compared: AtomicBool,
-    /// The latest sample of the clocks of the process that is the node, and when it was taken.
+    /// The latest clock sample of the current process, and when it was taken.
     sample: Mutex<Option<(ClockSample, Instant)>>,
-    /// Told when the clock of a process was compared for the first time.
+    /// Signals the first clock measurement of a process.
     compared: watch::Sender<()>,
     /// Microseconds; 0 if it was not measured.
     round_trip: AtomicU64,
-    /// The process that is the node; changed under the lock of its streams.
+    /// The node's current process. Changed only under the `streams` lock.
     incarnation: AtomicU64,
-    /// How many streams that process has, either way.
+    /// The number of streams to and from that process.
     streams: Mutex<usize>,
     connected: AtomicBool,
     full: AtomicBool,
-    /// The newest feature level that it knows; 0 if it never said.
+    /// The highest feature level that the peer supports, or 0 if unknown.
     known_level: AtomicU32,
 }
 
-/// By this part of the difference a longer round trip than before is believed: a moment in which one end was busy says
-/// nothing about the way.
+/// A longer round trip raises the estimate by 1/N of the difference, because a brief stall says nothing about the
+/// network.
 const LONGER_BELIEVED: u64 = 8;
 
-/// A stream of the process that is a node.
+/// Registers a stream of an accepted process until it is dropped.
 pub(super) struct Presence {
     cell: Arc<PeerCell>,
     incarnation: u64,
 }
 
 impl Presence {
-    /// False once another process has become the node.
+    /// Returns false once another process has replaced this one.
     pub(super) fn is_current(&self) -> bool {
         self.cell.incarnation.load(Ordering::Relaxed) == self.incarnation
     }
@@ -92,14 +93,14 @@ impl Drop for Presence {
     fn drop(&mut self) {
         let mut streams = self.cell.streams.lock();
         if self.is_current() {
-            // Those of a process that was the node before and is again were forgotten meanwhile.
+            // The count was reset if the process was replaced and then accepted again.
             *streams = streams.saturating_sub(1);
         }
     }
 }
 
 impl PeerCell {
-    /// Whether another process than this one is the node and alive: heard of lately, on a stream that did not end.
+    /// Returns whether a different process is live as this node, with an open stream and recent messages.
     pub(super) fn is_taken(&self, incarnation: u64, silence: Duration) -> bool {
         let streams = self.streams.lock();
         self.is_taken_with(*streams, incarnation, silence)
@@ -110,13 +111,14 @@ impl PeerCell {
         is_other && streams > 0 && self.last_heard().is_some_and(|heard| heard <= silence)
     }
 
-    /// Whether nothing says that this process is not the node.
+    /// Returns whether `incarnation` is the node's current process, or no process is known.
     pub(super) fn may_be(&self, incarnation: u64) -> bool {
         let current = self.incarnation.load(Ordering::Relaxed);
         current == 0 || current == incarnation
     }
 
-    /// A stream of this process begins, which is the node from now on; None if that is taken.
+    /// Registers a stream and makes its process the current one. Returns `None` if another process is live as this
+    /// node.
     pub(super) fn enter(self: &Arc<Self>, incarnation: u64, silence: Duration) -> Option<Presence> {
         let mut streams = self.streams.lock();
         if self.is_taken_with(*streams, incarnation, silence) {
@@ -124,7 +126,7 @@ impl PeerCell {
         }
         if self.incarnation.swap(incarnation, Ordering::Relaxed) != incarnation {
             *streams = 0;
-            // Until this process says what its build knows.
+            // The level is unknown until the new process reports it.
             self.set_known_level(0);
             self.is_compared.store(false, Ordering::Release);
             *self.sample.lock() = None;
@@ -152,8 +154,8 @@ impl PeerCell {
         }
     }
 
-    /// The peer read its clock at some moment of the round trip, so the offset is changed only as far as the answer proves it
-    /// wrong: an end that stood still meanwhile does not look like a clock that is off.
+    /// Updates the clock offset. The peer read its clock at some point of the round trip, so the estimate moves only as
+    /// far as the response disproves it. A stall thus does not look like clock skew.
     fn measured_offset(&self, peer_wall_ms: u64, own_wall_ms: u64, round_trip: Duration) {
         let least = signed(peer_wall_ms) - signed(own_wall_ms);
         let most = least + signed(millis(round_trip));
@@ -191,13 +193,13 @@ impl PeerCell {
     }
 }
 
-/// The cells of all nodes.
+/// The state of all peers.
 pub(super) struct Peers {
     origin: Instant,
     cells: RwLock<HashMap<NodeId, Arc<PeerCell>>>,
     alive: watch::Sender<Alive>,
     compared: watch::Sender<()>,
-    /// The longest round trip to a living node, in microseconds.
+    /// The longest round trip to a live node, in microseconds.
     farthest: AtomicU64,
 }
 
@@ -213,7 +215,7 @@ impl Peers {
         u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX - 1) + 1
     }
 
-    /// The longest round trip to a living node; zero if none was measured.
+    /// The longest round trip to a live node; zero if none was measured.
     pub(super) fn farthest(&self) -> Duration {
         Duration::from_micros(self.farthest.load(Ordering::Relaxed))
     }
@@ -239,7 +241,7 @@ impl Peers {
         Arc::clone(self.cells.write().entry(node).or_insert_with(|| Arc::new(new())))
     }
 
-    /// Whether another process than this one is the node and alive.
+    /// Returns whether a different process is live as `node`.
     pub(super) fn is_taken(&self, node: NodeId, incarnation: u64, silence: Duration) -> bool {
         self.cells.read().get(&node).is_some_and(|cell| cell.is_taken(incarnation, silence))
     }
@@ -257,7 +259,7 @@ impl Peers {
         (known > 0).then_some(known)
     }
 
-    /// Whether it last said that its disk is nearly full.
+    /// Returns whether the node last reported a nearly full disk.
     pub(super) fn is_full(&self, node: NodeId) -> bool {
         self.cells.read().get(&node).is_some_and(|cell| cell.full.load(Ordering::Relaxed))
     }
@@ -290,7 +292,7 @@ impl Peers {
         samples.filter(|(_, taken)| taken.elapsed() < age_max).map(|(sample, _)| sample).collect()
     }
 
-    /// Publishes who is alive, if that changed, and how far away they are.
+    /// Publishes changes to the set of live nodes, and updates the longest round trip.
     pub(super) fn sweep(&self, silence: Duration) {
         let mut states = self.states();
         states.retain(|state| state.last_heard.is_some_and(|heard| heard <= silence));
@@ -314,7 +316,7 @@ impl Peers {
         self.compared.subscribe()
     }
 
-    /// Whether a node's clock is further from ours than `apart_ms`, unless those of most living nodes are.
+    /// Whether a node's clock is further from ours than `apart_ms`, unless those of most live nodes are.
     pub(super) fn is_clock_off(&self, node: NodeId, apart_ms: u64, silence: Duration) -> bool {
         let mut others = self.states();
         others.retain(|state| state.is_clock_compared && state.last_heard.is_some_and(|heard| heard <= silence));

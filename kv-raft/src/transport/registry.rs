@@ -1,8 +1,9 @@
-//! Which replicas this node holds, for messages that arrive.
+//! Routes incoming Raft messages to this node's running replicas.
 //!
-//! Invariants: at most one replica per shard; a message for a replica id that is not held never reaches another one.
+//! Invariants: a shard has at most one registered replica; a message reaches only the replica id that it is addressed
+//! to.
 //!
-//! Not here: what a node should hold (kv-node, host); what a replica does with a message (replica, inbound).
+//! Not here: deciding which replicas to host (kv-node, `cluster::host`); handling messages (`replica::inbound`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,30 +21,30 @@ use tokio_util::sync::CancellationToken;
 use crate::state_machine::{SnapshotData, SnapshotSink};
 use crate::types::{SnapshotMeta, Vote};
 
-/// Who sent a message.
+/// The sender of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
     pub(crate) replica: ReplicaId,
 }
 
-/// A replica, as messages see it.
+/// A replica's interface for incoming messages.
 pub(crate) trait Inbound: Send + Sync + 'static {
-    /// The only id it answers to.
+    /// Returns the replica's id.
     fn replica(&self) -> ReplicaId;
 
-    /// Handles a message; frames of one stream are given in order, and each must be handed over at the first poll.
-    /// An error refuses the message before Raft saw it.
+    /// Handles a message. A stream's frames arrive in order, and the future must pass its frame to Raft on the first
+    /// poll. An error means that Raft did not see the message.
     fn handle(self: Arc<Self>, from: Origin, kind: FrameKind, body: Bytes)
     -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// Cancelled once it stops: nothing is kept for it then.
+    /// Returns a token that is cancelled when the replica stops, so that its partial snapshots are discarded.
     fn stopping(&self) -> CancellationToken;
 
-    /// Makes room for a snapshot. Blocking.
+    /// Allocates storage for an incoming snapshot. Blocking.
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String>;
 
-    /// Hands a received snapshot to consensus and answers with its vote.
+    /// Passes a received snapshot to Raft, and returns the replica's vote.
     fn install_snapshot(
         self: Arc<Self>,
         vote: Vote,
@@ -56,13 +57,13 @@ pub(crate) trait Inbound: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Registry {
     held: Arc<RwLock<HashMap<ShardId, Arc<dyn Inbound>>>>,
-    /// Told of every replica that is held from now on.
+    /// Signals each new registration.
     came: Arc<Notify>,
-    /// For messages that wait for one.
+    /// Limits the messages that wait for a registration.
     places: Arc<Semaphore>,
 }
 
-/// Messages that wait for a replica at once, and for how long: it may be about to be born of another one here.
+/// The maximum messages that wait for a replica, which a local split may be about to create.
 const WAITING_MAX: usize = 64;
 const WAIT: Duration = Duration::from_millis(200);
 
@@ -74,25 +75,25 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// None held.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many replicas are held.
+    /// Returns the number of registered replicas.
     #[must_use]
     pub fn len(&self) -> usize {
         self.held.read().len()
     }
 
-    /// Whether none is held.
+    /// Returns whether no replica is registered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// False if another replica of the shard is held.
+    /// Registers a replica. Returns false if the shard already has one.
     #[must_use]
     pub(crate) fn insert(&self, shard: ShardId, replica: Arc<dyn Inbound>) -> bool {
         let mut held = self.held.write();
@@ -112,19 +113,19 @@ impl Registry {
         }
     }
 
-    /// The process has ended.
+    /// Drops all replicas when a simulated process ends.
     #[cfg(kv_sim)]
     pub(crate) fn clear(&self) {
         let held = std::mem::take(&mut *self.held.write());
         drop(held);
     }
 
-    /// The same, if need be after a moment.
+    /// Like [`Registry::find`], but waits briefly for the replica to be registered.
     pub(crate) async fn find_soon(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<dyn Inbound>, String> {
         let Ok(_place) = self.places.try_acquire() else { return self.find(shard, replica) };
         let until = Instant::now() + WAIT;
         loop {
-            // It hears of whatever comes after this line.
+            // Subscribe before checking, so that no registration is missed.
             let came = self.came.notified();
             let found = self.find(shard, replica);
             if found.is_ok() || timeout_at(until, came).await.is_err() {
@@ -133,7 +134,7 @@ impl Registry {
         }
     }
 
-    /// The replica a message is for, or why there is none.
+    /// Returns the addressed replica, or the reason why it is not here.
     pub(crate) fn find(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<dyn Inbound>, String> {
         match self.held.read().get(&shard) {
             None => Err(format!("shard {shard} has no replica here")),

@@ -1,10 +1,10 @@
-//! The other end of links: takes frames, hands them to replicas, and answers.
+//! The server side of the Raft transport: receives frames (Raft messages), dispatches them to replicas and sends the
+//! responses.
 //!
-//! Invariants: nothing of a stream is read before its introduction is accepted; frames are handed over in the order
-//! they came; a stream has a bounded number of frames at work and stops reading beyond it, which holds back that peer
-//! only.
+//! Invariants: no frame is read before the handshake is accepted; frames are dispatched in arrival order; a stream
+//! stops reading at its in-flight limit, so backpressure affects only that peer.
 //!
-//! Not here: snapshots (snapshot); our end of links (link).
+//! Not here: snapshots (`snapshot`); the client side (`link`).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,14 +27,15 @@ use super::registry::Origin;
 use super::{Inner, MESSAGE_BYTES_TARGET, snapshot};
 use crate::failpoint;
 
-/// Frames of one stream at work at once: a full window of appends for each of many shards. They wait for the log's
-/// fsync, so fewer would hold back shards that have nothing to do with each other.
+/// The maximum frames in flight per stream: a full append window for many shards. They wait for an fsync, so a lower
+/// limit would delay unrelated shards.
 const FRAMES_AT_WORK: usize = 4096;
 
-/// The same in bytes of their bodies, which a replica holds until they are written. One frame is always at work.
+/// The maximum payload bytes in flight per stream, which replicas hold until they are written. One frame is always
+/// admitted.
 const BYTES_AT_WORK: usize = 64 << 20;
 
-/// Answers handed to HTTP/2 ahead of its flow control: one is on its way while the next gathers.
+/// The responses buffered ahead of HTTP/2 flow control. One is sent while the next is assembled.
 const ANSWERS_AHEAD: usize = 1;
 
 /// The service other nodes call.
@@ -62,22 +63,22 @@ impl TransportService for Service {
         failpoint!("transport.accept");
         let first = tokio::time::timeout(self.inner.config.timing.election_max * 2, incoming.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the stream did not introduce itself"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the handshake"))??;
         let hello = first
             .as_ref()
             .and_then(|first| first.hello.as_ref())
-            .ok_or_else(|| Status::invalid_argument("a stream begins with a hello"))?;
+            .ok_or_else(|| Status::invalid_argument("a stream must begin with a handshake"))?;
         let node = self.inner.check_hello(hello, None).map_err(Status::failed_precondition)?;
         if let Some(reason) = self.inner.outcast.reason() {
             return Err(Status::unavailable(format!(
-                "node {} takes part in nothing: {reason}",
+                "node {} is excluded from the cluster: {reason}",
                 self.inner.config.node
             )));
         }
         let introduction = self.inner.introduction(node, hello.sent_us);
         let presence = match self.inner.admit(hello).await {
             Ok(presence) => presence,
-            // Builds that do not know refusals would take any answer for a link that is up.
+            // Builds without the refusal field would treat any response as a successful handshake.
             Err(refusal) if hello.sent_us == 0 => return Err(Status::failed_precondition(refusal.why)),
             Err(refusal) => return Ok(Response::new(refused(introduction, refusal))),
         };
@@ -102,13 +103,13 @@ impl TransportService for Service {
     }
 }
 
-/// Tells a process that it is not taken for its node: once for those that read it, and once in the status, for people.
+/// Returns a stream that reports a rejection twice: as a message for the peer, and as a status for people.
 fn refused(introduction: Hello, refusal: Refusal) -> ResponseStream<ExchangeResponse> {
     let status = Status::failed_precondition(refusal.why.clone());
     let hello = Some(Hello { refusal: Some(refusal), ..introduction });
     let (answers, responses) = mpsc::channel(2);
     for answer in [Ok(ExchangeResponse { hello, frames: Vec::new() }), Err(status)] {
-        answers.try_send(answer).expect("it has room for both");
+        answers.try_send(answer).expect("the channel has capacity for both");
     }
     ReceiverStream::new(responses)
 }
@@ -120,14 +121,14 @@ struct Stream {
     presence: Presence,
 }
 
-/// Ends with the length of the frame's body and its answer.
+/// A frame being handled. It yields the request's size and the response.
 type Work = Pin<Box<dyn Future<Output = (usize, Frame)> + Send>>;
 
-/// What a stream has in its hands.
+/// A stream's frames in flight and unsent responses.
 #[derive(Default)]
 struct Hands {
     work: FuturesUnordered<Work>,
-    /// Of the bodies at work.
+    /// The total payload size of the frames in flight.
     bytes: usize,
     /// Answers to be sent.
     done: Vec<Frame>,
@@ -157,7 +158,7 @@ impl Stream {
         answers: mpsc::Sender<Result<ExchangeResponse, Status>>,
     ) {
         let mut hands = Hands::default();
-        // What the last hello said of its time, until it is answered.
+        // The send time of the last heartbeat, until it is echoed.
         let mut greeted = None;
         loop {
             let something = greeted.is_some() || !hands.done.is_empty();
@@ -179,7 +180,7 @@ impl Stream {
                     self.presence.cell().heard();
                     if let Some(hello) = &message.hello {
                         if let Some(refusal) = &hello.refusal {
-                            // Whether it is only for now shows on this node's own link to the other.
+                            // This node's own link to the peer determines whether other rejections are temporary.
                             if refusal.outdated {
                                 self.inner.cast_out(self.node, refusal);
                             }
@@ -203,7 +204,7 @@ impl Stream {
                 }
                 permit = answers.reserve(), if something => {
                     let Ok(permit) = permit else { return };
-                    // What is ready to run may bring more answers; it costs nothing if nothing is.
+                    // Let runnable tasks add more responses. This is free if there are none.
                     tokio::task::yield_now().await;
                     hands.finish_ready();
                     failpoint!("transport.answer");
@@ -214,7 +215,7 @@ impl Stream {
         }
     }
 
-    /// Hands a frame over, in order: its first poll, unhindered by the scheduler's budget, reaches the replica.
+    /// Dispatches a frame. To preserve order, it polls the handler once, exempt from tokio's task budget.
     async fn begin(&self, frame: Frame, hands: &mut Hands) {
         hands.bytes += frame.body.len();
         let mut handled: Work = Box::pin(tokio::task::unconstrained(self.handle(frame)));
@@ -252,7 +253,7 @@ impl Stream {
     }
 }
 
-/// The answers of the next message: until the target size is reached.
+/// Takes the responses for the next message, up to the target size.
 fn cut(done: &mut Vec<Frame>) -> Vec<Frame> {
     let mut bytes = 0;
     let count = done

@@ -1,14 +1,14 @@
-//! Which copy of a node's data folder is the newest: the starts of processes on it, and how far its log had come each time.
+//! Detects a node that was restored from an old copy of its data directory. Such a node has forgotten votes and
+//! acknowledged entries, which would break Raft's safety.
 //!
-//! A folder lists its starts, each under a number that rises and a random incarnation. A node remembers of each other one
-//! the newest start that it met, and how far that process's log came. A process whose folder does not list that start, or
-//! was opened after it with a shorter log, was started on an older copy: it has forgotten votes it cast and entries it
-//! acknowledged.
+//! Each data directory lists its process starts, with an increasing number, a random incarnation and the log position.
+//! Each node persists the newest start that it has seen of every peer, and how far that process's log got. A directory
+//! is outdated if it does not list that start, or was next opened with a shorter log.
 //!
-//! Invariants: what is remembered of a node only ever gets newer; a process on a folder that goes on from what is
-//! remembered is never found outdated, however long it was away.
+//! Invariants: the record of a peer only moves forward; a directory that continues from that record is never considered
+//! outdated, however long the node was down.
 //!
-//! Not here: who is told (hellos); the files (kv-node, identity).
+//! Not here: rejecting the process (`handshake`); the files (kv-node, `identity`).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -20,44 +20,43 @@ use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{Hello, Refusal, Start};
 use parking_lot::Mutex;
 
-/// What is remembered of a node whose data was given up: nothing goes on from there.
+/// The record of a node whose data was abandoned in a forced recovery. No directory continues from it.
 pub const GIVEN_UP: Start = Start { number: u64::MAX, incarnation: 0, position: u64::MAX };
 
-/// What a process can say of its data folder, and what it remembers of others. The default remembers and lists nothing, as
-/// builds did that kept no such list.
+/// The start history of this node and its peers. The default is empty, like that of builds without such a history.
 #[derive(Clone, Debug, Default)]
 pub struct Past {
-    /// The latest starts on the folder, this one last.
+    /// The latest starts on this data directory, with the current one last.
     pub starts: Vec<Start>,
-    /// How far the log is on the disk.
+    /// The durable position of this node's log.
     pub position: Arc<AtomicU64>,
-    /// The newest start of each other node, as it was kept.
+    /// The newest persisted start of each peer.
     pub known: BTreeMap<NodeId, Start>,
-    /// Keeps that.
+    /// The store that persists `known`.
     pub memory: Option<Arc<dyn Memory>>,
 }
 
-/// Keeps what a node knows of others for its next process.
+/// Persists the peers' newest starts across restarts.
 pub trait Memory: Debug + Send + Sync + 'static {
-    /// Durable once it completes with true; what cannot be kept is said by whoever keeps it.
+    /// Stores `known`, and returns true once it is durable. The implementation reports its own errors.
     fn keep(&self, known: BTreeMap<NodeId, Start>) -> BoxFuture<'static, bool>;
 }
 
-/// See the module.
+/// Tracks process starts, and checks peers against them.
 #[derive(Debug)]
 pub(super) struct Starts {
     own: Vec<Start>,
     position: Arc<AtomicU64>,
     memory: Option<Arc<dyn Memory>>,
     known: Mutex<Known>,
-    /// Held while the memory is at work, so that the last word is the newest.
+    /// Serializes saves, so that the last one has the newest state.
     keeping: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
 struct Known {
     newest: BTreeMap<NodeId, Start>,
-    /// Whether the memory has less.
+    /// Whether there are unsaved changes.
     is_news: bool,
 }
 
@@ -68,34 +67,34 @@ impl Starts {
         Self { own, position, memory, known, keeping: tokio::sync::Mutex::default() }
     }
 
-    /// Those of this node.
+    /// Returns this node's starts.
     pub(super) fn own(&self) -> &[Start] {
         &self.own
     }
 
-    /// How far this node's log is on its disk.
+    /// Returns the durable position of this node's log.
     pub(super) fn position(&self) -> u64 {
         self.position.load(Ordering::Relaxed)
     }
 
-    /// Nodes whose data was given up.
+    /// Returns the nodes whose data was abandoned.
     pub(super) fn given_up(&self) -> Vec<NodeId> {
         let known = self.known.lock();
         known.newest.iter().filter(|(_, newest)| **newest == GIVEN_UP).map(|(node, _)| *node).collect()
     }
 
-    /// Whether a process that introduces itself so may be a node, by what is remembered of it.
+    /// Checks a handshake against the node's newest known start.
     pub(super) fn judge(&self, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
         let newest = self.known.lock().newest.get(&node).copied();
         let Some(newest) = newest else { return Ok(()) };
-        // Builds that know no feature levels do not open a folder any more that a newer one has used.
+        // A build without feature levels cannot open a directory that a newer build has used, so this is an old copy.
         if newest != GIVEN_UP && hello.starts.is_empty() && hello.known_feature_level == 0 {
             return Err(outdated(node));
         }
         judge(node, newest, &hello.starts)
     }
 
-    /// Remembers the process that a node is now, for good before it returns.
+    /// Checks and records a peer's current process, and persists it before returning.
     pub(super) async fn meet(&self, node: NodeId, claimed: &[Start], position: u64) -> Result<(), Refusal> {
         let Some(last) = claimed.last() else { return Ok(()) };
         let met = Start { position: position.max(last.position), ..*last };
@@ -108,12 +107,12 @@ impl Starts {
                 known.is_news = true;
             }
         }
-        // Also waits for what another stream of the same process began.
+        // This also waits for a save that another stream of the same process started.
         self.keep().await;
         Ok(())
     }
 
-    /// The process that a node is has come this far.
+    /// Records the log position of a peer's current process.
     pub(super) fn advance(&self, node: NodeId, incarnation: u64, position: u64) {
         let mut known = self.known.lock();
         if let Some(newest) = known.newest.get_mut(&node)
@@ -125,7 +124,7 @@ impl Starts {
         }
     }
 
-    /// Has the memory keep what is new; it does when this returns.
+    /// Persists unsaved changes.
     pub(super) async fn keep(&self) {
         let Some(memory) = &self.memory else { return };
         let _alone = self.keeping.lock().await;
@@ -142,15 +141,16 @@ impl Starts {
     }
 }
 
-/// Whether a folder with these starts, the running one last, goes on from the newest one that is remembered of its node.
+/// Checks that a directory with the starts `claimed` (the current one last) continues from the node's `newest` known
+/// start.
 pub(super) fn judge(node: NodeId, newest: Start, claimed: &[Start]) -> Result<(), Refusal> {
     if newest == GIVEN_UP {
-        let why = format!("the data of node {node} was given up when a shard was recovered without it");
+        let why = format!("the data of node {node} was abandoned when a shard was recovered without it");
         return Err(Refusal { why, outdated: true, ..Refusal::default() });
     }
-    // The file could not be written.
+    // The list is empty if the peer could not write its file.
     let Some(first) = claimed.first() else { return Ok(()) };
-    // A list that begins later. That of a copy also does once it was started often, but its log did not grow.
+    // The list starts after the known start. So does that of an often restarted copy, but its log has not grown.
     if newest.number < first.number && newest.position <= first.position {
         return Ok(());
     }
@@ -164,7 +164,7 @@ pub(super) fn judge(node: NodeId, newest: Start, claimed: &[Start]) -> Result<()
 }
 
 fn outdated(node: NodeId) -> Refusal {
-    let why = format!("its data folder is an older copy: node {node} has gone on since without it");
+    let why = format!("its data directory is an older copy: node {node} has run with newer data since");
     Refusal { why, outdated: true, ..Refusal::default() }
 }
 

@@ -1,13 +1,13 @@
-//! What a replica changed lately, for those who follow it: in memory, in the order of its log.
+//! The change buffer: while a replica has watchers, it keeps its recent changes in memory, in log order.
 //!
-//! Each command has a place of its own: a timestamp that no other command of the shard has, and that is higher than those before. Whoever
-//! has all changes of some keys up to a place goes on after it, at any replica, and also once the keys are another shard's: the half
-//! that is cut off knows what was changed before, and a shard that takes keys over knows since when it can tell of them.
+//! Each command has a position, a timestamp that is unique and increasing within the shard. A watcher that has all
+//! changes up to a position can resume from it on any replica, even after its keys have moved to another shard: a split
+//! child inherits the buffer, and a merge target records the position from which it can serve the new keys.
 //!
-//! Invariants: nothing is kept of a replica that nobody followed lately; what is kept has no gaps up to the last command; a command's
-//! changes are never parted, and hold each key once.
+//! Invariants: a replica without recent watchers buffers nothing; the buffer has no gaps up to the last command; the
+//! changes of a command are returned together, with each key once.
 //!
-//! Not here: who follows, and which keys (kv-node, watch); older changes (keys, changes).
+//! Not here: watchers and their key ranges (kv-node, `watch`); older changes (`catch_up`).
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -28,57 +28,57 @@ use crate::data_engine::replica_state::{Holding, Progress};
 use crate::data_engine::write_buffer::LatestRow;
 use crate::data_engine::{DataEngine, rows};
 
-/// Changes are kept for so long at least, as far as there is room. After the last follower went, another one may go on where it was, also
-/// at another node.
+/// How long changes stay buffered, memory permitting. It lets a watcher resume after a disconnect, also on another
+/// node.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// What a change takes beside its key and value.
+/// The memory that a change uses besides its key and value, in bytes.
 const CHANGE_OVERHEAD: usize = 96;
 
-/// A key that a command changed.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// The command's.
+    /// The command's position in the change stream.
     pub place: Timestamp,
-    /// Encoded.
+    /// The encoded key.
     pub key: Bytes,
-    /// None if it was deleted, or has expired.
+    /// The new version, or `None` if the key was deleted or has expired.
     pub version: Option<Versioned>,
-    /// When that was committed: before the command's place if it ended a transaction.
+    /// The commit timestamp. It is before the position if the command resolved a cross-shard transaction.
     pub commit: Timestamp,
 }
 
 impl Change {
-    /// Of its key and value.
+    /// Returns the size of the key and the value.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.version.as_ref().map_or(0, |version| version.value.len())
     }
 }
 
-/// What was changed after a place.
+/// A page of changes after a position.
 #[derive(Debug)]
 pub struct Changes {
-    /// In the order of the log.
+    /// The changes in log order.
     pub changes: Vec<Change>,
-    /// All up to here is in them.
+    /// The position up to which the page is complete.
     pub reached: Timestamp,
-    /// The keys that the replica held by then. Of others these may not be all.
+    /// The replica's key range at that position. Changes to other keys may be incomplete.
     pub range: KeyRange,
 }
 
-/// Why it cannot be told what was changed after a place.
+/// The reason why the changes after a position are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Gap {
-    /// It is known since this place only.
-    #[error("changes are known since {0} only")]
+    /// Only changes after this position are buffered.
+    #[error("changes are available only after {0}")]
     Since(Timestamp),
-    /// The replica is gone.
-    #[error("the replica is gone")]
+    /// The replica was destroyed.
+    #[error("the replica was removed")]
     Ended,
 }
 
-/// The memory for the changes of all replicas.
+/// The memory budget that all change buffers of a node share.
 #[derive(Debug)]
 pub(crate) struct TailSpace {
     used: AtomicUsize,
@@ -91,43 +91,44 @@ impl TailSpace {
         Arc::new(Self { used: AtomicUsize::new(0), tails: AtomicUsize::new(0), most })
     }
 
-    /// Whether a tail of so many bytes has to give some back: no more than its share is its own while there is no room.
+    /// Returns whether a buffer of `own` bytes must shrink: the budget is exceeded, and the buffer is above its equal
+    /// share.
     fn is_over(&self, own: usize) -> bool {
         let share = self.most / self.tails.load(Ordering::Relaxed).max(1);
         own > share && self.used.load(Ordering::Relaxed) > self.most
     }
 }
 
-/// What one chunk of entries changed.
+/// The changes of one applied chunk of entries.
 #[derive(Clone)]
 struct Stretch {
-    /// Of its last command.
+    /// The position of the last command.
     last: Timestamp,
     rows: Arc<[(Timestamp, LatestRow)]>,
     bytes: usize,
     made: Instant,
 }
 
-/// Keys that were another shard's before.
+/// A key range that a merge moved into this shard.
 #[derive(Clone)]
 struct Taken {
     keys: KeyRange,
-    /// Whoever has all that was changed there, up to this place, ...
+    /// The source shard's last position.
     from: Timestamp,
-    /// ... has all up to this one here.
+    /// The position in this shard that is equivalent to `from`.
     at: Timestamp,
 }
 
 struct Kept {
     space: Arc<TailSpace>,
-    /// All that came after is here.
+    /// The buffer holds all changes after this position.
     since: Timestamp,
     stretches: VecDeque<Stretch>,
     bytes: usize,
     reached: Timestamp,
     range: KeyRange,
     taken: Vec<Taken>,
-    /// Nobody followed since.
+    /// When the last watcher left.
     left: Option<Instant>,
 }
 
@@ -143,7 +144,7 @@ impl Kept {
         self.bytes += stretch.bytes;
         self.space.used.fetch_add(stretch.bytes, Ordering::Relaxed);
         self.stretches.push_back(stretch);
-        // The newest stays, or nobody could ever read it.
+        // Keep the newest chunk, or no watcher could ever read it.
         while self.stretches.len() > 1 && self.space.is_over(self.bytes) {
             self.forget_oldest();
         }
@@ -157,7 +158,7 @@ impl Kept {
         self.taken.retain(|taken| taken.at > oldest.last);
     }
 
-    /// Fails if changes of a range after a place may be missing.
+    /// Fails if changes to the range after the position may be missing.
     fn check(&self, range: Option<&KeyRange>, place: Timestamp) -> Result<(), Gap> {
         let concerns =
             |taken: &&Taken| taken.at > place && range.is_none_or(|range| taken.keys.intersection(range).is_some());
@@ -165,7 +166,7 @@ impl Kept {
         if let Some(from) = taken.iter().map(|taken| taken.from).filter(|from| place < *from).max() {
             return Err(Gap::Since(from));
         }
-        // Before it took keys over, this shard changed nothing of them.
+        // This shard made no changes to those keys before the merge.
         let is_all_taken = range.is_some_and(|range| taken.iter().any(|taken| taken.keys.covers(range)));
         let place = taken.iter().map(|taken| taken.at).min().filter(|_| is_all_taken).unwrap_or(place);
         if place < self.since { Err(Gap::Since(self.since)) } else { Ok(()) }
@@ -179,12 +180,12 @@ impl Drop for Kept {
     }
 }
 
-/// The changes of one replica.
+/// The recent changes of one replica.
 pub(crate) struct Tail {
     is_kept: AtomicBool,
     kept: Mutex<Option<Kept>>,
     followers: AtomicUsize,
-    /// Rises with whatever a follower should look at.
+    /// Incremented whenever subscribers should read again.
     news: watch::Sender<u64>,
 }
 
@@ -196,20 +197,19 @@ impl Default for Tail {
 }
 
 impl Tail {
-    /// Whether changes are to be noted.
+    /// Returns whether changes are being buffered.
     pub(crate) fn is_kept(&self) -> bool {
         self.is_kept.load(Ordering::Relaxed)
     }
 
-    /// The holder of the writer begins to keep changes, if it does not yet.
+    /// Starts buffering, or prolongs it. The caller holds the replica's writer lock.
     pub(crate) fn begin(&self, space: &Arc<TailSpace>, progress: &Progress) {
         let mut kept = self.kept.lock();
         kept.get_or_insert_with(|| Kept::new(space, progress)).left = Some(Instant::now());
         self.is_kept.store(true, Ordering::Relaxed);
     }
 
-    /// Takes in what a chunk changed: for each command its place, and where its rows end. Whoever holds the writer calls this once the
-    /// progress is published.
+    /// Appends the changes of a chunk. The caller holds the writer lock and has already published the progress.
     pub(crate) fn push(&self, rows: Noted, reached: Timestamp) {
         if let Some(kept) = self.kept.lock().as_mut() {
             if let Some(stretch) = rows.0 {
@@ -220,10 +220,10 @@ impl Tail {
         self.news.send_modify(|news| *news += 1);
     }
 
-    /// The range was changed; these keys were another shard's, whose last command had this place.
+    /// Records a new key range. After a merge, `taken` holds the added keys and the source shard's last position.
     pub(crate) fn ranged(&self, space: &Arc<TailSpace>, progress: &Progress, taken: Option<(KeyRange, Timestamp)>) {
         if taken.is_some() {
-            // Who followed the keys where they were comes here.
+            // Watchers of the source shard will resume here.
             self.begin(space, progress);
         }
         if let Some(kept) = self.kept.lock().as_mut() {
@@ -233,7 +233,7 @@ impl Tail {
         self.news.send_modify(|news| *news += 1);
     }
 
-    /// For the half that is cut off: it knows what its keys were before.
+    /// Returns a copy of the buffer for a split child.
     pub(crate) fn part(&self, progress: &Progress) -> Self {
         let part = Self::default();
         if let Some(kept) = self.kept.lock().as_ref() {
@@ -255,7 +255,7 @@ impl Tail {
         part
     }
 
-    /// A snapshot took the place of the state: what led there is not known.
+    /// Empties the buffer after a snapshot was installed, because the intervening changes are unknown.
     pub(crate) fn restart(&self, progress: &Progress) {
         if let Some(kept) = self.kept.lock().as_mut() {
             let space = Arc::clone(&kept.space);
@@ -266,14 +266,14 @@ impl Tail {
         self.news.send_modify(|news| *news += 1);
     }
 
-    /// The replica is gone.
+    /// Discards the buffer of a destroyed replica.
     pub(crate) fn end(&self) {
         self.is_kept.store(false, Ordering::Relaxed);
         *self.kept.lock() = None;
         self.news.send_modify(|news| *news += 1);
     }
 
-    /// Forgets what is old, and all of it if nobody has followed for a while.
+    /// Evicts old changes, and stops buffering after [`LINGER`] without subscribers.
     pub(crate) fn forget_old(&self) {
         if !self.is_kept() {
             return;
@@ -297,7 +297,7 @@ impl Tail {
             let kept = kept.as_ref().ok_or(Gap::Ended)?;
             kept.check(range, place)?;
             let first = kept.stretches.partition_point(|stretch| stretch.last <= place);
-            // Whoever applies waits for this: no more than the page takes.
+            // Applying waits for this lock, so copy only enough for one page.
             let (mut stretches, mut bytes, mut reached) = (Vec::new(), 0, kept.reached);
             for stretch in kept.stretches.range(first..) {
                 if bytes > bytes_max {
@@ -307,13 +307,13 @@ impl Tail {
                 bytes += stretch.bytes;
                 stretches.push(stretch.clone());
             }
-            // Who comes from another replica may have more than this one.
+            // A watcher that resumes from another replica may be ahead of this one.
             (stretches, reached.max(place), kept.range.clone())
         };
         let mut found = Changes { changes: Vec::new(), reached, range };
         let mut bytes = 0;
         for (own, row) in stretches.iter().flat_map(|stretch| stretch.rows.iter()).filter(|(own, _)| *own > place) {
-            // Only between two commands.
+            // End the page only between commands.
             if bytes >= bytes_max
                 && let Some(last) = found.changes.last()
                 && last.place != *own
@@ -328,11 +328,11 @@ impl Tail {
     }
 }
 
-/// What a chunk changed, for a tail.
+/// The changes of one chunk, ready for [`Tail::push`].
 pub(crate) struct Noted(Option<Stretch>);
 
 impl Noted {
-    /// From the rows of a chunk: for each command its place, and where its rows end.
+    /// Collects the changes from a chunk's rows. `ends` holds each command's position and the end index of its rows.
     pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)]) -> Self {
         let (mut noted, mut begin) = (Vec::with_capacity(rows.len()), 0);
         for (place, end) in ends {
@@ -342,7 +342,7 @@ impl Noted {
                 noted.extend((!row.is_renewed()).then(|| (*place, row.clone())));
                 continue;
             }
-            // What a command did to a key last.
+            // Keep only the command's last change to each key.
             let mut seen = HashSet::with_capacity(own.len());
             let mut last: Vec<_> = own.iter().rev().filter(|row| !row.is_renewed() && seen.insert(row.key())).collect();
             last.reverse();
@@ -362,10 +362,10 @@ impl LatestRow {
     }
 }
 
-/// Follows the changes of a replica; they are kept for as long as it lives, and a little longer.
+/// A subscription to a replica's changes. They are buffered while it exists, and for a short time afterwards.
 pub struct Follower {
     shard: ShardId,
-    /// Not the replica: its data would stay for as long as somebody does not read.
+    /// Refers only to the buffer, so that a stalled watcher cannot keep the replica's data alive.
     tail: Arc<Tail>,
     news: watch::Receiver<u64>,
 }
@@ -377,25 +377,26 @@ impl Follower {
         self.shard
     }
 
-    /// The place of the last command applied.
+    /// Returns the position of the last applied command.
     #[must_use]
     pub fn reached(&self) -> Timestamp {
         self.tail.kept.lock().as_ref().map_or(Timestamp(0), |kept| kept.reached)
     }
 
-    /// What was changed after a place, up to about so many bytes. With a range it fails only if changes of that may be missing.
+    /// Returns about `bytes_max` of changes after a position. With a `range`, it fails only on gaps that affect that
+    /// range.
     pub fn after(&self, place: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
         self.tail.after(place, range, bytes_max)
     }
 
-    /// Fails if changes of a range after a place may be missing.
+    /// Fails if changes to the range after the position may be missing.
     pub fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Gap> {
         self.tail.kept.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), place)
     }
 
-    /// Waits until there is something to look at since the last time.
+    /// Waits until the buffer has changed since the last call.
     pub async fn news(&mut self) {
-        // It lives as long as this.
+        // Cannot fail, because `self` keeps the sender alive.
         let _ = self.news.changed().await;
     }
 }
@@ -419,7 +420,7 @@ impl Drop for Follower {
 }
 
 impl DataEngine {
-    /// Begins to follow a replica's changes, from now on. Blocking: waits for what is being applied.
+    /// Subscribes to a replica's future changes. Blocks until the current chunk is applied.
     pub fn follow(&self, shard: ShardId) -> Result<Follower, DataError> {
         let holding = self.holding(shard)?;
         let news = holding.tail.news.subscribe();
@@ -429,10 +430,11 @@ impl DataEngine {
         Ok(follower)
     }
 
-    /// Has changes of shards be kept for a while, since somebody follows them at another node and may come here. Blocking.
+    /// Buffers the changes of `shards` for a while, because their watchers on another node may fail over to this one.
+    /// Blocking.
     pub fn expect_followers(&self, shards: impl IntoIterator<Item = ShardId>) {
         for shard in shards {
-            // One that is not here has none.
+            // Skip shards without a local replica.
             if let Ok(holding) = self.holding(shard) {
                 let _ = self.keep_changes(&holding);
             }

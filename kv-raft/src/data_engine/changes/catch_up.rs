@@ -1,11 +1,11 @@
-//! What was changed after a place, from the disk: for those who were away for longer than memory reaches back.
+//! Reads past changes from disk, for watchers that are further behind than the in-memory change buffer reaches.
 //!
-//! Where old versions are kept it is also noted which keys each command changed. So the changes after any readable place can be told, as
-//! far back as the retention reaches, also by replicas that were not there.
+//! A shard that keeps old versions also keeps a journal of the keys that each command changed. Any replica, even one
+//! added later, can therefore replay the changes after any position within the retention.
 //!
-//! Invariants: as those of the tail: no gaps, no command's changes parted, each key once.
+//! Invariants: there are no gaps; the changes of a command are returned together, with each key once.
 //!
-//! Not here: recent changes (tail).
+//! Not here: recent changes (`buffer`).
 
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
@@ -20,11 +20,12 @@ use crate::data_engine::options::Table;
 use crate::data_engine::read::ReadView;
 use crate::data_engine::rows::to_versioned;
 
-/// Keys that are looked at for a page, whether they are of the range or not: a page ends within a moment.
+/// The maximum number of journal keys scanned for one page, in or outside the range. It bounds the page's latency.
 const LOOKED_MAX: usize = 1 << 16;
 
 impl ReadView {
-    /// What was changed of a range after a place, up to about so many bytes. [`DataError::TooOld`] if changes may be missing. Blocking.
+    /// Returns about `bytes_max` of changes to `range` after a position. Fails with [`DataError::TooOld`] if changes
+    /// may be missing. Blocking.
     pub fn changes_after(&self, place: Timestamp, range: &KeyRange, bytes_max: usize) -> Result<Changes, DataError> {
         self.noted_since(place)?;
         let snapshot = self.snapshot()?;
@@ -33,7 +34,7 @@ impl ReadView {
         let (mut passed, mut reached) = (place, self.last_commit().max(place));
         let mut journal = JournalReader::new(self.store(), &snapshot, self.progress(), place, Direction::Forward)?;
         while let Some(JournalEntry { place, keys }) = journal.next_entry()? {
-            // What came since the view was taken is for the next one.
+            // Leave changes that are newer than this view for the next page.
             if place > reached {
                 break;
             }
@@ -54,13 +55,13 @@ impl ReadView {
             }
             passed = place;
         }
-        // Nothing of it was collected meanwhile.
+        // Check that garbage collection removed nothing during the read.
         self.noted_since(place)?;
         Ok(Changes { changes, reached, range: self.range().clone() })
     }
 
-    /// What the keys of changes held before them, None for nothing: of the first one and as many more as take about so many bytes.
-    /// [`DataError::TooOld`] if that is not known any more. Blocking.
+    /// Returns the previous version of each changed key, or `None` if it was absent. Stops after about `bytes_max`.
+    /// Fails with [`DataError::TooOld`] if a version is no longer available. Blocking.
     pub fn replaced(&self, changes: &[Change], bytes_max: usize) -> Result<Vec<Option<Versioned>>, DataError> {
         let snapshot = self.snapshot()?;
         let (mut replaced, mut bytes) = (Vec::new(), 0);
@@ -76,12 +77,12 @@ impl ReadView {
     }
 
     fn replaced_by(&self, snapshot: &Snapshot<'_>, change: &Change) -> Result<Option<Versioned>, DataError> {
-        // The version before ended with the commit that wrote the new one. A deletion ended the last there was.
+        // A put ends the previous version at its own commit. A delete ends the last version.
         let written = change.version.as_ref().map(|version| version.commit);
         let rows = self.history_until(snapshot, &change.key, written.unwrap_or(change.place))?;
         let found = rows.key().zip(rows.value()).and_then(|(key, row)| Some((keys::history_end(key)?, row)));
         let ended = written.or_else(|| found.map(|(end, _)| end));
-        // What ended by the safepoint is gone, or may be.
+        // Versions that ended at or before the safepoint may have been collected.
         let oldest = self.holding().floor();
         if ended.is_none_or(|ended| ended <= oldest) {
             return Err(DataError::TooOld { asked: change.place, oldest });
@@ -90,12 +91,12 @@ impl ReadView {
         Ok(before.filter(|before| written.is_none_or(|written| before.ends.is_alive(written))))
     }
 
-    /// When the last version of a key ended that did up to a place, as far as that is kept.
+    /// Returns the latest end timestamp, up to a position, among the retained versions of a key.
     fn ended_by(&self, snapshot: &Snapshot<'_>, key: &[u8], place: Timestamp) -> Result<Option<Timestamp>, DataError> {
         Ok(self.history_until(snapshot, key, place)?.key().and_then(keys::history_end))
     }
 
-    /// Old versions of a key, at the last that ended up to then; at nothing if there is none.
+    /// Returns an iterator at the key's last version that ended by `until`. The iterator is invalid if there is none.
     fn history_until<'s>(
         &self,
         snapshot: &'s Snapshot<'_>,
@@ -111,13 +112,13 @@ impl ReadView {
         Ok(rows)
     }
 
-    /// Whether old versions are kept of all that is written from now on.
+    /// Returns whether future writes keep the versions that they replace.
     #[must_use]
     pub fn has_retention(&self) -> bool {
         !self.holding().retention().is_zero()
     }
 
-    /// Fails if not all changes after a place are noted.
+    /// Fails unless the journal holds all changes after the position.
     pub fn noted_since(&self, place: Timestamp) -> Result<(), DataError> {
         let oldest = self.progress().joined_at;
         if place < oldest { Err(DataError::TooOld { asked: place, oldest }) } else { self.readable(place) }

@@ -1,10 +1,11 @@
-//! What a replica knows of the time before its shard was cut off another one: which keys changed when, as that one noted it.
+//! The change history that a shard inherits in a split, so that watchers can resume from before the split.
 //!
-//! The notes lie where they lay, and are claimed by both. A replica that got its state from another node has them among its own.
+//! The child refers to the parent's journal of changed keys instead of copying it, and both keep it from being deleted.
+//! A replica that was created from a snapshot has these entries in its own journal.
 //!
-//! Invariants: what is claimed here came before everything in the replica's own journal.
+//! Invariants: inherited entries precede all entries of the replica's own journal.
 //!
-//! Not here: reading them (changes).
+//! Not here: reading the changes (`catch_up`).
 
 use std::sync::Arc;
 
@@ -15,19 +16,20 @@ use crate::data_engine::keys;
 use crate::data_engine::layout::extents::{Extents, Journal};
 use crate::data_engine::rows::PastRow;
 
-/// See the module. The oldest first.
+/// The journals that a replica inherited through splits, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Past(Arc<[Noted]>);
 
 #[derive(Clone, Debug)]
 struct Noted {
     journal: Journal,
-    /// The place of the last command that the other shard had applied.
+    /// The parent's last position before the split.
     until: Timestamp,
 }
 
 impl Past {
-    /// Of a replica that is cut off one with this past, which notes changes in this journal. What nobody may read any more is left out.
+    /// Returns the inheritance of a split child: these journals and the parent's own, except those that end by the
+    /// safepoint.
     pub(crate) fn followed_by(&self, journal: &Journal, until: Timestamp, safepoint: Timestamp) -> Self {
         let last = Noted { journal: journal.clone(), until };
         Self(self.0.iter().cloned().chain([last]).filter(|noted| noted.until > safepoint).collect())
@@ -47,7 +49,7 @@ impl Past {
         self.0.iter().map(|noted| noted.journal.id())
     }
 
-    /// Where the changes lie, the oldest first: starts and ends of their keys.
+    /// Returns the key bounds of the inherited entries, oldest first.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         self.0.iter().scan(Timestamp(0), |from, noted| {
             let journal = noted.journal.id();

@@ -1,8 +1,9 @@
-//! Where the rows of a replica's keys lie: in one extent, or in several once its shard was joined with others.
+//! Maps a replica's keys to extents, the RocksDB key prefixes under which its rows are stored. A replica starts with
+//! one extent and gains more through merges. An area is a subrange that is stored in one extent.
 //!
-//! Invariants: areas ascend by their keys and together cover the replica's range.
+//! Invariants: areas are sorted by key and together cover the replica's range.
 //!
-//! Not here: what becomes of rows that nobody claims (extents).
+//! Not here: allocating and deleting extents (`extents`).
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use super::extents::{Extent, Extents};
 use super::rows::{AreaRow, damaged};
 use crate::data_engine::error::DataError;
 
-/// See the module.
+/// A replica's subranges, each with the extent that stores it.
 #[derive(Clone, Debug)]
 pub(crate) struct Areas(Arc<[Area]>);
 
@@ -24,12 +25,12 @@ struct Area {
 }
 
 impl Areas {
-    /// All of a range in one extent.
+    /// Maps a whole range to one extent.
     pub(crate) fn one(extent: Extent, keys: &KeyRange) -> Self {
         Self(Arc::from([Area { keys: keys.clone(), extent }]))
     }
 
-    /// From a record's rows, each of which says where an extent begins.
+    /// Loads the areas from a replica record, which lists the start key of each.
     pub(crate) fn load(rows: &[AreaRow], range: &KeyRange, extents: &Extents) -> Result<Self, DataError> {
         let starts =
             rows.iter().map(|row| if row.first.is_empty() { range.start().to_vec() } else { row.first.clone() });
@@ -44,31 +45,31 @@ impl Areas {
         Ok(Self(areas.into()))
     }
 
-    /// Whether nothing has changed since one was made of the other.
+    /// Returns whether one value is an unchanged clone of the other.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// For the replica's record.
+    /// Returns the areas as stored in the replica record.
     pub(crate) fn rows(&self) -> Vec<AreaRow> {
-        // The first one begins where the replica does.
+        // The first area implicitly starts at the replica's start key.
         let first = |(at, area): (usize, &Area)| if at == 0 { Vec::new() } else { area.keys.start().to_vec() };
         let row = |(at, area): (usize, &Area)| AreaRow { first: first((at, area)), extent: area.extent.id().0 };
         self.0.iter().enumerate().map(row).collect()
     }
 
-    /// The extent of a key of the replica.
+    /// Returns the extent that stores `key`.
     pub(crate) fn of(&self, key: &[u8]) -> ExtentId {
         let last = self.0.partition_point(|area| area.keys.start() <= key).saturating_sub(1);
         self.0.get(last).map(|area| area.extent.id()).expect("a replica has an area")
     }
 
-    /// The stretches of a range that lie in one extent each, in key order.
+    /// Divides `range` by extent, in key order.
     pub(crate) fn within(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (ExtentId, KeyRange)> {
         self.0.iter().filter_map(|area| Some((area.extent.id(), area.keys.intersection(range)?)))
     }
 
-    /// Each extent once.
+    /// Returns the distinct extents.
     pub(crate) fn extents(&self) -> impl Iterator<Item = ExtentId> {
         let mut ids: Vec<ExtentId> = self.0.iter().map(|area| area.extent.id()).collect();
         ids.sort_unstable();
@@ -76,13 +77,13 @@ impl Areas {
         ids.into_iter()
     }
 
-    /// The same, and after them what an extent of its own holds.
+    /// Returns these areas with `keys`, stored in `extent`, appended.
     pub(crate) fn followed_by(&self, keys: &KeyRange, extent: &Extent) -> Self {
         let next = Area { keys: keys.clone(), extent: extent.part(keys) };
         Self(self.0.iter().cloned().chain([next]).collect())
     }
 
-    /// Those of some of the keys, with claims of their own.
+    /// Returns the areas restricted to `range`, with new claims on their extents.
     pub(crate) fn part(&self, range: &KeyRange) -> Self {
         let areas = self.0.iter().filter_map(|area| {
             let keys = area.keys.intersection(range)?;

@@ -1,12 +1,13 @@
-//! Extents and journals: allotted once, and deleted as far as nobody claims what lies in them any more.
+//! Allocates and garbage-collects the numeric key prefixes under which replicas store their rows in RocksDB.
 //!
-//! A new replica claims an extent and a journal for itself. The halves of a shard that was split go on in the extent where their rows
-//! lie, each with a claim on its own keys, and with journals of their own.
+//! An *extent* prefixes keys and their versions. A *journal* prefixes changes, sessions and transactions. A new replica
+//! gets one of each, and holds reference-counted *claims* on them. After a split, both shards share the extent, each
+//! with a claim on its own keys and with its own journal. Unclaimed rows are deleted.
 //!
-//! Invariants: an id is given out once per folder, since ids are reserved durably before they are given out; a row is
-//! deleted only after the last reader let go of a claim that covers it and after the record that named it is durably gone.
+//! Invariants: ids are reserved durably before use, so a data directory never reuses one; a row is deleted only after
+//! the last claim on it is dropped and the replica record that referred to it is durably gone.
 //!
-//! Not here: which replica claims what (holding).
+//! Not here: the claims of each replica (`replica_state`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,29 +28,29 @@ use crate::data_engine::store::Store;
 /// Ids reserved at once: one flush per this many replicas created or snapshots received.
 const RESERVED_AT_ONCE: u64 = 64;
 
-/// With fewer left, the next flush reserves more: a split must not wait for one.
+/// With fewer spare ids, the next flush reserves more, so that a split never waits for a flush.
 const SPARE_MIN: u64 = 16;
 
-/// Rows deleted one by one in one write: there may be many millions.
+/// The maximum number of point deletes in one write batch. The total can be many millions.
 const DELETED_AT_ONCE: usize = 4096;
 
-/// What is claimed under an id.
+/// The rows that a claim protects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Covers {
     /// The rows of these keys.
     Keys(KeyRange),
-    /// What a journal holds.
+    /// The rows of a journal.
     Journal,
 }
 
-/// What is claimed, by id, and under which ids somebody let go since the last look.
+/// The live claims by id, and the ids that lost a claim since the last collection.
 #[derive(Debug, Default)]
 struct Claimed {
     by_id: BTreeMap<u64, Vec<Covers>>,
     let_go: BTreeSet<u64>,
 }
 
-/// As long as it lives, what it covers stays. Whatever names it in the data folder must be gone for good before it is dropped.
+/// Protects rows from deletion. Every stored reference to them must be durably removed before the claim is dropped.
 #[derive(Debug)]
 struct Claim {
     id: u64,
@@ -92,7 +93,7 @@ impl Extent {
         ExtentId(self.0.id)
     }
 
-    /// A claim on some of its keys.
+    /// Returns a new claim on `keys` in this extent.
     pub(crate) fn part(&self, keys: &KeyRange) -> Self {
         Self(Arc::new(Claim::new(self.0.id, Covers::Keys(keys.clone()), &self.0.claimed)))
     }
@@ -104,7 +105,7 @@ impl Journal {
     }
 }
 
-/// Allots and deletes extents and journals.
+/// Allocates and deletes extents and journals.
 #[derive(Debug, Default)]
 pub(crate) struct Extents {
     /// (next id, first id that is not reserved)
@@ -121,13 +122,13 @@ impl Extents {
         Ok(Self { ids: Mutex::new((reserved, reserved)), claimed: Arc::default() })
     }
 
-    /// A new extent with its journal, for a replica whose data lies there alone. Blocking now and then.
+    /// Allocates an unshared extent and its journal. Occasionally blocks on a flush.
     pub(crate) fn allot(&self, store: &Store) -> Result<(Extent, Journal), DataError> {
         let id = self.next_id(store)?;
         Ok((self.extent(ExtentId(id), &KeyRange::all()), self.journal(JournalId(id))))
     }
 
-    /// A new journal alone. Blocking now and then.
+    /// Allocates a journal without an extent. Occasionally blocks on a flush.
     pub(crate) fn allot_journal(&self, store: &Store) -> Result<Journal, DataError> {
         self.next_id(store).map(|id| self.journal(JournalId(id)))
     }
@@ -144,7 +145,7 @@ impl Extents {
         Ok(next)
     }
 
-    /// Whoever flushes next calls this before, and what it gives afterwards, so that there are always ids to spare.
+    /// Reserves more ids if few are left. Call it before a flush, and call the returned closure after the flush.
     pub(crate) fn reserve_ahead(&self, store: &Store) -> Result<impl FnOnce() + '_, DataError> {
         let (next, reserved) = *self.ids.lock();
         let more = if reserved - next < SPARE_MIN { Some(reserve(store, reserved)?) } else { None };
@@ -154,18 +155,18 @@ impl Extents {
         })
     }
 
-    /// The keys of an extent that a record names.
+    /// Claims `keys` in an existing extent.
     pub(crate) fn extent(&self, id: ExtentId, keys: &KeyRange) -> Extent {
         Extent(Arc::new(Claim::new(id.0, Covers::Keys(keys.clone()), &self.claimed)))
     }
 
-    /// The journal that a record names.
+    /// Claims an existing journal.
     pub(crate) fn journal(&self, id: JournalId) -> Journal {
         Journal(Arc::new(Claim::new(id.0, Covers::Journal, &self.claimed)))
     }
 
-    /// Deletes what nobody claims any more; tells under how many ids there was anything. What a crash undoes of it, the next start
-    /// does again.
+    /// Deletes unclaimed rows, and returns the number of ids that had any. The next startup repeats deletions lost in a
+    /// crash.
     pub(crate) fn collect(&self, store: &Store) -> Result<usize, DataError> {
         let let_go = std::mem::take(&mut self.claimed.lock().let_go);
         let mut deleted = 0;
@@ -176,7 +177,7 @@ impl Extents {
         Ok(deleted)
     }
 
-    /// The same at open, of all that lies in the folder.
+    /// Like [`Extents::collect`], but examines every id in the database. Called at startup.
     pub(crate) fn collect_all(&self, store: &Store) -> Result<usize, DataError> {
         let mut found = Vec::new();
         for part in Part::ALL {
@@ -191,7 +192,7 @@ impl Extents {
     }
 }
 
-/// Notes that ids from `reserved` on are taken; the first that is not, which counts once that is flushed.
+/// Reserves a block of ids from `reserved` on, and returns its end. The reservation is valid only after a flush.
 fn reserve(store: &Store, reserved: u64) -> Result<u64, DataError> {
     let reserved = reserved + RESERVED_AT_ONCE;
     let mut batch = WriteBatch::default();
@@ -217,7 +218,7 @@ fn ids_in(
     store.checked(rows.status())
 }
 
-/// Deletes what lies under an id and is not claimed; tells whether there was anything.
+/// Deletes the unclaimed rows under `id`. Returns whether there were any.
 fn delete_unclaimed(store: &Store, id: u64, claims: &[Covers]) -> Result<bool, DataError> {
     let mut batch = WriteBatch::default();
     let ranges = claims.iter().filter_map(|covers| match covers {
@@ -240,16 +241,16 @@ fn delete_unclaimed(store: &Store, id: u64, claims: &[Covers]) -> Result<bool, D
     let (start, end) = (Part::Expiries.start(id), Part::Expiries.end(id));
     if is_whole {
         delete_range(store, Table::Meta, &start, &end, &mut batch)?;
-        // Of a snapshot that was not installed.
+        // Delete the summary of a snapshot that was never installed.
         for letter in keys::META_SUMMARIES.into_iter().filter(|_| claims.is_empty()) {
             batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));
         }
     } else if has_gap_rows {
-        // They lie in the order of their times, not of their keys.
+        // The expiry index is sorted by time, not by key, so it needs point deletes.
         let mut marks = store.db().raw_iterator_cf_opt(store.table(Table::Meta), bounded(&start, &end));
         marks.seek_to_first();
         while let Some(mark) = marks.key() {
-            let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("mark of a key that expires"))?;
+            let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
             if gaps.iter().any(|gap| gap.contains(key)) {
                 batch.delete_cf(store.table(Table::Meta), mark);
             }
@@ -271,7 +272,7 @@ fn bounded(start: &[u8], end: &[u8]) -> ReadOptions {
     options
 }
 
-/// Tells whether there was a row.
+/// Deletes a key range. Returns whether it contained a row.
 fn delete_range(
     store: &Store,
     table: Table,
@@ -286,19 +287,19 @@ fn delete_range(
     store.checked(rows.status())?;
     drop(rows);
     if let Some(last) = &last {
-        // Whole files go at once, also those that end with the key that is named last; what shares a file with others is covered by
-        // a range tombstone.
+        // Drop whole files immediately; the end bound of this call is inclusive. A range tombstone covers the rows in
+        // shared files.
         store.checked(store.db().delete_file_in_range_cf(table, start, last))?;
         batch.delete_range_cf(table, start, end);
     }
     Ok(last.is_some())
 }
 
-/// What lies between ranges, before the first and after the last.
+/// Returns the key ranges that `ranges` does not cover.
 fn gaps(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_by(|one, other| one.start().cmp(other.start()));
     let mut gaps = Vec::new();
-    // Everything before it is covered or a gap; None once nothing is left.
+    // The first key not yet classified, or `None` at the end of the key space.
     let mut from = Some(Bytes::new());
     for range in ranges {
         let Some(begin) = from.take() else { break };

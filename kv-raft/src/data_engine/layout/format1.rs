@@ -1,12 +1,11 @@
-//! Rows of the first format of the folder, as commit 583d185 wrote them with bincode.
+//! The bincode metadata rows of data directory format 1, as written by commit 583d185.
 //!
-//! They are read when such a folder is opened for the first time, and still go over the wire: into snapshots for nodes of that
-//! build and into checksums, which all replicas of a shard must compute alike. Sessions, of which there are many, are still
-//! stored this way.
+//! They are read when such a directory is migrated. They also remain in use in snapshots for nodes of that build, and
+//! in checksums, which all replicas must compute identically. Sessions, which are numerous, still use this encoding.
 //!
-//! Invariants: nothing here changes any more.
+//! Invariants: these definitions are frozen.
 //!
-//! Not here: today's rows (rows); the step from one format to the next (migrate).
+//! Not here: the current rows (`rows`); the migration (`migrate`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +17,7 @@ use crate::data_engine::error::DataError;
 use crate::data_engine::session_clock::SessionClock;
 
 pub(crate) fn encode<T: Encode>(row: &T) -> Vec<u8> {
-    bincode::encode_to_vec(row, bincode::config::standard()).expect("a vector takes any row")
+    bincode::encode_to_vec(row, bincode::config::standard()).expect("encoding into a Vec cannot fail")
 }
 
 pub(crate) fn decode<T: Decode<()>>(bytes: &[u8], what: &str) -> Result<T, DataError> {
@@ -56,7 +55,7 @@ pub(crate) struct MembershipRow {
     nodes: BTreeMap<u64, u64>,
 }
 
-/// What a snapshot said of itself.
+/// A snapshot's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct SummaryRow {
     state: AppliedRow,
@@ -73,7 +72,7 @@ impl From<&RecordRow> for rows::RecordRow {
             end: row.end.clone(),
             retention_ms: row.retention_ms,
             areas: vec![rows::AreaRow { first: Vec::new(), extent: row.extent }],
-            // Sessions and changes lay under the extent.
+            // Format 1 stored sessions and changes under the extent's id.
             journal: row.extent,
             range_epoch: 0,
             frozen: false,

@@ -1,18 +1,19 @@
-//! How keys of the four tables are laid out.
+//! The key layout of the four RocksDB column families. Sizes are in bytes. Extents and journals are numeric prefixes
+//! that separate the replicas of a node.
 //!
 //! - latest: extent (8), encoded key
-//! - history: extent (8), escaped key, end of the version (8)
-//! - changes: journal (8), commit timestamp (8), index of the entry (8), place of the command in it (4); without the last two
-//!   where the build of 583d185 wrote it, or another sent it at the first feature level: replicas may hold one change under either
-//!   key
-//! - meta: one letter, then what the letter says
+//! - history: extent (8), escaped key, timestamp at which the version was replaced (8)
+//! - changes: journal (8), commit timestamp (8), log index (8), index of the command in the entry (4). The last two are
+//!   absent in rows written by build 583d185 or received at feature level 1, so replicas may store the same change
+//!   under either form.
+//! - meta: a tag letter, then fields that depend on the tag
 //!
-//! Numbers are big endian, so that byte order is number order.
+//! Numbers are big endian, so byte order equals numeric order.
 //!
-//! Invariants: within one extent, latest and history sort by encoded key, history then by end; no history key of one
-//! encoded key lies between those of another.
+//! Invariants: within an extent, latest and history sort by encoded key, and history then by timestamp; the versions of
+//! one key are contiguous.
 //!
-//! Not here: how encoded keys are made (kv-proto, keys); what values hold (rows).
+//! Not here: the encoding of user keys (`kv_proto::keys`); the values (`rows`).
 
 use bytes::Bytes;
 use kv_proto::ids::{ClientId, ExtentId, JournalId, Sequence, ShardId};
@@ -24,37 +25,37 @@ use crate::transaction::TransactionId;
 /// Length of the extent or journal in front of every key.
 pub(crate) const ID_BYTES: usize = 8;
 const TIMESTAMP_BYTES: usize = 8;
-/// Length of a changes key of the first feature level, and of its part that checksums take.
+/// The length of a changes key at feature level 1, which is also the prefix that checksums cover.
 pub(crate) const CHANGE_BYTES_1: usize = ID_BYTES + TIMESTAMP_BYTES;
 
 /// A zero byte inside a key is followed by this; it sorts after [`END_OF_KEY`].
 const ZERO_IN_KEY: u8 = 0xff;
-/// After the zero byte that ends a key.
+/// Follows the zero byte that terminates a key.
 const END_OF_KEY: u8 = 0x01;
 
-/// Format of the folder.
+/// The format version of the data directory.
 pub(crate) const META_FORMAT: &[u8] = b"F";
-/// Extent ids below this are taken.
+/// The first extent id that is not reserved.
 pub(crate) const META_EXTENTS: &[u8] = b"E";
-/// The feature level up to which the folder may be used.
+/// The highest feature level at which the data directory may have been used.
 pub(crate) const META_LEVEL: &[u8] = b"L";
 pub(crate) const META_RECORD: u8 = b'R';
 pub(crate) const META_APPLIED: u8 = b'A';
 pub(crate) const META_MEMBERSHIP: u8 = b'M';
 const META_TOMBSTONE: u8 = b'T';
-/// The replica's content differed from its peers': index of the check.
+/// Marks a quarantined replica. The value is the log index of the failed check.
 const META_QUARANTINE: u8 = b'Q';
 /// Sessions: journal (8), client (16).
 pub(crate) const META_SESSION: u8 = b'S';
-/// Marks of keys that cease to exist by themselves: extent (8), from when on they are gone (8), encoded key.
+/// The expiry index: extent (8), expiry time (8), encoded key.
 pub(crate) const META_EXPIRY: u8 = b'X';
-/// Transactions that have not ended: journal (8), client (16), sequence (8).
+/// Unresolved transactions: journal (8), client (16), sequence (8).
 pub(crate) const META_TRANSACTION: u8 = b'U';
-/// What a snapshot says of itself: extent (8).
+/// A snapshot's metadata: extent (8).
 pub(crate) const META_SUMMARY: u8 = b'J';
-/// The same, of a snapshot for or by a node at the first feature level.
+/// A snapshot's metadata in the format of feature level 1.
 pub(crate) const META_SUMMARY_1: u8 = b'I';
-/// A snapshot has one of them, which is gone once it is installed.
+/// A snapshot contains one of these rows. Installing the snapshot deletes it.
 pub(crate) const META_SUMMARIES: [u8; 2] = [META_SUMMARY, META_SUMMARY_1];
 
 pub(crate) fn latest(extent: ExtentId, key: &[u8]) -> Vec<u8> {
@@ -72,7 +73,7 @@ pub(crate) fn write_latest(out: &mut Vec<u8>, extent: ExtentId, key: &[u8]) {
     out.extend_from_slice(key);
 }
 
-/// In front of all history keys of encoded keys that sort at or after `key`, and behind those of all before it.
+/// Returns the boundary between the history of keys below `key` and the history of `key` and higher keys.
 pub(crate) fn history_bound(extent: ExtentId, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(ID_BYTES + key.len() + 2 + TIMESTAMP_BYTES);
     out.extend_from_slice(&extent.0.to_be_bytes());
@@ -85,7 +86,7 @@ pub(crate) fn history_bound(extent: ExtentId, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What all history keys of one encoded key begin with, and no others.
+/// Returns the prefix that matches exactly the history of `key`.
 pub(crate) fn history_prefix(extent: ExtentId, key: &[u8]) -> Vec<u8> {
     let mut out = history_bound(extent, key);
     out.extend_from_slice(&[0, END_OF_KEY]);
@@ -98,7 +99,7 @@ pub(crate) fn history(extent: ExtentId, key: &[u8], end: Timestamp) -> Vec<u8> {
     out
 }
 
-/// The encoded key and the end of the version; None for bytes that [`history`] did not make.
+/// Decodes the output of [`history`] into the encoded key and the version's end. Returns `None` for invalid bytes.
 pub(crate) fn decode_history(bytes: &[u8]) -> Option<(Vec<u8>, Timestamp)> {
     let mut rest = bytes.get(ID_BYTES..)?;
     let mut key = Vec::with_capacity(rest.len());
@@ -119,7 +120,8 @@ pub(crate) fn decode_history(bytes: &[u8]) -> Option<(Vec<u8>, Timestamp)> {
     }
 }
 
-/// What a command changed. Transactions will commit at timestamps that another command has as well, but not at its place in the log.
+/// Returns a command's journal key. It includes the log position, because a transaction can share its commit timestamp
+/// with another command.
 pub(crate) fn change(journal: JournalId, commit: Timestamp, index: u64, place: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(CHANGE_BYTES_1 + 8 + 4);
     out.extend_from_slice(&journal.0.to_be_bytes());
@@ -139,32 +141,32 @@ pub(crate) fn carried_place(key: &[u8]) -> Option<Timestamp> {
     key.get(CHANGE_BYTES_1..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
-/// From a changes key on, what came after a place.
+/// Returns the lower bound of the changes after a position, in the journal of `start` and not before `start`.
 pub(crate) fn after_place(start: &[u8], place: Timestamp) -> Vec<u8> {
     changes_from(JournalId(id_of(start).unwrap_or_default()), place.next()).max(start.to_vec())
 }
 
-/// Before all changes keys of commits from this one on, whoever wrote them.
+/// Returns the lower bound of the changes at or after `commit`, in either key form.
 pub(crate) fn changes_from(journal: JournalId, commit: Timestamp) -> Vec<u8> {
     [journal.0.to_be_bytes(), commit.0.to_be_bytes()].concat()
 }
 
-/// The commit of a changes key.
+/// Returns the commit timestamp in a changes key.
 pub(crate) fn change_commit(key: &[u8]) -> Option<Timestamp> {
     key.get(ID_BYTES..)?.first_chunk().map(|bytes| Timestamp(u64::from_be_bytes(*bytes)))
 }
 
-/// The end of the version under a history key.
+/// Returns the version's end timestamp in a history key.
 pub(crate) fn history_end(key: &[u8]) -> Option<Timestamp> {
     key.last_chunk().map(|bytes| Timestamp(u64::from_be_bytes(*bytes)))
 }
 
-/// The id a key begins with.
+/// Returns the extent or journal id of a key.
 pub(crate) fn id_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))
 }
 
-/// After the last key of an extent. Ids are allotted from 1 up, so there always is a next one.
+/// Returns an extent's exclusive upper bound. Ids count up from 1, so there is always a next id.
 fn extent_end(extent: ExtentId) -> Vec<u8> {
     extent.0.saturating_add(1).to_be_bytes().to_vec()
 }
@@ -224,14 +226,14 @@ pub(crate) fn meta_transaction(journal: JournalId, id: TransactionId) -> Vec<u8>
     out
 }
 
-/// The transaction of its key.
+/// Decodes the id in a transaction's key.
 pub(crate) fn decode_transaction(key: &[u8]) -> Option<TransactionId> {
     let (client, sequence) = key.get(1 + ID_BYTES..)?.split_first_chunk::<16>()?;
     let sequence = Sequence(u64::from_be_bytes(sequence.try_into().ok()?));
     Some(TransactionId { client: ClientId::from_bytes(client)?, sequence })
 }
 
-/// The mark of a key that is gone from a time on.
+/// Returns the key of an entry in the expiry index.
 pub(crate) fn meta_expiry(extent: ExtentId, expires: Timestamp, key: &[u8]) -> Vec<u8> {
     let mut out = lettered(META_EXPIRY, extent.0);
     out.extend_from_slice(&expires.0.to_be_bytes());
@@ -239,7 +241,7 @@ pub(crate) fn meta_expiry(extent: ExtentId, expires: Timestamp, key: &[u8]) -> V
     out
 }
 
-/// From when on the key of a mark is gone, and the encoded key.
+/// Decodes an entry of the expiry index into the expiry time and the encoded key.
 pub(crate) fn decode_expiry(mark: &[u8]) -> Option<(Timestamp, &[u8])> {
     let (expires, key) = mark.get(1 + ID_BYTES..)?.split_first_chunk()?;
     Some((Timestamp(u64::from_be_bytes(*expires)), key))

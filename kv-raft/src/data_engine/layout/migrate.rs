@@ -1,9 +1,9 @@
-//! Steps from the formats of earlier builds to today's, when a folder is opened.
+//! Migrates a data directory from an older on-disk format when it is opened.
 //!
-//! Invariants: a step is one write, which reaches the disk as a whole: after a crash the folder has the format before the step
-//! or after it.
+//! Invariants: a migration is one atomic write, so after a crash the directory is entirely in the old or the new
+//! format.
 //!
-//! Not here: folders of later formats, which are refused (store).
+//! Not here: rejecting directories with a newer format (`store`).
 
 use rocksdb::{IteratorMode, WriteBatch};
 
@@ -12,10 +12,10 @@ use crate::data_engine::error::DataError;
 use crate::data_engine::options::Table;
 use crate::data_engine::store::Store;
 
-/// Version of what [`keys`] and [`rows`] lay out.
+/// The version of the layout that [`keys`] and [`rows`] define.
 pub(in crate::data_engine) const FORMAT: u32 = 2;
 
-/// Brings the folder to today's format. Blocking.
+/// Migrates the directory to the current format. Blocking.
 pub(in crate::data_engine) fn migrate(store: &Store, found: u32) -> Result<(), DataError> {
     if found == FORMAT {
         return Ok(());
@@ -25,7 +25,7 @@ pub(in crate::data_engine) fn migrate(store: &Store, found: u32) -> Result<(), D
     put_format(store, &mut batch);
     store.write(batch)?;
     store.flush()?;
-    tracing::info!(dir = %store.dir().display(), from = found, to = FORMAT, "migrated the data folder");
+    tracing::info!(dir = %store.dir().display(), from = found, to = FORMAT, "migrated the data directory");
     Ok(())
 }
 
@@ -33,8 +33,8 @@ pub(in crate::data_engine) fn put_format(store: &Store, batch: &mut WriteBatch) 
     batch.put_cf(store.table(Table::Meta), keys::META_FORMAT, FORMAT.to_be_bytes());
 }
 
-/// From format 1: what is written of each replica becomes messages, to which fields can be added. Data, sessions and changes stay as
-/// they are: their keys are also keys of today.
+/// Converts the replica metadata of format 1 to protobuf, which allows new fields. Data, sessions and changes remain
+/// valid as they are.
 fn rows_with_fields(store: &Store, batch: &mut WriteBatch) -> Result<(), DataError> {
     let meta = store.table(Table::Meta);
     for row in store.db().iterator_cf(meta, IteratorMode::Start) {

@@ -1,8 +1,8 @@
-//! What a replica's state consists of, beside its progress: the one list that snapshots, checksums and clean-up go by.
+//! The kinds of rows that make up a replica's data. Snapshots, checksums and deletion all iterate over this list.
 //!
-//! Invariants: every kind of row that entries write stands here, or it would be missing from snapshots unnoticed.
+//! Invariants: every kind of row that log entries write is listed, or snapshots would silently omit it.
 //!
-//! Not here: how keys are made (keys); what rows hold (rows).
+//! Not here: key layout (`keys`); value layout and replica metadata (`rows`).
 
 use kv_proto::ids::ExtentId;
 use kv_proto::timestamp::Timestamp;
@@ -11,21 +11,21 @@ use super::keys::{self, ID_BYTES};
 use crate::data_engine::options::Table;
 use crate::data_engine::replica_state::Progress;
 
-/// Rows of one kind.
+/// A kind of row in a replica's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Latest,
     History,
     Changes,
     Sessions,
-    /// Marks of keys that cease to exist by themselves.
+    /// The expiry index.
     Expiries,
-    /// Of transactions that have not ended.
+    /// Unresolved cross-shard transactions.
     Transactions,
 }
 
 impl Part {
-    /// In the order in which snapshots hold them and checksums take them.
+    /// All kinds, in the order that snapshots and checksums use.
     pub(crate) const ALL: [Self; 6] =
         [Self::Latest, Self::History, Self::Changes, Self::Sessions, Self::Expiries, Self::Transactions];
 
@@ -38,7 +38,7 @@ impl Part {
         }
     }
 
-    /// In front of the id that its keys lie under.
+    /// Returns the tag that precedes the id in keys of this kind.
     fn letter(self) -> Option<u8> {
         match self {
             Self::Latest | Self::History | Self::Changes => None,
@@ -48,17 +48,17 @@ impl Part {
         }
     }
 
-    /// First key under an id, which is that of an extent or of a journal.
+    /// Returns the lower bound of the keys under an extent or journal id.
     pub(crate) fn start(self, id: u64) -> Vec<u8> {
         self.letter().into_iter().chain(id.to_be_bytes()).collect()
     }
 
-    /// After the last key under an id. Ids are allotted from 1 up, so there always is a next one.
+    /// Returns the exclusive upper bound of the keys under an id. Ids count up from 1, so there is always a next id.
     pub(crate) fn end(self, id: u64) -> Vec<u8> {
         self.start(id.saturating_add(1))
     }
 
-    /// The id that a key lies under; None for keys of other parts.
+    /// Returns the extent or journal id of a key, or `None` for a key of another kind.
     pub(crate) fn id_of(self, key: &[u8]) -> Option<u64> {
         keys::id_of(match self.letter() {
             Some(letter) => key.strip_prefix(&[letter])?,
@@ -66,18 +66,19 @@ impl Part {
         })
     }
 
-    /// Whether its rows are told apart by journal; all others by extent.
+    /// Returns whether these rows are prefixed by a journal rather than an extent.
     pub(crate) fn is_of_journal(self) -> bool {
         matches!(self, Self::Changes | Self::Sessions | Self::Transactions)
     }
 
-    /// Start and end of what lies in a replica's journal.
+    /// Returns the key bounds of these rows in the replica's own journal.
     pub(crate) fn in_journal(self, progress: &Progress) -> (Vec<u8>, Vec<u8>) {
         let journal = progress.journal.id().0;
         (self.start(journal), self.end(journal))
     }
 
-    /// Starts and ends of a replica's rows, by extents, in key order. Marks of keys that expire may be of others that lie in the same extent.
+    /// Returns the key bounds of a replica's rows, per extent and in key order. For the expiry index, they include the
+    /// entries of other shards that share an extent.
     pub(crate) fn bounds(self, progress: &Progress) -> Vec<(Vec<u8>, Vec<u8>)> {
         let stretches = progress.areas.within(&progress.range);
         match self {
@@ -91,12 +92,13 @@ impl Part {
         }
     }
 
-    /// Whether a row within the bounds belongs to the state: each replica collects old versions before the safepoint in its own time.
+    /// Returns whether a row within the bounds is part of the replicated state. Versions before the safepoint are not,
+    /// because each replica collects them independently.
     pub(crate) fn counts(self, key: &[u8], progress: &Progress) -> bool {
         let is_kept = |ended: Option<Timestamp>| ended.is_some_and(|ended| ended > progress.safepoint);
         match self {
             Self::Latest | Self::Sessions | Self::Transactions => true,
-            // Of a key that lies in that extent, and in this replica's range.
+            // The key must be in this replica's range and stored in the same extent.
             Self::Expiries => keys::decode_expiry(key).is_some_and(|(_, expiring)| {
                 let is_there = || self.id_of(key) == Some(progress.areas.of(expiring).0);
                 progress.range.contains(expiring) && is_there()
@@ -106,7 +108,8 @@ impl Part {
         }
     }
 
-    /// Whether checksums name it also where it has no rows: builds that do not know a part have none of it.
+    /// Returns whether checksums include the table's name even without rows. Newer kinds do not, to match builds that
+    /// lack them.
     pub(crate) fn is_always_named(self) -> bool {
         !matches!(self, Self::Expiries | Self::Transactions)
     }
@@ -116,7 +119,7 @@ impl Part {
         key.get(usize::from(self.letter().is_some()) + ID_BYTES..).unwrap_or_default()
     }
 
-    /// The key under the id of another node's replica, whose extent and journal have the same one.
+    /// Rewrites a key for a snapshot's receiver, whose extent and journal both have the id `to`.
     pub(crate) fn moved(self, key: &[u8], to: ExtentId) -> Vec<u8> {
         self.under(to.0, self.content(key))
     }
@@ -131,7 +134,7 @@ impl Part {
         if self == Self::Changes && keys::carried_place(key).is_some() { key } else { self.at_first_level(key) }
     }
 
-    /// The key as builds have it that know only the first feature level.
+    /// Returns the key in the form that feature level 1 uses.
     pub(crate) fn at_first_level(self, key: &[u8]) -> &[u8] {
         match self {
             Self::Latest | Self::History | Self::Sessions | Self::Expiries | Self::Transactions => key,

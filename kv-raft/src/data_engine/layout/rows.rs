@@ -1,18 +1,24 @@
-//! What the values of the tables hold.
+//! The value layout of the four RocksDB column families. Sizes are in bytes.
 //!
-//! - latest: commit timestamp (8), flags (1), attributes, value; history: the same with the version's start
-//! - changes: for each key its length (4), then the key
-//! - meta: protobuf messages, the rows below, to which later feature levels add fields
+//! - latest and history: the version's commit timestamp (8), flags (1), attributes, value
+//! - changes: for each changed key, its length (4) and the key
+//! - meta: the protobuf messages below, to which later feature levels add fields
 //!
-//! Attributes say of a version, beside its value, what ends it. Each has a flag, in this order from the lowest bit on. If one is set, the length
-//! of all attributes (2) comes first, then each in the order of the flags: whoever only wants the value skips them. From feature
-//! level 3 on the first is used: the timestamp (8) from which on the version is gone. From level 7 on a lease has the second, and what lives as
-//! long as one the third: when the lease ends by the session clock (8), unless it is renewed, or the lease's number (8). No version has
-//! two of them. From level 11 on a lease may also have the fourth: the id of the user that owns it (8).
+//! Attributes describe how a version expires. If any flag is set, the total length of the attributes (2) comes first,
+//! so that a reader can skip them. The attributes (8 each) follow in flag order:
 //!
-//! Invariants: a row decodes to what was encoded, or the folder is damaged.
+//! | bit | feature level | attribute |
+//! |---|---|---|
+//! | 0 | 3 | expiry timestamp |
+//! | 1 | 7 | deadline of a lease, on the session clock |
+//! | 2 | 7 | id of the lease that the key is attached to |
+//! | 3 | 11 | id of the user that owns a lease; only with bit 1 |
 //!
-//! Not here: keys (keys); rows of the first format (format1); what a session remembers (state machine, session).
+//! Bits 0 to 2 are mutually exclusive.
+//!
+//! Invariants: encoding round-trips, and a row that fails to decode means that the data directory is corrupt.
+//!
+//! Not here: keys (`keys`); the rows of format 1 (`format1`); session rows (`state_machine::session`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,20 +34,20 @@ use crate::data_engine::error::DataError;
 use crate::data_engine::session_clock::SessionClock;
 use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
 
-/// Of a version that ceases to exist by itself.
+/// The flag of a version with an expiry time.
 const EXPIRES: u8 = 1;
-/// Of a lease.
+/// The flag of a lease.
 const LEASE: u8 = 2;
-/// Of a version that lives as long as a lease.
+/// The flag of a key that is attached to a lease.
 const WITH: u8 = 4;
-/// Of a lease that belongs to a user: the flag of its owner, together with [`LEASE`].
+/// The flags of a lease that belongs to a user.
 const OWNED_LEASE: u8 = 8 | LEASE;
 const VERSION_BYTES: usize = 9;
-/// The length of all attributes, and the first one.
+/// The size of the length field and the first attribute.
 const ATTRIBUTES_BYTES: usize = 2 + 8;
 const OWNER_BYTES: usize = 8;
 
-/// When a version was written, and what ends it.
+/// A version's commit timestamp and expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) commit: Timestamp,
@@ -49,13 +55,13 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// Whether the version exists at a time of the log.
+    /// Returns whether the version is unexpired at the commit timestamp `at`.
     pub(crate) fn is_alive(self, at: Timestamp) -> bool {
         self.ends.is_alive(at)
     }
 }
 
-/// A version as it is stored.
+/// Encodes a version.
 pub(crate) fn version(stamp: Stamp, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(version_bytes(stamp, value));
     write_version(&mut out, stamp, value);
@@ -92,7 +98,7 @@ fn write_attributes(out: &mut Vec<u8>, flags: u8, attributes: &[u64]) {
     }
 }
 
-/// When it was written, and the value.
+/// Decodes a version into its header and value.
 pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
     let version = || damaged("version");
     let (commit, rest) = bytes.split_first_chunk::<8>().ok_or_else(version)?;
@@ -111,7 +117,7 @@ pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
             (Ends::Lease { until: attribute, owner: u64::from_be_bytes(*owner) }, value)
         }
         WITH => (Ends::With(LeaseId(attribute)), value),
-        _ => return Err(damaged("flags of a version")),
+        _ => return Err(damaged("version's flags")),
     };
     Ok((Stamp { commit, ends }, value))
 }
@@ -135,7 +141,7 @@ pub(crate) fn write_changed_key(out: &mut Vec<u8>, key: &[u8]) {
     out.extend_from_slice(key);
 }
 
-/// The keys of one commit.
+/// Decodes the keys that one commit changed.
 pub(crate) fn read_changed_keys(mut row: &[u8]) -> Result<Vec<&[u8]>, DataError> {
     let mut keys = Vec::new();
     while let Some((length, rest)) = row.split_first_chunk() {
@@ -148,7 +154,7 @@ pub(crate) fn read_changed_keys(mut row: &[u8]) -> Result<Vec<&[u8]>, DataError>
 }
 
 pub(crate) fn damaged(what: &str) -> DataError {
-    DataError::Failed(format!("a {what} does not decode: the data folder is damaged"))
+    DataError::Failed(format!("cannot decode a stored {what}: the data directory is damaged"))
 }
 
 pub(crate) fn encode<T: Message>(row: &T) -> Vec<u8> {
@@ -159,7 +165,7 @@ pub(crate) fn decode<T: Message + Default>(bytes: &[u8], what: &str) -> Result<T
     T::decode(bytes).map_err(|_| damaged(what))
 }
 
-/// What a replica is, and where its rows lie.
+/// A replica's identity, range and storage location.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct RecordRow {
     #[prost(uint64, tag = "1")]
@@ -170,7 +176,7 @@ pub(crate) struct RecordRow {
     pub(crate) end: Vec<u8>,
     #[prost(uint64, tag = "4")]
     pub(crate) retention_ms: u64,
-    /// In key order. The halves of a shard that was split share extents, and one that was merged has several.
+    /// The extents in key order. Shards share extents after a split, and have several after a merge.
     #[prost(message, repeated, tag = "5")]
     pub(crate) areas: Vec<AreaRow>,
     /// See [`JournalId`](kv_proto::ids::JournalId).
@@ -180,18 +186,18 @@ pub(crate) struct RecordRow {
     pub(crate) range_epoch: u64,
     #[prost(message, optional, tag = "8")]
     pub(crate) birth: Option<BirthRow>,
-    /// Another shard is taking its keys over.
+    /// Whether a merge is moving the shard's keys.
     #[prost(bool, tag = "9")]
     pub(crate) frozen: bool,
-    /// Where it is noted what changed before it was cut off another shard. From feature level 7 on.
+    /// The journals inherited through splits. Used from feature level 7 on.
     #[prost(message, repeated, tag = "10")]
     pub(crate) past: Vec<PastRow>,
-    /// As of which epoch of the keyspace the retention was changed last.
+    /// The keyspace epoch of the last retention change.
     #[prost(uint64, tag = "11")]
     pub(crate) retention_epoch: u64,
 }
 
-/// A journal that another shard's replica wrote, up to a place.
+/// An ancestor shard's journal, inherited up to a position.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct PastRow {
     #[prost(uint64, tag = "1")]
@@ -200,7 +206,7 @@ pub(crate) struct PastRow {
     pub(crate) until: u64,
 }
 
-/// Of a replica whose shard was cut off another one.
+/// The stored form of [`Birth`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct BirthRow {
     #[prost(uint64, tag = "1")]
@@ -223,10 +229,10 @@ impl From<BirthRow> for Birth {
     }
 }
 
-/// An extent that holds the rows from a key on.
+/// The extent that stores the rows from a start key on.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct AreaRow {
-    /// Encoded; empty at the start of the replica's range.
+    /// The encoded start key. Empty for the start of the replica's range.
     #[prost(bytes = "vec", tag = "1")]
     pub(crate) first: Vec<u8>,
     #[prost(uint64, tag = "2")]
@@ -262,7 +268,7 @@ impl From<LogIdRow> for LogId {
     }
 }
 
-/// What every chunk of applied entries writes.
+/// The applied state, which every chunk of entries updates.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct AppliedRow {
     #[prost(message, optional, tag = "1")]
@@ -278,8 +284,8 @@ pub(crate) struct AppliedRow {
     pub(crate) session_stamp: u64,
     #[prost(message, repeated, tag = "6")]
     pub(crate) cuts: Vec<CutRow>,
-    /// The journal may lack changes up to this timestamp, because a merge did not carry them over.
-    /// Builds that do not say noted nothing of it.
+    /// The journal may lack changes up to this timestamp, because a merge did not carry them over. Older builds omit
+    /// the field, and their whole journal counts as incomplete.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) joined_at: Option<u64>,
     /// The timestamps under which merges stored the journal entries that they carried over. From feature level 12 on.
@@ -287,7 +293,7 @@ pub(crate) struct AppliedRow {
     pub(crate) merges: Vec<u64>,
 }
 
-/// A moment that stays readable until another.
+/// A pinned snapshot: `at` stays readable until `until`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct CutRow {
     #[prost(uint64, tag = "1")]
@@ -297,7 +303,7 @@ pub(crate) struct CutRow {
 }
 
 impl AppliedRow {
-    /// Since when all changes are noted, as far as the safepoint permits.
+    /// Returns the timestamp after which the journal is complete, subject to the safepoint.
     pub(crate) fn noted_since(&self) -> Timestamp {
         Timestamp(self.joined_at.unwrap_or(self.last_commit))
     }
@@ -316,7 +322,7 @@ impl AppliedRow {
 pub(crate) struct MembershipRow {
     #[prost(message, optional, tag = "1")]
     pub(crate) log_id: Option<LogIdRow>,
-    /// Two while voters change.
+    /// The voter sets. There are two during joint consensus.
     #[prost(message, repeated, tag = "2")]
     pub(crate) configs: Vec<ConfigRow>,
     /// The node of each replica.
@@ -354,7 +360,7 @@ impl MembershipRow {
     }
 }
 
-/// What a snapshot says of itself, beside its data.
+/// A snapshot's metadata.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct SummaryRow {
     #[prost(message, optional, tag = "1")]
@@ -369,10 +375,10 @@ pub(crate) struct SummaryRow {
     pub(crate) range_epoch: u64,
     #[prost(bool, tag = "6")]
     pub(crate) frozen: bool,
-    /// How long old versions stay readable; builds that cannot change that do not say.
+    /// How long old versions stay readable. Builds that cannot change the retention omit it.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) retention_ms: Option<u64>,
-    /// As of which epoch of the keyspace.
+    /// The keyspace epoch of the last retention change.
     #[prost(uint64, tag = "8")]
     pub(crate) retention_epoch: u64,
 }

@@ -1,10 +1,10 @@
-//! Garbage collection of old versions: compaction drops what no permitted read can see.
+//! MVCC garbage collection: a RocksDB compaction filter drops versions that were replaced by the safepoint, the oldest
+//! readable timestamp.
 //!
-//! Invariants: a version goes only if it ended at or before a safepoint that is durable, so that a replica that falls
-//! back to its last flush still has everything its own, older safepoint permits; while a snapshot is being sent, the
-//! safepoint of its extent stands still at the snapshot's.
+//! Invariants: only durable safepoints count, so a replica that reverts to its last flush still has every version that
+//! it may serve; while a snapshot is being sent, its extents are not collected beyond the snapshot's safepoint.
 //!
-//! Not here: how the safepoint moves (state machine, apply).
+//! Not here: advancing the safepoint (`state_machine::apply`).
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;
@@ -18,22 +18,22 @@ use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilt
 use crate::data_engine::keys;
 use crate::pins::{Held, Holds};
 
-/// By the id of an extent or a journal.
+/// Safepoints by extent or journal id.
 type ById = BTreeMap<u64, Timestamp>;
 
-/// See [`Safepoints::hold`].
+/// The guard that [`Safepoints::hold`] returns.
 pub(crate) type HeldSafepoint = Vec<Held<(u64, Timestamp)>>;
 
-/// Up to where each extent and journal may be collected.
+/// The timestamp up to which each extent and journal may be garbage-collected.
 #[derive(Debug, Default)]
 pub(crate) struct Safepoints {
     durable: ArcSwap<ById>,
-    /// Of the snapshots that are being sent.
+    /// The safepoints of snapshots that are being sent.
     held: Holds<(u64, Timestamp)>,
 }
 
 impl Safepoints {
-    /// Sets the safepoints that are durable now, of the extents and the journal of each replica.
+    /// Publishes each replica's durable safepoint for its extents and journals. A shared id gets the lowest.
     pub(crate) fn publish(&self, replicas: impl Iterator<Item = (Vec<u64>, Timestamp)>) {
         let mut durable = ById::new();
         for (ids, safepoint) in replicas {
@@ -45,7 +45,7 @@ impl Safepoints {
         self.durable.store(Arc::new(durable));
     }
 
-    /// Keeps what is readable at a replica's safepoint until the guard is dropped.
+    /// Protects the versions that are readable at `safepoint` until the guard is dropped.
     pub(crate) fn hold(&self, ids: Vec<u64>, safepoint: Timestamp) -> HeldSafepoint {
         ids.into_iter().map(|id| self.held.hold((id, safepoint))).collect()
     }
@@ -59,13 +59,13 @@ impl Safepoints {
     }
 }
 
-/// Gives every compaction the safepoints of the moment it begins.
+/// Creates a filter for each compaction, with the safepoints as of its start.
 pub(crate) struct CollectorFactory {
     safepoints: Arc<Safepoints>,
     ended: Ended,
 }
 
-/// When what lies under a key ended: tables tell it in different places.
+/// Extracts a row's end timestamp from its key, whose layout depends on the table.
 pub(crate) type Ended = fn(&[u8]) -> Option<Timestamp>;
 
 impl CollectorFactory {
@@ -86,7 +86,7 @@ impl CompactionFilterFactory for CollectorFactory {
     }
 }
 
-/// Drops what ended at or before the safepoint of its extent or journal.
+/// Drops rows that ended at or before the safepoint of their extent or journal.
 pub(crate) struct Collector {
     permitted: ById,
     ended: Ended,

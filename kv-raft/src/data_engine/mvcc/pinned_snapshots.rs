@@ -1,14 +1,15 @@
-//! Moments of a shard that stay readable for a while whatever its retention: snapshots that somebody reads.
+//! Pinned snapshots: timestamps that a shard keeps readable for a limited time, regardless of its retention setting.
 //!
-//! Invariants: what is kept depends on the log alone; there are never more than [`CUTS_MAX`], each of which costs a row some bytes.
+//! Invariants: the pins depend only on the log; there are at most [`CUTS_MAX`], because each enlarges the applied-state
+//! row.
 //!
-//! Not here: how a moment is the same in all shards (crate, transaction).
+//! Not here: pinning the same timestamp in all shards, which is a cross-shard transaction (`crate::transaction`).
 
 use kv_proto::timestamp::Timestamp;
 
 use crate::data_engine::rows::CutRow;
 
-/// Beyond this, those that come share one place, which keeps a little more than they ask for.
+/// The maximum number of pins. Further pins are merged into the last, which then retains slightly more than requested.
 const CUTS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,35 +18,35 @@ struct Cut {
     until: Timestamp,
 }
 
-/// See the module.
+/// A shard's pinned snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cuts(Vec<Cut>);
 
 impl Cuts {
-    /// The first moment that is still kept at a commit.
+    /// Returns the oldest timestamp that is still pinned at `commit`.
     pub(crate) fn first(&self, commit: Timestamp) -> Option<Timestamp> {
         self.0.iter().filter(|cut| cut.until > commit).map(|cut| cut.at).min()
     }
 
-    /// Keeps a moment, which is that of a commit, for so long; forgets those whose time is over.
+    /// Pins the commit timestamp `at` for `keep_ms`, and drops expired pins.
     pub(crate) fn keep(&mut self, at: Timestamp, keep_ms: u64) {
         self.keep_since(None, at, keep_ms);
     }
 
-    /// The same of all since an earlier moment, if that is kept still.
+    /// Like [`Cuts::keep`], but extends the pin back to `since` if that is still pinned.
     pub(crate) fn keep_since(&mut self, since: Option<Timestamp>, commit: Timestamp, keep_ms: u64) {
         let until = Timestamp::from_millis(commit.millis().saturating_add(keep_ms));
         self.0.retain(|cut| cut.until > commit);
         let since = since.filter(|since| self.0.iter().any(|cut| cut.at <= *since));
         let at = since.map_or(commit, |since| since.min(commit));
-        // Whoever has it kept for longer needs one place.
+        // A renewal replaces the pin that it extends.
         self.0.retain(|cut| since != Some(cut.at) || cut.until > until);
         let shared = if self.0.len() < CUTS_MAX { None } else { self.0.pop() };
         let (at, until) = shared.map_or((at, until), |last| (last.at.min(at), last.until.max(until)));
         self.0.push(Cut { at, until });
     }
 
-    /// The same with those of another shard, as of a commit.
+    /// Returns these pins combined with those of another shard that are unexpired at `commit`.
     pub(crate) fn with(&self, others: &Self, commit: Timestamp) -> Self {
         let mut all = self.clone();
         for other in others.0.iter().filter(|other| other.until > commit && !self.0.contains(other)) {

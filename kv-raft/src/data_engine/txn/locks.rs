@@ -1,9 +1,9 @@
-//! The locks of transactions that have not ended at a replica, for whoever meets one to wait by.
+//! A replica's in-memory lock table for prepared cross-shard transactions. Conflicting reads and writes wait on it.
 //!
-//! Invariants: a lock is there before the entry that takes it counts as applied, and goes only after what its transaction wrote can
-//! be read; where no transaction is going on, all that is paid is one look at a counter.
+//! Invariants: a lock is visible before its entry counts as applied, and is released only after the transaction's
+//! writes are readable; without transactions, a check costs one atomic load.
 //!
-//! Not here: which commands are locked out (state machine, transactions).
+//! Not here: rejecting conflicting commands when they are applied (`state_machine::transactions`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,30 +16,30 @@ use tokio::sync::Notify;
 
 use crate::transaction::{TransactionId, Unfinished};
 
-/// Transactions that one replica holds at a time; they are held in memory.
+/// The maximum number of unresolved transactions per replica, because they are kept in memory.
 const TRANSACTIONS_MAX: usize = 16_384;
 
-/// The same in bytes.
+/// The maximum total size of a replica's unresolved transactions.
 const BYTES_MAX: usize = 64 << 20;
 
-/// How a transaction uses a key.
+/// A lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
-    /// It goes by what it read: others may read as well.
+    /// A shared lock: the transaction depends on the key's value.
     Read,
-    /// It may have written it already, as far as its caller knows.
+    /// An exclusive lock: the client may already consider the write committed.
     Write,
 }
 
-/// What one transaction has locked.
+/// The locks of one transaction.
 pub(crate) struct Locked {
     pub(crate) transaction: Unfinished,
-    /// The timestamp that it commits at, at the earliest.
+    /// The earliest possible commit timestamp.
     pub(crate) commit: Timestamp,
     pub(crate) keys: Vec<(Vec<u8>, Access)>,
-    /// What it reads all keys of, also those that do not exist.
+    /// Shared range locks, which also cover absent keys.
     pub(crate) ranges: Vec<KeyRange>,
-    /// What is held in memory of it.
+    /// The transaction's size in memory.
     pub(crate) bytes: usize,
 }
 
@@ -47,27 +47,27 @@ pub(crate) struct Locked {
 struct Table {
     keys: BTreeMap<Vec<u8>, Vec<(TransactionId, Access)>>,
     transactions: BTreeMap<TransactionId, Locked>,
-    /// Of all transactions.
+    /// The range locks of all transactions.
     ranges: Vec<(KeyRange, TransactionId)>,
     bytes: usize,
 }
 
-/// See the module.
+/// A replica's lock table.
 #[derive(Default)]
 pub(crate) struct Locks {
-    /// Transactions that have not ended.
+    /// The number of unresolved transactions.
     count: AtomicUsize,
-    /// Whether there ever was one since the replica was opened.
+    /// Whether any transaction was registered since the replica was opened.
     was_used: AtomicBool,
-    /// Who waits for any of them.
+    /// The number of tasks waiting for a transaction.
     waiting: AtomicUsize,
-    /// Who waits to read many keys at one moment.
+    /// The number of waiting multi-key reads.
     readers: AtomicUsize,
     table: RwLock<Table>,
     released: Notify,
 }
 
-/// Counts somebody who waits.
+/// Counts a waiter until it is dropped.
 pub struct Waits<'a>(&'a AtomicUsize);
 
 impl<'a> Waits<'a> {
@@ -83,22 +83,22 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// Which keys of an encoded key space somebody reads.
+/// The encoded keys that a read covers.
 #[derive(Clone, Copy, Debug)]
 pub enum Among<'a> {
-    /// These.
+    /// Individual keys.
     Keys(&'a [&'a [u8]]),
-    /// All of a range.
+    /// A key range.
     Range(&'a KeyRange),
 }
 
 impl Locks {
-    /// Whether no transaction is going on.
+    /// Returns whether there are no unresolved transactions.
     pub(crate) fn is_idle(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Notes what a transaction has locked from now on, in the place of what it had.
+    /// Replaces the locks of a transaction.
     pub(crate) fn set(&self, locked: Locked) {
         let mut table = self.table.write();
         let id = locked.transaction.id;
@@ -115,7 +115,7 @@ impl Locks {
         self.released.notify_waiters();
     }
 
-    /// Forgets transactions that have ended.
+    /// Removes resolved transactions and wakes their waiters.
     pub(crate) fn end(&self, ended: impl IntoIterator<Item = TransactionId>) {
         let mut table = self.table.write();
         ended.into_iter().for_each(|id| table.remove(id));
@@ -124,7 +124,7 @@ impl Locks {
         self.released.notify_waiters();
     }
 
-    /// Whether no transaction was ever going on since the replica was opened.
+    /// Returns whether no transaction was registered since the replica was opened.
     pub(crate) fn is_unused(&self) -> bool {
         !self.was_used.load(Ordering::Acquire)
     }
@@ -135,7 +135,7 @@ impl Locks {
         table.transactions.len() < TRANSACTIONS_MAX && table.bytes < BYTES_MAX
     }
 
-    /// Takes a state while no transaction may have changed these keys that has not changed them in it; else tells which to wait for.
+    /// Runs `take` while none of `keys` is write-locked. Otherwise returns the transactions to wait for.
     pub(crate) fn between<T>(&self, keys: &[&[u8]], take: impl Fn() -> T) -> Result<T, Vec<TransactionId>> {
         if self.is_unused() {
             let taken = take();
@@ -148,33 +148,33 @@ impl Locks {
         if writers.is_empty() { Ok(take()) } else { Err(writers) }
     }
 
-    /// While it lives nobody prepares: who reads many keys that are written all the time would wait for ever.
+    /// Delays new prepares until the guard is dropped, so that a multi-key read of busy keys does not starve.
     pub(crate) fn read_first(&self) -> Waits<'_> {
         Waits::new(&self.readers)
     }
 
-    /// Whether somebody waits for a transaction to end.
+    /// Returns whether a task is waiting for a transaction.
     pub(crate) fn has_waiting(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
-    /// Whether somebody waits to read many keys.
+    /// Returns whether a multi-key read is waiting.
     pub(crate) fn has_readers(&self) -> bool {
         self.readers.load(Ordering::Acquire) > 0
     }
 
-    /// Before all that a replica holds is loaded.
+    /// Empties the table before the replica's transactions are reloaded.
     pub(crate) fn clear(&self) {
         *self.table.write() = Table::default();
         self.count.store(0, Ordering::Release);
     }
 
-    /// Those that have not ended.
+    /// Returns the unresolved transactions.
     pub(crate) fn unfinished(&self) -> Vec<Unfinished> {
         self.table.read().transactions.values().map(|locked| locked.transaction.clone()).collect()
     }
 
-    /// Of those that keep keys locked, the one that was begun first.
+    /// Returns the oldest transaction that still holds locks.
     pub(crate) fn oldest(&self) -> Option<Unfinished> {
         if self.is_idle() {
             return None;
@@ -185,17 +185,17 @@ impl Locks {
         holding.min_by_key(|transaction| transaction.began).cloned()
     }
 
-    /// Whether a transaction that counts keeps a key from being used so.
+    /// Returns whether a transaction selected by `counts` holds a lock that conflicts with this access.
     pub(crate) fn keeps_out(&self, key: &[u8], access: Access, counts: impl Fn(TransactionId) -> bool) -> bool {
         self.table.read().holders(key, access).any(counts)
     }
 
-    /// Whether a transaction that counts changes any key of a range.
+    /// Returns whether a transaction selected by `counts` holds a write lock in `range`.
     pub(crate) fn changes_within(&self, range: &KeyRange, counts: impl Fn(TransactionId) -> bool) -> bool {
         self.table.read().writers(range).any(counts)
     }
 
-    /// Who keeps these keys from being used so, or these ranges from being read.
+    /// Returns the transactions that conflict with these key accesses or range reads.
     pub(crate) fn holders<'k>(
         &self,
         keys: impl Iterator<Item = (&'k [u8], Access)>,
@@ -209,7 +209,7 @@ impl Locks {
         ids.into_iter().filter_map(|id| Some(table.transactions.get(&id)?.transaction.clone())).collect()
     }
 
-    /// Who may have changed what is read at a timestamp, or now.
+    /// Returns the transactions whose writes may be visible to a read at `at`, or to a read of the latest state.
     pub(crate) fn writers(&self, among: Among<'_>, at: Option<Timestamp>) -> Vec<TransactionId> {
         let table = self.table.read();
         let mut ids: Vec<TransactionId> = match among {
@@ -220,11 +220,11 @@ impl Locks {
         ids
     }
 
-    /// Waits until none of these has anything locked.
+    /// Waits until these transactions hold no locks.
     pub(crate) async fn released(&self, ids: &[TransactionId]) {
         let _waits = Waits::new(&self.waiting);
         loop {
-            // It hears of whatever comes after this line.
+            // Subscribe before checking, so that no notification is missed.
             let released = self.released.notified();
             if self.have_released(ids) {
                 return;
@@ -265,7 +265,7 @@ impl Table {
         holders.map(|(id, _)| *id).chain(reading.map(|(_, id)| *id))
     }
 
-    /// Those that keep others from reading some key of a range.
+    /// Returns the transactions with a write lock in `range`.
     fn writers(&self, range: &KeyRange) -> impl Iterator<Item = TransactionId> {
         let end = if range.end().is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end().as_ref()) };
         let within = self.keys.range::<[u8], _>((Bound::Included(range.start().as_ref()), end));

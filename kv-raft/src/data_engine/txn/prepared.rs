@@ -1,6 +1,6 @@
-//! What a shard holds of a transaction over several shards, as it is stored, and what that locks.
+//! The stored record of a cross-shard transaction on one participating shard, and the locks that it implies.
 //!
-//! Not here: what becomes of it (state machine, transactions); who waits for its locks (locks).
+//! Not here: state transitions (`state_machine::steps`); waiting for locks (`locks`).
 
 use bytes::Bytes;
 use kv_proto::ids::ShardId;
@@ -14,33 +14,33 @@ use crate::data_engine::error::DataError;
 use crate::data_engine::rows;
 use crate::transaction::{Commit, Prepared, Step, TransactionId, Unfinished, decode_participants, encode_participants};
 
-/// What a shard holds of one transaction.
+/// A shard's record of one cross-shard transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Held {
-    /// Its part, which is not applied yet.
+    /// The shard's part is prepared but not yet applied.
     Prepared {
-        /// As it came.
+        /// The encoded prepare command.
         command: Bytes,
-        /// What was answered.
+        /// The reply to the prepare.
         prepared: Prepared,
-        /// Positions of conditions on keys that expire.
+        /// The indexes of conditions on keys that have an expiry time.
         expiring: Vec<u32>,
     },
-    /// At the home: it has committed.
+    /// The commit decision, which only the primary shard keeps.
     Committed { participants: Vec<ShardId>, began: Timestamp, commit: Commit, deleted: u32 },
 }
 
 /// [`Held`] as it is stored.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct HeldRow {
-    /// Empty once it has committed.
+    /// Empty after the commit.
     #[prost(bytes = "bytes", tag = "1")]
     command: Bytes,
     #[prost(uint64, tag = "2")]
     commit: u64,
     #[prost(uint32, tag = "3")]
     deleted: u32,
-    /// Of one that has committed.
+    /// Set only after the commit.
     #[prost(bytes = "bytes", tag = "4")]
     participants: Bytes,
     #[prost(uint64, tag = "5")]
@@ -102,7 +102,8 @@ impl Held {
                 let Some(Step::Prepare { participants, began, .. }) = command.step() else { return Err(damaged()) };
                 let participants = decode_participants(participants);
                 let mut keys: Vec<_> = accesses(&command).map(|(key, access)| (key.to_vec(), access)).collect();
-                // Whoever finds that it has expired must come after the transaction that went by it.
+                // Lock expiring keys exclusively: a reader that sees the key expired must be ordered after the
+                // transaction that read it.
                 for position in expiring {
                     let position = usize::try_from(*position).ok();
                     let condition =
@@ -118,7 +119,7 @@ impl Held {
     }
 }
 
-/// The keys that a command goes by, and those that it changes. What removes a key that has expired waits for nobody.
+/// Returns the keys that a command reads and writes. Removals of expired keys are omitted, because they never wait.
 pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'c [u8], Access)> {
     let is_of_key = |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_));
     let reads = command.conditions.iter().filter(is_of_key).map(|condition| (condition.key, Access::Read));
@@ -137,7 +138,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
     reads.chain(changed.map(|key| (key, Access::Write)))
 }
 
-/// The ranges of which a command goes by all keys, also by those that do not exist.
+/// Returns the ranges that a command reads in full, including absent keys.
 pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
     let copy = Bytes::copy_from_slice;
     let asked = command.conditions.iter().filter_map(move |condition| match condition.expected {

@@ -118,7 +118,7 @@ async fn a_folder_in_use_is_refused_by_name() {
     let engine = open(dir.path());
     let refused = try_open(dir.path()).unwrap_err();
     assert!(matches!(refused, OpenError::Locked(_)));
-    assert_eq!(refused.to_string(), format!("log folder {} is in use by another process", dir.path().display()));
+    assert_eq!(refused.to_string(), format!("log directory {} is in use by another process", dir.path().display()));
     engine.close().await;
     open(dir.path()).close().await;
 }

@@ -194,7 +194,7 @@ async fn a_follower_that_missed_the_cut_gets_each_half_by_its_own_snapshot() {
     let (meta, view) = current(&mut behind).await;
     let received = receive(&follower, &meta, view).await;
     let refused = following.install_snapshot(&meta, SnapshotData::Received(received)).await;
-    assert!(refused.unwrap_err().to_string().contains("another key range"));
+    assert!(refused.unwrap_err().to_string().contains("key range differs"));
 }
 
 #[tokio::test]

@@ -1,9 +1,9 @@
-//! Which snapshots are on their way in, so that a stream that brings the rest of one finds it.
+//! Tracks incoming snapshot transfers, so that a reconnecting sender can resume one.
 //!
-//! Invariants: of each shard only the snapshot that began last can be gone on with, and only under its very header;
-//! once another has begun, the one before hears that no stream will come any more.
+//! Invariants: only a shard's newest transfer can be resumed, and only with an identical header; starting a transfer
+//! notifies the previous one that it will not be resumed.
 //!
-//! Not here: what is received (receive).
+//! Not here: receiving the data (`receive`).
 
 use std::collections::HashMap;
 
@@ -14,10 +14,11 @@ use tokio::sync::mpsc;
 
 use super::receive::Incoming;
 
-/// Streams that wait to be taken by one that is at work on its disk; a second one means that the first is dead.
+/// The resuming streams that may queue while the receiver is busy with its disk. A second one means that the first is
+/// dead.
 const STREAMS_WAITING: usize = 1;
 
-/// The snapshot of each shard that began last, while it is received, kept or installed.
+/// Each shard's newest snapshot transfer, while it is active, interrupted or being installed.
 #[derive(Default)]
 pub(super) struct Arriving(Mutex<Begun>);
 
@@ -33,24 +34,24 @@ struct Entry {
     streams: mpsc::Sender<Incoming>,
 }
 
-/// A snapshot that has begun; it is over when this is dropped.
+/// Registers a transfer until it is dropped.
 pub(super) struct Arrival<'a> {
     all: &'a Arriving,
     shard: ShardId,
     number: u64,
-    /// Streams that bring the rest; none will come once another snapshot of the shard has begun.
+    /// The streams that resume this transfer. Closed when a newer transfer of the shard starts.
     pub(super) streams: mpsc::Receiver<Incoming>,
 }
 
 impl Arriving {
-    /// Where the rest of the snapshot with this header goes, if a part of it came.
+    /// Returns the channel for resuming the transfer with this header, if there is one.
     pub(super) fn find(&self, header: &SnapshotHeader) -> Option<mpsc::Sender<Incoming>> {
         let begun = self.0.lock();
         let entry = begun.newest.get(&ShardId(header.shard_id))?;
         (is_resumable(header) && entry.header == *header).then(|| entry.streams.clone())
     }
 
-    /// From now on no older snapshot of the shard is gone on with.
+    /// Registers a transfer, which supersedes the shard's earlier ones.
     pub(super) fn begin(&self, header: SnapshotHeader) -> Arrival<'_> {
         let (streams, waiting) = mpsc::channel(STREAMS_WAITING);
         let shard = ShardId(header.shard_id);
@@ -62,13 +63,13 @@ impl Arriving {
     }
 }
 
-/// Senders of older builds do not number what they send, so that nothing tells one sending from another.
+/// Returns whether the header has a transfer number. Older builds send none, so their transfers are indistinguishable.
 fn is_resumable(header: &SnapshotHeader) -> bool {
     header.sending != 0
 }
 
 impl Arrival<'_> {
-    /// Whether a stream with the rest may still come.
+    /// Returns whether the transfer can still be resumed.
     pub(super) fn may_go_on(&self) -> bool {
         let begun = self.all.0.lock();
         let entry = begun.newest.get(&self.shard).filter(|entry| entry.number == self.number);

@@ -1,21 +1,19 @@
-//! Snapshots on their way: a connection of its own per snapshot, files in checksummed chunks, and what goes on when the
-//! connection breaks.
+//! Resumable transfer of Raft snapshots. Each uses its own connection, and sends SST files in checksummed chunks.
 //!
-//! The sender announces shard, replica and what the snapshot covers; the receiver answers with the extent its keys
-//! must lie under. Then come the files, each as the sender builds it, and the end, which the receiver answers once
-//! consensus has taken the snapshot in.
+//! The sender announces the shard, replica and snapshot metadata. The receiver responds with the key prefix (extent) to
+//! use. The sender then builds and sends the files one by one, followed by an end marker, to which the receiver
+//! responds after installing the snapshot.
 //!
-//! When the stream breaks, both ends keep what they have for a while: the sender its view and the file that is not
-//! wholly confirmed, the receiver the files and the part of one that came. The sender connects again with the very same
-//! header, which names this one sending of this one process; the receiver says what it holds, and the sender goes on
-//! after it. Anything else leaves nothing behind at either end, and the next attempt starts over with what is newest
-//! then.
+//! If the stream breaks, the sender keeps its view and the unconfirmed file for a while, and the receiver keeps the
+//! received data. The sender reconnects with the same header, which identifies the process and the transfer, and
+//! continues from the position that the receiver reports. After any other failure both sides clean up, and the next
+//! attempt uses a new snapshot.
 //!
-//! Invariants: what was received under one header is never continued under another; at no end is more than a few chunks
-//! in memory; a snapshot that stalls is given up; all snapshots a node sends together keep its rate limit; what waits
-//! for a stream to come again is bounded in number and in time, at either end.
+//! Invariants: a transfer is never resumed under a different header; each side buffers only a few chunks; a stalled
+//! transfer is aborted; a node's outgoing transfers share one rate limit; interrupted transfers are bounded in number
+//! and time on both sides.
 //!
-//! Not here: how files are built and taken in (state_machine); when a snapshot is needed (openraft).
+//! Not here: building and ingesting the files (`state_machine`); deciding that a snapshot is needed (openraft).
 
 mod send;
 
@@ -42,46 +40,44 @@ pub(super) use self::receive::serve;
 pub(super) use self::send::{Sending, send};
 use crate::timing::Timing;
 
-/// How files, chunks and headers are laid out; a receiver refuses what it does not know.
+/// The version of the snapshot protocol. A receiver rejects versions that it does not support.
 const SNAPSHOT_FORMAT: u32 = 1;
 
-/// Large enough for the disk, small enough that the rate limit is even and memory small.
+/// Large enough for efficient disk I/O, and small enough for a smooth rate limit and little memory.
 const CHUNK_BYTES: usize = 256 << 10;
 const _: () = assert!(2 * CHUNK_BYTES <= MESSAGE_BYTES_MAX);
 
 /// Chunks handed to HTTP/2 ahead of its flow control.
 const CHUNKS_AHEAD: usize = 2;
 
-/// Snapshots a node receives at once; more would only share one disk. A sender that is refused tries again.
+/// The maximum concurrent incoming transfers. More would only compete for one disk. A rejected sender retries.
 const RECEIVED_AT_ONCE: usize = 4;
 
-/// Snapshots a node keeps a part of while nobody sends the rest. Each may be as large as a shard, on a disk that has
-/// better use for the space.
+/// The maximum interrupted incoming transfers that are kept. Each can use as much disk space as a shard.
 const KEPT_AT_ONCE: usize = 4;
 
-/// Snapshots a node sends at once: when a node comes back that was away from hundreds of shards, the others wait here and
-/// not as half-built files on one disk.
+/// The maximum concurrent outgoing transfers. When a returning node needs hundreds of snapshots, the rest wait without
+/// using disk space.
 const SENT_AT_ONCE: usize = 4;
 
-/// Snapshots a node would go on with, once their receiver can be reached. Each pins a view and keeps a file, and does
-/// not count among those that are sent.
+/// The maximum interrupted outgoing transfers. Each pins a view and keeps a file, but holds no send permit.
 const INTERRUPTED_AT_ONCE: usize = 4;
 
-/// A snapshot without progress for this long is given up, by either end. Building one file is within it.
+/// Either side aborts a transfer after this long without progress. It includes building one file.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Without progress for this long since its stream broke, a sender lets go of its view: longer than a lost connection
-/// or a rerouted network takes, and what it would save is soon outweighed by the log that has grown meanwhile.
+/// How long a sender tries to resume without progress. It outlasts a reconnect or rerouting, and after that the log's
+/// growth soon outweighs the saving.
 const RESUME_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long what was received waits for the rest: the receiver may have noticed the break a while before the sender.
+/// How long a receiver keeps a partial snapshot. It may notice the break well before the sender.
 const KEEP_FOR: Duration = Duration::from_secs(60);
 const _: () = assert!(KEEP_FOR.as_secs() >= 2 * RESUME_WITHIN.as_secs());
 
-/// Consensus waits for what it is doing before it takes a snapshot in.
+/// The timeout for installation, before which Raft finishes its current work.
 const INSTALL_MAX: Duration = Duration::from_secs(300);
 
-/// How far a snapshot has come: all files before this one, and of it this many bytes.
+/// A transfer's progress: all files before `file`, and `offset` bytes of that file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     file: u32,
@@ -100,13 +96,13 @@ impl From<Position> for SnapshotProgress {
     }
 }
 
-/// A place among the snapshots that a node sends.
+/// A permit to send one snapshot.
 pub(super) type Place = OwnedSemaphorePermit;
 
-/// All snapshots on their way from and to one node.
+/// The state and limits of a node's snapshot transfers.
 pub(super) struct Transfers {
     rate: Rate,
-    /// Numbers the sendings of this process, from 1.
+    /// The next transfer number of this process, from 1.
     next_sending: AtomicU64,
     sending: Arc<Semaphore>,
     interrupted: Semaphore,
@@ -136,12 +132,12 @@ impl Transfers {
         }
     }
 
-    /// None if all are taken.
+    /// Returns a send permit if one is free.
     pub(super) fn free_place(&self) -> Option<Place> {
         Arc::clone(&self.sending).try_acquire_owned().ok()
     }
 
-    /// Waits for one.
+    /// Waits for a send permit.
     pub(super) async fn place(&self) -> Option<Place> {
         Arc::clone(&self.sending).acquire_owned().await.ok()
     }

@@ -1,13 +1,13 @@
-//! How fast a node sends snapshots.
+//! The bandwidth limit that a node's outgoing snapshots share.
 //!
-//! Not here: how many at once (send).
+//! Not here: the limit on concurrent transfers (`snapshot`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// A rate in bytes per second that everyone who asks shares.
+/// A shared rate limiter, in bytes per second.
 pub(super) struct Rate {
     bytes_per_second: AtomicU64,
     free_at: Mutex<Instant>,
@@ -22,7 +22,7 @@ impl Rate {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Waits until that many bytes may pass.
+    /// Waits until `bytes` may be sent.
     pub(super) async fn pass(&self, bytes: usize) {
         let wait = self.reserve(bytes, Instant::now());
         if !wait.is_zero() {

@@ -1,10 +1,10 @@
-//! Receiving a snapshot, over as many streams as it takes.
+//! Receives a Raft snapshot, resuming on a new stream if the connection breaks.
 //!
-//! Invariants: a part that is refused ends the snapshot, and nothing of it is kept; only a stream that broke can be
-//! followed by another; a later stream of a snapshot takes the place of an earlier one that does not know yet that it
-//! is dead; what is kept goes when its time is over, another snapshot of the shard begins, or the replica stops.
+//! Invariants: an invalid message aborts the transfer and discards its data; only a broken stream can be resumed; a
+//! newer stream replaces an older one whose failure is not yet detected; partial data is discarded on timeout, when
+//! another snapshot of the shard starts, or when the replica stops.
 //!
-//! Not here: finding what a stream goes on with (arriving); writing it (state_machine, sink).
+//! Not here: matching streams to transfers (`arriving`); writing the files (`state_machine::sink`).
 
 use std::sync::Arc;
 
@@ -41,11 +41,11 @@ pub(super) struct Incoming {
     responses: Responses,
 }
 
-/// Why a stream brings nothing more.
+/// The reason why a stream ended early.
 enum Ended {
-    /// It broke; what came before may be gone on with.
+    /// The connection broke, and the transfer may be resumed.
     Broken(Status),
-    /// It was refused, or the sender gave up.
+    /// The transfer was rejected, or the sender aborted it.
     Refused(Status),
 }
 
@@ -55,14 +55,14 @@ impl From<Status> for Ended {
     }
 }
 
-/// Receives one snapshot, or the rest of one.
+/// Starts or resumes receiving a snapshot.
 pub(in crate::transport) async fn serve(
     inner: Arc<Inner>,
     mut parts: Parts,
 ) -> Result<ReceiverStream<Result<SendSnapshotResponse, Status>>, Status> {
     let first = next_part(&mut parts).await.map_err(|(Ended::Broken(status) | Ended::Refused(status))| status)?;
     let Part::Header(header) = first else {
-        return Err(Status::invalid_argument("a snapshot begins with its header"));
+        return Err(Status::invalid_argument("a snapshot must begin with its header"));
     };
     failpoint!("snapshot.accept");
     let replica = accept(&inner, &header)?;
@@ -81,7 +81,7 @@ pub(in crate::transport) async fn serve(
 
 fn accept(inner: &Inner, header: &SnapshotHeader) -> Result<Arc<dyn Inbound>, Status> {
     if header.format != SNAPSHOT_FORMAT {
-        let reason = format!("snapshot format {} is not known, only {SNAPSHOT_FORMAT}", header.format);
+        let reason = format!("unsupported snapshot format {}, expected {SNAPSHOT_FORMAT}", header.format);
         return Err(Status::failed_precondition(reason));
     }
     if header.cluster_id != inner.config.cluster_id || header.to_node_id != inner.config.node.0 {
@@ -97,19 +97,21 @@ fn accept(inner: &Inner, header: &SnapshotHeader) -> Result<Arc<dyn Inbound>, St
     held.map_err(Status::not_found)
 }
 
-/// Gives the stream back unless it brings the rest of a snapshot that is here.
+/// Passes the stream to the transfer that it resumes. Returns the stream if there is no such transfer.
 fn hand_over(inner: &Inner, header: &SnapshotHeader, incoming: Incoming) -> Result<Option<Incoming>, Status> {
     let Some(streams) = inner.snapshots.arriving.find(header) else { return Ok(Some(incoming)) };
     match streams.try_send(incoming) {
         Ok(()) => Ok(None),
         Err(mpsc::error::TrySendError::Closed(incoming)) => Ok(Some(incoming)),
-        Err(mpsc::error::TrySendError::Full(_)) => Err(Status::unavailable("an earlier stream is still to be taken")),
+        Err(mpsc::error::TrySendError::Full(_)) => {
+            Err(Status::unavailable("an earlier stream of this snapshot is still queued"))
+        }
     }
 }
 
 fn place(inner: &Inner) -> Result<OwnedSemaphorePermit, Status> {
     let place = Arc::clone(&inner.snapshots.receiving).try_acquire_owned();
-    place.map_err(|_| Status::resource_exhausted("too many snapshots are received"))
+    place.map_err(|_| Status::resource_exhausted("too many incoming snapshots"))
 }
 
 async fn next_part(parts: &mut Parts) -> Result<Part, Ended> {
@@ -124,11 +126,11 @@ async fn next_part(parts: &mut Parts) -> Result<Part, Ended> {
 
 async fn respond(responses: &Responses, part: Answer) -> Result<(), Ended> {
     let sent = tokio::time::timeout(STALL_MAX, responses.send(Ok(SendSnapshotResponse { part: Some(part) })));
-    let sent = sent.await.map_err(|_| Status::deadline_exceeded("the sender takes no answers"))?;
-    sent.map_err(|_| Ended::Broken(Status::cancelled("the sender has gone")))
+    let sent = sent.await.map_err(|_| Status::deadline_exceeded("the sender is not reading responses"))?;
+    sent.map_err(|_| Ended::Broken(Status::cancelled("the sender disconnected")))
 }
 
-/// The first answer on each stream: where keys must lie, and what came before.
+/// Builds a stream's first response: the extent to use and the position to resume from.
 fn ready(inner: &Inner, extent: ExtentId, have: Option<Position>) -> Answer {
     if have.is_some() {
         inner.metrics.snapshots_resumed.inc();
@@ -140,14 +142,14 @@ fn failed(error: DataError) -> Ended {
     Ended::Refused(Status::data_loss(error.to_string()))
 }
 
-/// Tells the sender, unless it has gone.
+/// Sends an error to the sender, if it is still connected.
 async fn tell(responses: &Responses, status: Status) -> Status {
     let told = tokio::time::timeout(STALL_MAX, responses.send(Err(status.clone())));
     drop(told.await);
     status
 }
 
-/// What a header says.
+/// A decoded snapshot header.
 struct Announced {
     header: SnapshotHeader,
     vote: Vote,
@@ -173,7 +175,7 @@ async fn begin(
 ) {
     let Announced { header, vote, meta } = announced;
     let (shard, from) = (header.shard_id, header.from_node_id);
-    // What is kept of another snapshot of the shard is let go of, though perhaps not before room is made for this one.
+    // This releases the shard's previous partial snapshot, though possibly only after the new one is allocated.
     let arrival = inner.snapshots.arriving.begin(header);
     let (beginning, its_meta) = (Arc::clone(&replica), meta.clone());
     let begun = spawn_blocking(move || beginning.begin_snapshot(its_meta)).await;
@@ -182,11 +184,11 @@ async fn begin(
         Err(reason) => Err(tell(&stream.responses, Status::unavailable(reason)).await),
     };
     if let Err(status) = received {
-        tracing::info!(shard, from, %status, "snapshot was not received");
+        tracing::info!(shard, from, %status, "cannot receive snapshot");
     }
 }
 
-/// A snapshot that has begun to come.
+/// An incoming snapshot transfer.
 struct Receiving<'a> {
     inner: &'a Inner,
     replica: Arc<dyn Inbound>,
@@ -195,7 +197,7 @@ struct Receiving<'a> {
 }
 
 impl Receiving<'_> {
-    /// Receives until it is installed, or says why not after it told the sender.
+    /// Receives and installs the snapshot. Errors are also sent to the sender.
     async fn run(
         mut self,
         mut stream: Incoming,
@@ -225,7 +227,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// Takes what the stream brings, or a later one in its place; ends with how many files there were.
+    /// Receives the files from `stream` or a stream that replaces it. Returns the number of files.
     async fn take(&mut self, stream: &mut Incoming) -> Result<u32, Ended> {
         let stopping = self.replica.stopping();
         let mut answer = Some(self.ready());
@@ -236,10 +238,10 @@ impl Receiving<'_> {
                 }
                 next_part(&mut stream.parts).await
             };
-            // What was read is written before anything else is looked at: a write is never left to itself.
+            // Writes happen outside the `select!`, so they are never cancelled.
             let part = tokio::select! {
                 biased;
-                () = stopping.cancelled() => return Err(Status::unavailable("the replica stops").into()),
+                () = stopping.cancelled() => return Err(Status::unavailable("the replica is stopping").into()),
                 Some(later) = self.arrival.streams.recv() => {
                     *stream = later;
                     answer = Some(self.ready());
@@ -270,25 +272,26 @@ impl Receiving<'_> {
         ready(self.inner, self.sink.extent(), self.have())
     }
 
-    /// None if nothing came yet.
+    /// Returns the position reached, or `None` if nothing was received.
     fn have(&self) -> Option<Position> {
         let (file, offset) = self.sink.position();
         Some(Position { file, offset }).filter(|have| *have > Position::default())
     }
 
-    /// A stream that goes on with what came; None if it is not worth waiting for, or nobody comes.
+    /// Waits for a stream that resumes the transfer. Returns `None` if the transfer is not worth keeping, or on
+    /// timeout.
     async fn wait(&mut self, broken: &Status) -> Option<(Incoming, OwnedSemaphorePermit)> {
         let have = self.have().filter(|_| self.arrival.may_go_on())?;
         let snapshots = &self.inner.snapshots;
         let _kept = snapshots.kept.try_acquire().ok()?;
-        tracing::info!(?have, status = %broken, "snapshot was interrupted, what came is kept");
+        tracing::info!(?have, status = %broken, "snapshot was interrupted; keeping the received data");
         let (inner, streams) = (self.inner, &mut self.arrival.streams);
         let next = async {
             loop {
                 let next = streams.recv().await?;
                 match place(inner) {
                     Ok(permit) => return Some((next, permit)),
-                    // Its sender tries again within the time.
+                    // The sender retries within the timeout.
                     Err(status) => drop(next.responses.try_send(Err(status))),
                 }
             }
@@ -298,7 +301,7 @@ impl Receiving<'_> {
         stopping.run_until_cancelled(next).await.and_then(Result::ok).flatten()
     }
 
-    /// Hands all files to consensus. Meanwhile a later stream may take the place of one that the sender lost.
+    /// Installs the snapshot through Raft. Meanwhile a new stream may replace one that the sender lost.
     async fn install(
         self,
         files: u32,

@@ -1,10 +1,10 @@
-//! Sending a snapshot, over as many streams as it takes.
+//! Sends a Raft snapshot, resuming on a new stream if the connection breaks.
 //!
-//! Invariants: a file is made once the receiver has confirmed the one before, so that whatever the receiver does not
-//! have is still here; a sender goes on only under the extent it began with; between two streams others may send; a
-//! refusal is final, only a stream that broke after something was confirmed is followed by another.
+//! Invariants: the next file is built only after the receiver confirms the previous one, so unconfirmed data is always
+//! available; a transfer resumes only with its original key prefix (extent); the send permit is released between
+//! streams; a rejection is final, and a broken stream is resumed only if some data was confirmed.
 //!
-//! Not here: making the files (state_machine, source); what the receiver keeps (receive).
+//! Not here: building the files (`state_machine::source`); the receiver (`receive`).
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -36,12 +36,12 @@ use crate::transport::network::ReplicaAddress;
 use crate::transport::{Inner, link, messages};
 use crate::types::{SnapshotMeta, Vote};
 
-/// Between two attempts to reach a receiver whose stream broke.
+/// The delay between attempts to reconnect to the receiver.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 
 type Client = TransportServiceClient<Channel>;
 
-/// What is sent where.
+/// The endpoints and metadata of a transfer.
 pub(in crate::transport) struct Sending {
     pub(in crate::transport) from: ReplicaAddress,
     pub(in crate::transport) to: ReplicaId,
@@ -52,9 +52,9 @@ pub(in crate::transport) struct Sending {
 
 /// Why a stream ended before the snapshot was installed.
 enum Ended {
-    /// It broke, or the receiver has no place now; what was confirmed may still be there.
+    /// The connection broke or the receiver is busy. It may still have the confirmed data.
     Broken(String),
-    /// For good.
+    /// The transfer has failed permanently.
     Refused(String),
 }
 
@@ -103,7 +103,7 @@ pub(in crate::transport) async fn send(
     }
 }
 
-/// A connection and a place among those who send, within the time; None without.
+/// Returns a new connection and a send permit, or `None` if they are not available by `until`.
 async fn reconnect(inner: &Inner, node: NodeId, until: Instant) -> Option<(Client, Place)> {
     let _interrupted = inner.snapshots.interrupted.try_acquire().ok()?;
     let connected = async {
@@ -117,7 +117,7 @@ async fn reconnect(inner: &Inner, node: NodeId, until: Instant) -> Option<(Clien
     tokio::time::timeout_at(until, connected).await.ok().flatten()
 }
 
-/// Until when to go on trying.
+/// The deadline for resuming a transfer, which progress extends.
 struct Patience {
     within: Duration,
     confirmed: Position,
@@ -129,8 +129,8 @@ impl Patience {
         Self { within, confirmed: Position::default(), until: None }
     }
 
-    /// A stream broke: how long the next may take to come. None if nothing was confirmed, so that there is nothing to
-    /// save, or nothing since so long ago.
+    /// Returns the deadline for resuming after a break. Returns `None` if nothing was ever confirmed, or the last
+    /// progress is too old.
     fn until(&mut self, confirmed: Position, now: Instant) -> Option<Instant> {
         if confirmed > self.confirmed {
             self.confirmed = confirmed;
@@ -145,16 +145,16 @@ enum Files {
     /// The receiver's extent is not known yet.
     Of(Box<SnapshotView>),
     From(SnapshotSource),
-    /// They cannot be made.
+    /// The source could not be created.
     Nowhere,
 }
 
-/// A snapshot on its way out.
+/// An outgoing snapshot transfer.
 struct Outgoing<'a> {
     inner: &'a Inner,
     header: SnapshotHeader,
     files: Files,
-    /// Made and not wholly confirmed; None before the first and after the last.
+    /// The file that is built but not fully confirmed. `None` before the first file and after the last.
     current: Option<MadeFile>,
     /// Invariant: never behind the file before `current`, never beyond `current`.
     confirmed: Position,
@@ -169,7 +169,7 @@ impl<'a> Outgoing<'a> {
         Self { inner, header, files, current: None, confirmed: Position::default(), made: 0, bytes: 0 }
     }
 
-    /// Sends what the receiver does not have over one stream, and returns its vote once all is installed.
+    /// Sends the remaining data over one stream, and returns the receiver's vote after installation.
     async fn stream(&mut self, client: &mut Client) -> Result<Vote, Ended> {
         let (parts, requests) = mpsc::channel(CHUNKS_AHEAD);
         put(&parts, Part::Header(self.header.clone())).await?;
@@ -184,7 +184,7 @@ impl<'a> Outgoing<'a> {
                 if let Err(Ended::Refused(reason)) = sent {
                     return reason;
                 }
-                // A connection that was closed says why in its answers, and one that stalls is noticed there.
+                // The response stream reports why a connection closed, and detects stalls.
                 std::future::pending().await
             };
             tokio::select! {
@@ -195,31 +195,31 @@ impl<'a> Outgoing<'a> {
         }
         failpoint!("snapshot.send_end");
         match put(&parts, Part::End(SnapshotEnd { files: self.made })).await {
-            // As above: the snapshot may be installed by now.
+            // Read the responses even if the stream broke, because the snapshot may already be installed.
             Ok(()) | Err(Ended::Broken(_)) => {}
             Err(refused @ Ended::Refused(_)) => return Err(refused),
         }
         tokio::time::timeout(INSTALL_MAX, answers.installed()).await.map_err(stalled)?
     }
 
-    /// Takes in what the receiver has, or refuses to go on with what it has not got from here.
+    /// Adopts the receiver's position. Fails if its extent or position does not match this transfer.
     fn go_on(&mut self, ready: SnapshotReady) -> Result<(), Ended> {
         let extent = ExtentId(ready.extent_id);
         let have = ready.have.map_or_else(Position::default, Position::from);
         match std::mem::replace(&mut self.files, Files::Nowhere) {
             Files::Of(view) => self.files = Files::From(SnapshotSource::new(view, extent)?),
             Files::From(source) if source.extent() == extent => self.files = Files::From(source),
-            Files::From(_) | Files::Nowhere => return refuse("the receiver has let go of what was sent"),
+            Files::From(_) | Files::Nowhere => return refuse("the receiver discarded the partial snapshot"),
         }
         let end = self.current.as_ref().map_or(self.confirmed, end_of);
         if have < self.confirmed || have > end {
-            return refuse(&format!("the receiver has {have:?}, between {:?} and {end:?} was due", self.confirmed));
+            return refuse(&format!("the receiver is at {have:?}, expected between {:?} and {end:?}", self.confirmed));
         }
         self.confirmed = have;
         Ok(())
     }
 
-    /// The file to send next, made if it must be; None after the last.
+    /// Returns the file to send, building it if necessary, or `None` after the last.
     async fn unconfirmed(&mut self) -> Result<Option<MadeFile>, Ended> {
         if self.current.as_ref().is_none_or(|file| self.confirmed >= end_of(file)) {
             let Files::From(source) = &mut self.files else { return refuse("no receiver has answered") };
@@ -288,7 +288,7 @@ async fn send_file(
     }
 }
 
-/// What follows an offset, at most a chunk; nothing at the end. Blocking.
+/// Reads up to one chunk at `offset`. The result is empty at the end of the file. Blocking.
 fn read_chunk(source: &File, offset: u64) -> std::io::Result<Bytes> {
     let mut data = vec![0; CHUNK_BYTES];
     let mut filled = 0;
@@ -310,14 +310,14 @@ async fn put(parts: &mpsc::Sender<SendSnapshotRequest>, part: Part) -> Result<()
 }
 
 fn stalled(_: tokio::time::error::Elapsed) -> Ended {
-    Ended::Refused("no progress for too long".to_owned())
+    Ended::Refused("timed out without progress".to_owned())
 }
 
 fn refuse<T>(reason: &str) -> Result<T, Ended> {
     Err(Ended::Refused(reason.to_owned()))
 }
 
-/// What the receiver says, in the order it must.
+/// Reads the receiver's responses and checks their order.
 struct Answers {
     stream: Streaming<SendSnapshotResponse>,
 }
@@ -335,15 +335,15 @@ impl Answers {
         }
     }
 
-    /// Takes progress as it comes, until all of a file is confirmed.
+    /// Reads progress reports until `end` is confirmed.
     async fn confirm(&mut self, confirmed: &mut Position, end: Position) -> Result<(), Ended> {
         while *confirmed < end {
             match tokio::time::timeout(STALL_MAX, self.next()).await.map_err(stalled)?? {
                 Answer::Progress(progress) if Position::from(progress) <= end => {
                     *confirmed = Position::from(progress).max(*confirmed);
                 }
-                Answer::Progress(progress) => return refuse(&format!("{progress:?} is beyond what was sent")),
-                Answer::Installed(_) => return refuse("the receiver installed what was not sent to the end"),
+                Answer::Progress(progress) => return refuse(&format!("{progress:?} is beyond the data sent")),
+                Answer::Installed(_) => return refuse("the receiver installed an incomplete snapshot"),
                 Answer::Ready(_) => return refuse("the receiver named its extent twice"),
             }
         }

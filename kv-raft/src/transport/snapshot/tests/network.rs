@@ -155,7 +155,7 @@ async fn a_sender_whose_receiver_began_another_snapshot_gives_up_and_the_next_at
         another
     };
     let (sent, another) = meanwhile(from.send(), another).await;
-    assert!(sent.unwrap_err().contains("let go of what was sent"));
+    assert!(sent.unwrap_err().contains("discarded the partial snapshot"));
     assert_eq!(to.inner.metrics.snapshots_resumed.get(), 0);
     drop(another);
     let before = to.inner.metrics.snapshot_bytes_received.get();
