@@ -50,7 +50,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
 fn of_node(now: &mut Registry, node: &NodeShared) {
     let (requests, bytes) = node.admission.held();
     gauge(now, "kv_requests_in_flight", "Requests in flight on this node", requests);
-    gauge(now, "Total bytes of the requests in flight on this node", "Bytes of those requests", bytes);
+    gauge(now, "kv_request_in_flight_bytes", "Total bytes of the requests in flight on this node", bytes);
     let help = "Bytes of responses that clients have not read yet";
     gauge(now, "kv_unread_answer_bytes", help, node.admission.held_answers());
     gauge(now, "kv_read_only", "1 while the node is read-only", node.admission.read_only().is_some().into());
