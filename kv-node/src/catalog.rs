@@ -15,7 +15,7 @@ pub mod change;
 pub mod current;
 mod difference;
 pub mod view;
-pub mod newborn;
+pub mod split_children;
 pub mod access;
 pub mod policies;
 pub mod links;
@@ -26,6 +26,6 @@ pub mod records;
 
 pub use change::Change;
 pub use leaders::{LeaderRecord, Leaders};
-pub use newborn::Newborn;
 pub use records::{Record, RecordKey, Records};
+pub use split_children::SplitChild;
 pub use view::{CatalogView, ShardInfo};

@@ -38,26 +38,26 @@ use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
 /// Leader transfers at shutdown may take `shutdown_timeout` divided by this.
-const HAND_OVER_PART: u32 = 3;
+const LEADER_TRANSFER_DIVISOR: u32 = 3;
 
 /// A running node.
 pub struct Node {
     shared: Arc<NodeShared>,
     transport: Transport,
     /// Held until the last file is closed.
-    _folder: DataFolder,
-    controller: Owned,
-    background: Owned,
+    _directory: DataFolder,
+    controller: TaskGroup,
+    background: TaskGroup,
 }
 
 /// Tasks that are cancelled and awaited together.
 #[derive(Default)]
-struct Owned {
+struct TaskGroup {
     tasks: TaskTracker,
     cancel: CancellationToken,
 }
 
-impl Owned {
+impl TaskGroup {
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, run: impl FnOnce(CancellationToken) -> F) {
         self.tasks.spawn(run(self.cancel.clone()));
     }
@@ -107,7 +107,7 @@ impl Node {
     pub(crate) async fn hand_over(&self) {
         tracing::info!("stopping: transferring leadership");
         failpoint!("stop.hand_over");
-        self.shared.host.hand_over(self.shared.config.shutdown_timeout / HAND_OVER_PART).await;
+        self.shared.host.hand_over(self.shared.config.shutdown_timeout / LEADER_TRANSFER_DIVISOR).await;
     }
 
     /// Stops the controller, the replicas and the network, then flushes and closes the engines. Call after the last

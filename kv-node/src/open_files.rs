@@ -7,7 +7,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the Raft log, locks, snapshots in transit, compaction output and the runtime.
-const OWN: u64 = 128;
+const RESERVED: u64 = 128;
 
 /// A fraction of the descriptor limit, with an upper bound.
 struct Share {
@@ -49,7 +49,7 @@ impl OpenFiles {
     fn of(limit: u64) -> Self {
         let share = |Share { divisor, max }| (limit / divisor).clamp(1, max);
         let [tables, nodes, probes] = [TABLES, NODES, PROBES].map(share);
-        let clients = limit.saturating_sub(OWN + tables + nodes + probes).max(1);
+        let clients = limit.saturating_sub(RESERVED + tables + nodes + probes).max(1);
         let [tables, nodes, probes, clients] =
             [tables, nodes.div_ceil(2), probes, clients].map(|files| u32::try_from(files).unwrap_or(u32::MAX));
         Self { limit, tables, nodes, probes, clients }
@@ -84,7 +84,7 @@ mod tests {
     fn clients_get_what_the_node_itself_leaves() {
         for limit in [0, 64, 256, 1024, 4096, 20_000, 1 << 30, u64::MAX] {
             let OpenFiles { tables, nodes, probes, clients, .. } = OpenFiles::of(limit);
-            let all = OWN + [tables, 2 * nodes, probes, clients].map(u64::from).iter().sum::<u64>();
+            let all = RESERVED + [tables, 2 * nodes, probes, clients].map(u64::from).iter().sum::<u64>();
             assert!(limit < 256 || all <= limit, "{limit}: {all}");
             assert!([tables, nodes, probes, clients].iter().all(|share| *share > 0), "{limit}");
         }

@@ -1,7 +1,7 @@
 //! Panic handling: the panic hook, its metric, and the restart of background jobs.
 //!
-//! Invariants: every panic is logged. A contained panic is counted and fails its request or job. Any other panic aborts the process,
-//! and the next start replays the log.
+//! Invariants: every panic is logged. A contained panic is counted and fails its request or job. Any other panic aborts
+//! the process, and the next start replays the log.
 //!
 //! Not here: which panics are contained (kv-raft, panics).
 
@@ -78,15 +78,16 @@ fn is_backtrace_due() -> bool {
     is_due
 }
 
-/// The error of a request whose handler panicked. The handler may have proposed a write before, so the outcome is unknown.
+/// The error of a request whose handler panicked. The handler may have proposed a write before, so the outcome is
+/// unknown.
 pub(crate) fn error(panicked: Panicked) -> ServiceError {
     ServiceError::Internal { why: panicked.to_string(), outcome: Outcome::Unknown }
 }
 
 /// Runs a background job until it returns, and restarts it with exponential backoff if it panics.
 ///
-/// A job that reads the catalog may panic on every node and after every restart. The backoff keeps such a job cheap until an
-/// operator has corrected the record.
+/// A job that reads the catalog may panic on every node and after every restart. The backoff keeps such a job cheap
+/// until an operator has corrected the record.
 pub(crate) async fn supervise<S: Clone, F: Future<Output = ()>>(
     name: &'static str,
     state: S,

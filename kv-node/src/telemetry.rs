@@ -42,7 +42,7 @@ const QUIET_CONSENSUS: &str = "openraft=error,openraft::raft::raft_inner=off,ope
 /// Fragments of kv-raft's storage failure messages. After a failure, every shard and request in flight reports one.
 const STORAGE_FAILED: [&str; 2] = ["the log engine failed", "data engine failed"];
 /// The log targets that may report a storage failure.
-const TELL_OF_STORAGE: [&str; 2] = ["kv_node", "kv_node::run::full_disk"];
+const STORAGE_FAILURE_TARGETS: [&str; 2] = ["kv_node", "kv_node::run::full_disk"];
 
 /// Drops log lines that only repeat a storage failure.
 struct WithoutEchoes;
@@ -50,7 +50,7 @@ struct WithoutEchoes;
 impl<S: Subscriber> Layer<S> for WithoutEchoes {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let about = event.metadata();
-        if *about.level() > Level::WARN || TELL_OF_STORAGE.contains(&about.target()) {
+        if *about.level() > Level::WARN || STORAGE_FAILURE_TARGETS.contains(&about.target()) {
             return true;
         }
         let mut echo = Echo(false);
@@ -101,7 +101,8 @@ pub fn start(config: &Config) -> Result<(), TelemetryError> {
     set.map_err(|_| TelemetryError::AlreadySet)
 }
 
-/// Installs the node's panic hook: a panic is logged, and aborts the process unless a request or job [contains](kv_raft::panics) it.
+/// Installs the node's panic hook: a panic is logged, and aborts the process unless a request or job
+/// [contains](kv_raft::panics) it.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(crate::panics::hook));
 }

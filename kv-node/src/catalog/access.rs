@@ -13,7 +13,8 @@ use super::rights::{Rights, VERBS};
 /// Name of the built-in role that has all permissions.
 pub const ADMIN: &str = "admin";
 
-/// Set in the id of a subject that has its roles from an identity provider. The ids of the catalog's users count up from 1.
+/// Set in the id of a subject that has its roles from an identity provider. The ids of the catalog's users count up
+/// from 1.
 const EXTERNAL_ID_BIT: u64 = 1 << 63;
 
 /// A user together with its effective permissions.
@@ -113,7 +114,8 @@ impl Access {
         self.user(*self.by_name.get(name)?)
     }
 
-    /// How the audit log names a user. An external one is marked if it could be mistaken for the catalog's user of that name.
+    /// How the audit log names a user. An external one is marked if it could be mistaken for the catalog's user of that
+    /// name.
     #[must_use]
     pub fn audit_name(&self, name: &str, is_external: bool) -> String {
         if is_external && self.by_name.contains_key(name) {

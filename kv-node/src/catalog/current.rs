@@ -16,9 +16,9 @@ use kv_proto::pb::raft::v1::{CatalogDifference, FetchCatalogRequest, FetchCatalo
 use prost::Message as _;
 use tokio::sync::watch;
 
-use super::difference::{self, Changes, Encoded};
-use super::newborn::Newborn;
+use super::difference::{self, ChangeHistory, EncodedCatalog};
 use super::records::RecordKey;
+use super::split_children::SplitChild;
 use super::view::{CatalogView, ViewError};
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 use kv_raft::failpoint;
@@ -34,26 +34,26 @@ pub struct CurrentCatalog {
     /// Serializes the publication of new versions.
     publishing: tokio::sync::Mutex<()>,
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
-    showing: parking_lot::Mutex<Changes>,
+    history: parking_lot::Mutex<ChangeHistory>,
 }
 
 /// Why a catalog was not published.
 #[derive(Debug, thiserror::Error)]
-enum NotTaken {
+enum PublishError {
     #[error("this version is already known")]
     Known,
     #[error("the delta does not apply to this node's catalog")]
-    Misfit,
+    DeltaMismatch,
     #[error(transparent)]
     Unusable(#[from] ViewError),
     #[error(transparent)]
-    NotKept(#[from] IdentityError),
+    NotSaved(#[from] IdentityError),
     #[error(transparent)]
     Stopped(#[from] tokio::task::JoinError),
 }
 
 /// A newer catalog that has been written to the cache file.
-struct Kept {
+struct SavedCatalog {
     view: CatalogView,
     changed: Vec<RecordKey>,
     checksum: u32,
@@ -71,9 +71,9 @@ impl CurrentCatalog {
             None => (CatalogView::unknown(is_secured), 0),
         };
         let (version, _) = watch::channel(view.version());
-        let showing = parking_lot::Mutex::new(Changes::none(view.version(), checksum));
+        let history = parking_lot::Mutex::new(ChangeHistory::none(view.version(), checksum));
         let view = Arc::new(ArcSwap::from_pointee(view));
-        Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), showing })
+        Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), history })
     }
 
     /// Returns the shared pointer to the newest view.
@@ -96,17 +96,17 @@ impl CurrentCatalog {
 
     /// Records a node's current address, which the catalog may not have yet. The address is not persisted.
     pub fn found(&self, node: NodeId, address: &str) {
-        let _alone = self.showing.lock();
+        let _alone = self.history.lock();
         let Some(view) = self.view.load().with_moved(node, address) else { return };
         self.view.store(Arc::new(view));
         tracing::info!(%node, address, "found a node at a different address than the catalog lists");
     }
 
     /// Adds shards that local replicas have split off to the view, until the catalog lists them.
-    pub fn born(&self, newborn: Vec<Newborn>) {
+    pub fn add_split_children(&self, split_children: Vec<SplitChild>) {
         {
-            let _alone = self.showing.lock();
-            let Some(view) = self.view.load().with_newborn(newborn) else { return };
+            let _alone = self.history.lock();
+            let Some(view) = self.view.load().with_split_children(split_children) else { return };
             self.view.store(Arc::new(view));
         }
         // Wake the view's subscribers, although the version is unchanged.
@@ -117,7 +117,8 @@ impl CurrentCatalog {
     /// the changes are still known, and otherwise the full catalog.
     #[must_use]
     pub fn answer(&self, asked: &FetchCatalogRequest) -> FetchCatalogResponse {
-        let (changes, view) = (self.showing.lock(), self.load());
+        let changes = self.history.lock();
+        let view = self.load();
         if view.version() <= asked.have_version {
             return FetchCatalogResponse::default();
         }
@@ -129,41 +130,44 @@ impl CurrentCatalog {
 
     /// Publishes a catalog if it is newer. Returns whether it was published.
     pub async fn publish(&self, catalog: Catalog) -> bool {
-        self.take_in(catalog.version, |_| Some(Encoded::new(catalog))).await.is_ok()
+        self.publish_with(catalog.version, |_| Some(EncodedCatalog::new(catalog))).await.is_ok()
     }
 
     /// Applies a delta if it is newer. Returns false if the delta does not apply, and the full catalog is needed.
     pub async fn advance(&self, difference: CatalogDifference) -> bool {
         let version = difference.changed.as_ref().map_or(u64::MAX, |changed| changed.version);
-        let taken = self.take_in(version, |known| difference::apply(known, difference)).await;
-        !matches!(taken, Err(NotTaken::Misfit))
+        let taken = self.publish_with(version, |known| difference::apply(known, difference)).await;
+        !matches!(taken, Err(PublishError::DeltaMismatch))
     }
 
     /// Publishes the catalog that `make` derives from the current one, if `version` is newer.
-    async fn take_in<F>(&self, version: u64, make: F) -> Result<(), NotTaken>
+    async fn publish_with<F>(&self, version: u64, make: F) -> Result<(), PublishError>
     where
-        F: FnOnce(&Catalog) -> Option<Encoded> + Send + 'static,
+        F: FnOnce(&Catalog) -> Option<EncodedCatalog> + Send + 'static,
     {
         let _alone = self.publishing.lock().await;
-        let (known, file) = (self.load(), self.file.clone());
+        let known = self.load();
+        let file = self.file.clone();
         if version <= known.version() {
-            return Err(NotTaken::Known);
+            return Err(PublishError::Known);
         }
         // Encoding and indexing block too: their cost grows with the number of shards.
-        let kept = kv_raft::blocking::spawn_blocking(move || {
-            let newer = make(known.catalog()).ok_or(NotTaken::Misfit)?;
-            keep(&file, known.catalog(), newer)
+        let saved = kv_raft::blocking::spawn_blocking(move || {
+            let newer = make(known.catalog()).ok_or(PublishError::DeltaMismatch)?;
+            save(&file, known.catalog(), newer)
         });
-        let kept = kept.await.map_err(NotTaken::from).and_then(|kept| kept);
-        let Kept { view, changed, checksum } = kept.inspect_err(|error| match error {
-            NotTaken::Known | NotTaken::Misfit => tracing::debug!(version, %error, "ignored a catalog update"),
-            NotTaken::Unusable(_) => tracing::error!(%error, "a newer catalog cannot be used"),
-            NotTaken::NotKept(_) | NotTaken::Stopped(_) => {
+        let saved = saved.await.map_err(PublishError::from).and_then(|saved| saved);
+        let SavedCatalog { view, changed, checksum } = saved.inspect_err(|error| match error {
+            PublishError::Known | PublishError::DeltaMismatch => {
+                tracing::debug!(version, %error, "ignored a catalog update")
+            }
+            PublishError::Unusable(_) => tracing::error!(%error, "a newer catalog cannot be used"),
+            PublishError::NotSaved(_) | PublishError::Stopped(_) => {
                 tracing::warn!(%error, "cannot save a newer catalog; this node keeps its current version");
             }
         })?;
         {
-            let mut changes = self.showing.lock();
+            let mut changes = self.history.lock();
             changes.note(version, changed, checksum);
             self.view.store(Arc::new(view.following(&self.view.load())));
         }
@@ -174,14 +178,14 @@ impl CurrentCatalog {
 }
 
 /// Writes a newer catalog to the file. Blocking.
-fn keep(file: &Path, known: &Catalog, newer: Encoded) -> Result<Kept, NotTaken> {
-    let Encoded { catalog, bytes, checksum } = newer;
+fn save(file: &Path, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
+    let EncodedCatalog { catalog, bytes, checksum } = newer;
     let changed = difference::compare(known, &catalog);
     let view = CatalogView::new(catalog)?;
     failpoint!("catalog.write");
     write_atomically(file, &[&checksum.to_le_bytes(), bytes.as_slice()].concat())?;
     failpoint!("catalog.written");
-    Ok(Kept { view, changed, checksum })
+    Ok(SavedCatalog { view, changed, checksum })
 }
 
 fn decode(bytes: &[u8]) -> Result<(CatalogView, u32), String> {

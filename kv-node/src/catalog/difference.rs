@@ -17,14 +17,14 @@ use super::records::RecordKey;
 const CHANGES_MAX: usize = 4096;
 
 /// A catalog with its encoding, which is used to store and compare it.
-pub(super) struct Encoded {
+pub(super) struct EncodedCatalog {
     pub(super) catalog: Catalog,
     pub(super) bytes: Vec<u8>,
     /// CRC32C of the bytes.
     pub(super) checksum: u32,
 }
 
-impl Encoded {
+impl EncodedCatalog {
     pub(super) fn new(catalog: Catalog) -> Self {
         let bytes = catalog.encode_to_vec();
         Self { checksum: crc32c::crc32c(&bytes), catalog, bytes }
@@ -32,7 +32,7 @@ impl Encoded {
 }
 
 /// The keys of recently changed records, and the checksum of the resulting catalog.
-pub(super) struct Changes {
+pub(super) struct ChangeHistory {
     /// All changes after this version are listed.
     since: u64,
     /// Oldest first, each with the version at which this node saw the change, which may be later than its commit.
@@ -40,7 +40,7 @@ pub(super) struct Changes {
     checksum: u32,
 }
 
-impl Changes {
+impl ChangeHistory {
     /// Starts an empty history at this version.
     pub(super) fn none(version: u64, checksum: u32) -> Self {
         Self { since: version, changed: VecDeque::new(), checksum }
@@ -86,13 +86,14 @@ impl Changes {
 }
 
 /// Applies a delta. Returns `None` if `base` is too old or the result has the wrong checksum.
-pub(super) fn apply(base: &Catalog, difference: CatalogDifference) -> Option<Encoded> {
+pub(super) fn apply(base: &Catalog, difference: CatalogDifference) -> Option<EncodedCatalog> {
     let CatalogDifference { since_version, changed, removed, checksum } = difference;
-    let (changed, removed) = (changed?, removed.iter().filter_map(RecordKey::decode).collect());
+    let changed = changed?;
+    let removed = removed.iter().filter_map(RecordKey::decode).collect();
     if base.version < since_version {
         return None;
     }
-    let newest = Encoded::new(Catalog {
+    let newest = EncodedCatalog::new(Catalog {
         nodes: merge(&base.nodes, changed.nodes, &removed),
         keyspaces: merge(&base.keyspaces, changed.keyspaces, &removed),
         shards: merge(&base.shards, changed.shards, &removed),
@@ -215,10 +216,10 @@ mod tests {
         ) {
             (1..).zip(&mut catalogs).for_each(|(version, (catalog, _))| catalog.version = version);
             let (first, newest) = (&catalogs[0].0, &catalogs[catalogs.len() - 1].0);
-            let (mut changes, mut known) = (Changes::none(first.version, 0), first);
+            let (mut changes, mut known) = (ChangeHistory::none(first.version, 0), first);
             for (catalog, is_seen) in &catalogs[1..] {
                 if *is_seen || catalog == newest {
-                    changes.note(catalog.version, compare(known, catalog), Encoded::new(catalog.clone()).checksum);
+                    changes.note(catalog.version, compare(known, catalog), EncodedCatalog::new(catalog.clone()).checksum);
                     known = catalog;
                 }
             }
@@ -236,8 +237,8 @@ mod tests {
         fn a_difference_makes_the_right_catalog_of_any_other_or_none(
             [before, newest, mut other] in [any_catalog(), any_catalog(), any_catalog()],
         ) {
-            let mut changes = Changes::none(0, 0);
-            changes.note(1, compare(&before, &newest), Encoded::new(newest.clone()).checksum);
+            let mut changes = ChangeHistory::none(0, 0);
+            changes.note(1, compare(&before, &newest), EncodedCatalog::new(newest.clone()).checksum);
             let difference = changes.since(0, &newest).unwrap();
             if let Some(made) = apply(&other, difference.clone()) {
                 prop_assert_eq!(&made.catalog, &newest);
@@ -249,7 +250,7 @@ mod tests {
 
     #[test]
     fn what_is_forgotten_is_not_told_in_part() {
-        let mut changes = Changes::none(1, 0);
+        let mut changes = ChangeHistory::none(1, 0);
         let shards = |count: usize| (1..).map(RecordKey::Shard).take(count).collect::<Vec<_>>();
         changes.note(2, shards(2), 0);
         changes.note(3, shards(CHANGES_MAX - 1), 0);

@@ -51,7 +51,7 @@ fn cluster(records: &Records) -> Result<Cluster, ServiceError> {
 
 /// Returns the cluster record if the feature level is at least `level`. Below it, older nodes would drop the new fields
 /// from records that they rewrite.
-fn needs(records: &Records, level: u32, what: &str) -> Result<Cluster, ServiceError> {
+fn require_level(records: &Records, level: u32, what: &str) -> Result<Cluster, ServiceError> {
     let cluster = cluster(records)?;
     let (found, _) = levels::of_cluster(&cluster);
     if found < level {

@@ -24,7 +24,8 @@ pub fn is_enabled(records: &Records) -> bool {
 
 /// Invalidates all positions of the keyspace.
 ///
-/// The generation is a time rather than a count, because a recovered catalog may assign a keyspace ID for a second time.
+/// The generation is a time rather than a count, because a recovered catalog may assign a keyspace ID for a second
+/// time.
 pub fn start_generation(keyspace: &mut Keyspace, now_ms: u64) {
     let lineage = keyspace.lineage.get_or_insert_default();
     lineage.generation = now_ms.max(lineage.generation.saturating_add(1));

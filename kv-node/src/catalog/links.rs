@@ -49,16 +49,16 @@ fn ended() -> String {
 
 /// Returns why the link refuses a write with this link number.
 fn refusal(link: &KeyspaceLink, number: u64) -> Option<String> {
-    let place = place(link);
+    let other_cluster = other_cluster(link);
     match link.role() {
         LinkRole::Follows | LinkRole::Merges if number == link.number => None,
         LinkRole::Unspecified | LinkRole::TookOver | LinkRole::Merges if number == 0 => None,
         LinkRole::Follows if number == 0 => Some(format!(
-            "it is a standby of {place}: write there, or make this cluster the primary (`kvctl replicate \
+            "it is a standby of {other_cluster}: write there, or make this cluster the primary (`kvctl replicate \
              switchover` or `promote`)"
         )),
         LinkRole::HandedOver => Some(format!(
-            "{place} has taken over: write there (`kvctl replicate promote` reverts the switchover if that \
+            "{other_cluster} has taken over: write there (`kvctl replicate promote` reverts the switchover if that \
              cluster has accepted no writes)"
         )),
         LinkRole::Unspecified | LinkRole::TookOver | LinkRole::Merges | LinkRole::Follows => Some(ended()),
@@ -66,13 +66,13 @@ fn refusal(link: &KeyspaceLink, number: u64) -> Option<String> {
 }
 
 /// Describes the other cluster for messages.
-fn place(link: &KeyspaceLink) -> String {
+fn other_cluster(link: &KeyspaceLink) -> String {
     let KeyspaceLink { cluster_id, address, .. } = link;
     if address.is_empty() { format!("cluster {cluster_id}") } else { format!("cluster {cluster_id} at {address}") }
 }
 
 /// Returns the keyspace's link after a request to change it; `None` if the keyspace is then unlinked.
-pub fn tie(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceLink>, ServiceError> {
+pub fn update_link(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceLink>, ServiceError> {
     let known = keyspace.link.clone().unwrap_or_default();
     let role = LinkRole::try_from(asked.role).map_err(|_| ServiceError::invalid("link.role", "is not known"))?;
     if role == LinkRole::Unspecified && keyspace.link.is_none() {
@@ -93,7 +93,7 @@ pub fn tie(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceL
         let why = format!(
             "keyspace {:?} is a standby of {}: end the replication with `kvctl replicate promote`",
             keyspace.name,
-            place(&known)
+            other_cluster(&known)
         );
         return Err(ServiceError::Refused { why, force: String::new() });
     }
@@ -148,7 +148,7 @@ mod tests {
             ..KeyspaceLink::default()
         };
         let tied = |known: &Keyspace, role, cluster| {
-            tie(known, &asked(role, cluster)).map(|link| link.map(|link| link.number))
+            update_link(known, &asked(role, cluster)).map(|link| link.map(|link| link.number))
         };
         let following = keyspace(LinkRole::Follows, 5);
         assert_eq!(tied(&following, LinkRole::Merges, "there"), Ok(Some(5)));
@@ -170,7 +170,7 @@ mod tests {
         let tied = |known: &Keyspace, role: LinkRole, number| {
             let asked =
                 KeyspaceLink { role: role.into(), cluster_id: "there".into(), number, ..KeyspaceLink::default() };
-            tie(known, &asked).map(|link| link.map(|link| link.number)).ok()
+            update_link(known, &asked).map(|link| link.map(|link| link.number)).ok()
         };
         let handed_over = keyspace(LinkRole::HandedOver, 5);
         assert_eq!(tied(&handed_over, LinkRole::HandedOver, 0), Some(Some(8)), "by another switch");

@@ -36,7 +36,7 @@ pub struct Load {
 
 /// The counts of every node that accepts replicas, including empty nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loads {
+pub struct PlacementCounts {
     nodes: BTreeMap<u64, Load>,
     /// Nodes that accept no replicas now but are expected back soon.
     away: BTreeSet<u64>,
@@ -47,7 +47,7 @@ pub struct Loads {
 
 /// The placement of a new shard's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Spread {
+pub struct ShardPlacement {
     /// Node ids, ascending; the replica on the first has id 1, and so on.
     pub nodes: Vec<u64>,
     /// The node of the preferred leader; one of `nodes`.
@@ -74,7 +74,7 @@ impl Load {
     }
 }
 
-impl Loads {
+impl PlacementCounts {
     /// Counts the replicas and preferred leaders of each active node.
     #[must_use]
     pub fn of(records: &Records) -> Self {
@@ -128,7 +128,8 @@ impl Loads {
     pub fn least(&self, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
         let free = self.nodes.iter().filter(|(node, _)| !beside.contains(node) && !excluded.contains(node));
         let rank = |node: &u64, load: &Load| {
-            let (crowd, is_away) = (self.zones.crowd(*node, beside), self.away.contains(node));
+            let crowd = self.zones.crowd(*node, beside);
+            let is_away = self.away.contains(node);
             (crowd, is_away, load.replicas_with(1), load.leaders_with(1), *node)
         };
         let best = free.min_by_key(|(node, load)| rank(node, load)).map(|(node, _)| *node);
@@ -167,7 +168,7 @@ impl Loads {
     }
 
     /// Places one new shard and counts it; None if there are fewer nodes than replicas.
-    pub fn place(&mut self, replicas: usize) -> Option<Spread> {
+    pub fn place(&mut self, replicas: usize) -> Option<ShardPlacement> {
         let mut chosen = BTreeSet::new();
         for _ in 0..replicas {
             chosen.insert(self.least(&chosen, &BTreeSet::new())?);
@@ -178,7 +179,7 @@ impl Loads {
             self.add_replica(*node);
         }
         self.move_leader(0, leader);
-        Some(Spread { nodes: chosen.into_iter().collect(), leader })
+        Some(ShardPlacement { nodes: chosen.into_iter().collect(), leader })
     }
 }
 
@@ -193,7 +194,7 @@ pub fn is_for_leaders(records: &Records, shard: &Shard, node: u64) -> bool {
 /// preferred leaders.
 #[must_use]
 pub fn preferred_among(records: &Records, shard: &Shard) -> u64 {
-    let loads = Loads::of(records);
+    let loads = PlacementCounts::of(records);
     let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
     let rank = |replica: &Replica| {
         let node = replica.node_id;
@@ -211,13 +212,13 @@ mod tests {
     use super::super::records::Record;
     use super::*;
 
-    fn loads(nodes: u64) -> Loads {
+    fn loads(nodes: u64) -> PlacementCounts {
         let mut records = Records::default();
         for node_id in 1..=nodes {
             let node = Node { node_id, state: NodeState::Active.into(), ..Default::default() };
             records.insert(Record::Node(node), Timestamp(1));
         }
-        Loads::of(&records)
+        PlacementCounts::of(&records)
     }
 
     #[test]
@@ -239,14 +240,14 @@ mod tests {
         }
     }
 
-    fn zoned(zones: &[&str], weights: &[u32]) -> Loads {
+    fn zoned(zones: &[&str], weights: &[u32]) -> PlacementCounts {
         let mut records = Records::default();
         for ((node_id, zone), weight) in (1..).zip(zones).zip(weights) {
             let zone = (*zone).to_owned();
             let node = Node { node_id, zone, weight: *weight, state: NodeState::Active.into(), ..Default::default() };
             records.insert(Record::Node(node), Timestamp(1));
         }
-        Loads::of(&records)
+        PlacementCounts::of(&records)
     }
 
     #[test]

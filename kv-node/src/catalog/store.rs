@@ -21,7 +21,7 @@ use super::change::Change;
 use super::records::{Record, RecordKey, Records};
 
 /// Retry hint for clients: about the duration of an election.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Why the catalog cannot be read or changed through this replica.
 #[derive(Debug, thiserror::Error)]
@@ -46,9 +46,9 @@ impl StoreError {
     pub fn into_service(self) -> ServiceError {
         let shard = SYSTEM_SHARD;
         match self {
-            Self::NotLeader(_) => ServiceError::NoLeader { shard, retry_after: RETRY },
-            Self::OutcomeUnknown => ServiceError::OutcomeUnknown { shard, retry_after: RETRY },
-            Self::Changed => ServiceError::Overloaded { queue: "the catalog".into(), retry_after: RETRY },
+            Self::NotLeader(_) => ServiceError::NoLeader { shard, retry_after: RETRY_AFTER },
+            Self::OutcomeUnknown => ServiceError::OutcomeUnknown { shard, retry_after: RETRY_AFTER },
+            Self::Changed => ServiceError::Overloaded { queue: "the catalog".into(), retry_after: RETRY_AFTER },
             Self::Refused(why) => ServiceError::Internal { why, outcome: Outcome::NotApplied },
         }
     }

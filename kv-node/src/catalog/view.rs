@@ -22,9 +22,9 @@ use kv_proto::pb::v1::{RouteReplica, ShardRoute};
 use super::access::Access;
 use super::leaders::Leaders;
 use super::links::Links;
-use super::newborn::{self, Newborn};
 use super::policies::Policies;
 use super::records::runs;
+use super::split_children::{self, SplitChild};
 
 /// A shard descriptor with its range decoded.
 #[derive(Clone, Debug, PartialEq)]
@@ -90,14 +90,14 @@ pub struct CatalogView {
     policies: Policies,
     links: Links,
     /// Nodes that were found at another address than the catalog lists.
-    moved: BTreeMap<NodeId, Moved>,
+    moved: BTreeMap<NodeId, AddressOverride>,
     /// Shards from local splits that the catalog does not list yet.
-    newborn: Vec<Newborn>,
+    split_children: Vec<SplitChild>,
 }
 
 /// An address that a node reported and that differs from the catalog's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Moved {
+struct AddressOverride {
     /// The catalog's address at that time. Any other address in the catalog is newer and ends the override.
     from: String,
     to: String,
@@ -128,32 +128,33 @@ impl CatalogView {
     #[must_use]
     pub fn following(mut self, before: &Self) -> Self {
         self.moved.clone_from(&before.moved);
-        let (catalog, moved) = (&self.catalog, &mut self.moved);
+        let catalog = &self.catalog;
+        let moved = &mut self.moved;
         moved.retain(|id, moved| catalog.nodes.iter().any(|node| node.node_id == id.0 && node.address == moved.from));
-        self.take_in(before.newborn.clone());
+        self.add_split_children(before.split_children.clone());
         self
     }
 
-    fn take_in(&mut self, newborn: Vec<Newborn>) {
-        if !newborn.is_empty() {
-            self.newborn.extend(newborn);
-            newborn::show(&mut self.newborn, &mut self.shards);
+    fn add_split_children(&mut self, split_children: Vec<SplitChild>) {
+        if !split_children.is_empty() {
+            self.split_children.extend(split_children);
+            split_children::show(&mut self.split_children, &mut self.shards);
             self.by_start = by_start(&self.shards);
         }
     }
 
     /// Returns a copy that includes shards from local splits; `None` if nothing changes.
     #[must_use]
-    pub fn with_newborn(&self, mut newborn: Vec<Newborn>) -> Option<Self> {
-        newborn.retain(|newborn| !self.shards.contains_key(&newborn.shard));
-        if newborn.is_empty() {
+    pub fn with_split_children(&self, mut split_children: Vec<SplitChild>) -> Option<Self> {
+        split_children.retain(|child| !self.shards.contains_key(&child.shard));
+        if split_children.is_empty() {
             return None;
         }
         let mut view = self.clone();
         // A child may have been split again, so apply the splits in order.
-        newborn.sort_by_key(|newborn| newborn.range_epoch);
-        view.take_in(newborn);
-        (view.newborn != self.newborn).then_some(view)
+        split_children.sort_by_key(|child| child.range_epoch);
+        view.add_split_children(split_children);
+        (view.split_children != self.split_children).then_some(view)
     }
 
     /// Returns a copy in which a member has this address; `None` if nothing changes.
@@ -164,7 +165,7 @@ impl CatalogView {
         if from == to {
             view.moved.remove(&id);
         } else {
-            view.moved.insert(id, Moved { from: from.clone(), to: to.to_owned() });
+            view.moved.insert(id, AddressOverride { from: from.clone(), to: to.to_owned() });
         }
         Some(view)
     }
@@ -247,9 +248,9 @@ impl CatalogView {
     /// which both exist before a view lists them.
     #[must_use]
     pub fn is_gone(&self, id: ShardId) -> bool {
-        let is_being_born = |action: &Action| action.new_shard_id == id.0 && runs(action);
+        let is_being_split_off = |action: &Action| action.new_shard_id == id.0 && runs(action);
         let is_known = id != SYSTEM_SHARD && id.0 < self.catalog().next_shard_id && self.shard(id).is_none();
-        is_known && !self.catalog().actions.iter().any(is_being_born)
+        is_known && !self.catalog().actions.iter().any(is_being_split_off)
     }
 
     /// The shard that holds an encoded key.

@@ -68,7 +68,7 @@ pub fn name(node: &Node) -> String {
 /// departing node is allowed: the node may be the last of its zone.
 pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Result<(), ServiceError> {
     let is_active = |id| records.nodes.get(&id).filter(|node| node.state() == NodeState::Active);
-    let (Some(leaves), Some(takes)) = (is_active(from), is_active(to)) else { return Ok(()) };
+    let (Some(source), Some(target)) = (is_active(from), is_active(to)) else { return Ok(()) };
     if !Zones::of(records).would_crowd(shard, from, to) {
         return Ok(());
     }
@@ -76,15 +76,15 @@ pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Resul
         "shard {} has another replica in {}, and node {from} holds its only one in {}: choose a node in that \
          zone, or in a zone without a replica",
         shard.shard_id,
-        name(takes),
-        name(leaves)
+        name(target),
+        name(source)
     );
     Err(ServiceError::Refused { why, force: String::new() })
 }
 
 /// Returns why a zone name is invalid, if it is.
 #[must_use]
-pub fn fault(zone: &str) -> Option<String> {
+pub fn name_error(zone: &str) -> Option<String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     let is_sound = zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(allowed);
     (!is_sound).then(|| format!("must be at most {ZONE_BYTES_MAX} characters from a-z, A-Z, 0-9, '-', '_' and '.'"))

@@ -16,17 +16,17 @@ pub mod plan;
 pub mod outlook;
 mod balance;
 mod repair;
-mod grown;
+mod resize;
 mod recovered;
 pub mod actions;
-mod burden;
+mod load;
 pub mod merge;
 pub mod split;
-mod picture;
+mod cluster_state;
 mod levels;
 pub mod step;
 pub mod observed;
-pub mod silence;
+pub mod downtime;
 mod transfers;
 
 #[cfg(test)]

@@ -20,18 +20,18 @@ use crate::catalog::{CatalogView, Change, Leaders, Records};
 use crate::cluster::host::Host;
 
 /// Maximum attempts per edit. More conflicts than this indicate a bug rather than a busy catalog.
-const TRIES: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 
 /// Delay between attempts to reach the leader.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Where shard 1's leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum LeaderLocation {
     /// On this node.
-    Here,
+    Local,
     /// On another node.
-    There(NodeId),
+    Remote(NodeId),
 }
 
 /// Why a change was not made here.
@@ -85,43 +85,43 @@ impl Editor {
         view: &ArcSwap<CatalogView>,
         Limits { may_go_on, until, is_dry }: Limits,
         decide: impl Fn(&Records) -> Result<(Change, T), ServiceError>,
-        send_on: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), SentOn>>,
+        forward: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), SentOn>>,
     ) -> Result<(T, u64), ServiceError> {
         loop {
-            let error = match self.look(&view.load()) {
+            let error = match self.locate_leader(&view.load()) {
                 None => no_leader(),
-                Some(Place::Here) => match self.edit(&decide, is_dry).await {
+                Some(LeaderLocation::Local) => match self.edit(&decide, is_dry).await {
                     Ok(made) => return Ok(made),
                     Err(EditError::Service(error)) => return Err(error),
                     Err(EditError::NotLeader) => no_leader(),
                 },
                 // The forwarding node retries, possibly at another node.
-                Some(Place::There(_)) if !may_go_on => return Err(no_leader()),
-                Some(Place::There(leader)) => match send_on(leader).await {
+                Some(LeaderLocation::Remote(_)) if !may_go_on => return Err(no_leader()),
+                Some(LeaderLocation::Remote(leader)) => match forward(leader).await {
                     Ok(made) => return Ok(made),
                     Err(SentOn::Failed(error)) => return Err(error),
                     Err(SentOn::NotMade(error)) => error,
                 },
             };
-            if Instant::now() + PAUSE > until {
+            if Instant::now() + RETRY_BACKOFF > until {
                 return Err(error);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
     /// Locates the leader of shard 1; `None` if it is unknown.
-    fn look(&self, view: &CatalogView) -> Option<Place> {
+    fn locate_leader(&self, view: &CatalogView) -> Option<LeaderLocation> {
         if let Some(replica) = self.host.replica(SYSTEM_SHARD) {
             if replica.is_leader() {
-                return Some(Place::Here);
+                return Some(LeaderLocation::Local);
             }
-            return replica.leader().map(|leader| Place::There(leader.node));
+            return replica.leader().map(|leader| LeaderLocation::Remote(leader.node));
         }
         let known = self.leaders.leader(SYSTEM_SHARD).map(|leader| leader.node);
         // Any node with a replica of the shard knows its leader better than this node does.
         let holder = || view.shard(SYSTEM_SHARD).and_then(|info| info.nodes().next());
-        known.or_else(holder).map(Place::There)
+        known.or_else(holder).map(LeaderLocation::Remote)
     }
 
     /// Removes an unreachable leader from the cache.
@@ -136,7 +136,7 @@ impl Editor {
         is_dry: bool,
     ) -> Result<(T, u64), EditError> {
         let service = |error: StoreError| EditError::Service(error.into_service());
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let replica = self.host.replica(SYSTEM_SHARD).filter(|replica| replica.is_leader());
             let replica = replica.ok_or(EditError::NotLeader)?;
             let records = match store::read(&replica).await {
@@ -163,5 +163,5 @@ impl Editor {
 }
 
 fn no_leader() -> ServiceError {
-    ServiceError::NoLeader { shard: SYSTEM_SHARD, retry_after: PAUSE }
+    ServiceError::NoLeader { shard: SYSTEM_SHARD, retry_after: RETRY_BACKOFF }
 }

@@ -31,22 +31,22 @@ use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use crate::catalog::current::CurrentCatalog;
-use crate::catalog::{CatalogView, LeaderRecord, Leaders, Newborn};
-use clocks::Verdict;
-use leading::Refusals;
+use crate::catalog::{CatalogView, LeaderRecord, Leaders, SplitChild};
+use clocks::ClockVerdict;
+use leading::LeadershipBlockers;
 use reconcile::{HostStep, initial_voters, plan};
 
 /// Replicas created, destroyed or stopped at once: more than this only queue at the disk.
-const AT_ONCE: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 
 /// Replicas reopened at once: each holds up to 64 entries of its log in memory while it applies them again.
 const REOPENED_AT_ONCE: usize = 4;
 
 /// Delay before a failed reconciliation is retried.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONCILE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Timeout of one leader transfer at shutdown.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The replicas of this node.
 pub struct Host {
@@ -57,7 +57,7 @@ pub struct Host {
     /// Replicas that are being destroyed. A failed destruction is retried.
     half_destroyed: Mutex<BTreeMap<ShardId, Arc<Replica>>>,
     /// Why this node must not lead. Locked while replicas are updated, so that they see updates in order.
-    refusals: Mutex<Refusals>,
+    refusals: Mutex<LeadershipBlockers>,
     has_shard_ahead: AtomicBool,
     stopping: AtomicBool,
     reconciling: tokio::sync::Mutex<()>,
@@ -67,8 +67,10 @@ impl Host {
     /// Creates a host without replicas.
     #[must_use]
     pub fn new(node: NodeId, context: RaftContext, leaders: Arc<Leaders>) -> Self {
-        let (replicas, refusals) = (RwLock::default(), Mutex::default());
-        let (stopping, reconciling) = (AtomicBool::new(false), tokio::sync::Mutex::default());
+        let replicas = RwLock::default();
+        let refusals = Mutex::default();
+        let stopping = AtomicBool::new(false);
+        let reconciling = tokio::sync::Mutex::default();
         let half_destroyed = Mutex::default();
         let has_shard_ahead = AtomicBool::new(false);
         Self { node, context, leaders, replicas, half_destroyed, refusals, has_shard_ahead, stopping, reconciling }
@@ -122,13 +124,15 @@ impl Host {
     }
 
     /// Starts the replicas that local splits create and adds their shards to the node's view, until cancelled.
-    pub async fn follow_births(&self, current: &CurrentCatalog, cancel: &CancellationToken) {
+    pub async fn follow_splits(&self, current: &CurrentCatalog, cancel: &CancellationToken) {
         let mut ranges = self.context.data().watch_ranges();
         loop {
             ranges.mark_unchanged();
-            let born = self.stored().filter(|record| record.birth.is_some());
-            for record in born.collect::<Vec<_>>() {
-                let (shard, birth, view) = (record.shard, record.birth, current.load());
+            let children = self.stored().filter(|record| record.birth.is_some());
+            for record in children.collect::<Vec<_>>() {
+                let shard = record.shard;
+                let birth = record.birth;
+                let view = current.load();
                 // Requests that arrive before the first election are routed to the designated leader and wait there.
                 let named = birth.and_then(|birth| {
                     let replicas = &view.shard(birth.parent)?.descriptor.replicas;
@@ -141,7 +145,7 @@ impl Host {
                     tracing::error!(%shard, %error, "cannot start the replica of a shard that was split off");
                 }
             }
-            self.tell_births(current);
+            self.publish_split_children(current);
             if !matches!(cancel.run_until_cancelled(ranges.changed()).await, Some(Ok(()))) {
                 return;
             }
@@ -149,12 +153,12 @@ impl Host {
     }
 
     /// Adds shards from local splits to the node's view, unless the catalog lists them.
-    pub fn tell_births(&self, current: &CurrentCatalog) {
-        let newborn = self.context.data().replicas().into_iter().filter_map(|record| {
+    pub fn publish_split_children(&self, current: &CurrentCatalog) {
+        let children = self.context.data().replicas().into_iter().filter_map(|record| {
             let Birth { parent, range_epoch, .. } = record.birth?;
-            Some(Newborn { shard: record.shard, parent, start: record.range.start().clone(), range_epoch })
+            Some(SplitChild { shard: record.shard, parent, start: record.range.start().clone(), range_epoch })
         });
-        current.born(newborn.collect());
+        current.add_split_children(children.collect());
     }
 
     /// Starts a replica, created or reopened.
@@ -175,7 +179,7 @@ impl Host {
                 return true;
             }
             // Finish all steps even if one fails, so that no destruction is interrupted.
-            let done = stream::iter(steps).map(|step| self.take(step)).buffer_unordered(AT_ONCE);
+            let done = stream::iter(steps).map(|step| self.take(step)).buffer_unordered(CONCURRENCY_MAX);
             if done.collect::<Vec<bool>>().await.contains(&false) {
                 return false;
             }
@@ -244,7 +248,7 @@ impl Host {
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(RETRY), if !done => {}
+                () = tokio::time::sleep(RECONCILE_BACKOFF), if !done => {}
                 changed = version.changed() => if changed.is_err() { return },
                 // A replica whose range overlapped another's may be possible to create now.
                 changed = ranges.changed() => if changed.is_err() { return },
@@ -262,11 +266,12 @@ impl Host {
     }
 
     /// Sets whether the node's clock allows it to lead.
-    pub fn set_clock(&self, verdict: Verdict) {
+    pub fn set_clock(&self, verdict: ClockVerdict) {
         self.refuse(|refusals| refusals.clock = verdict);
     }
 
-    /// Whether the timestamps of a data shard on this node were far ahead of the node's time at the last clock comparison.
+    /// Whether the timestamps of a data shard on this node were far ahead of the node's time at the last clock
+    /// comparison.
     #[must_use]
     pub fn has_shard_ahead(&self) -> bool {
         self.has_shard_ahead.load(Ordering::Relaxed)
@@ -283,9 +288,10 @@ impl Host {
         self.refuse(|refusals| refusals.disk = refusal);
     }
 
-    fn refuse(&self, set: impl FnOnce(&mut Refusals)) {
+    fn refuse(&self, set: impl FnOnce(&mut LeadershipBlockers)) {
         let mut refusals = self.refusals.lock();
-        let (before, was_trusted) = (refusals.reason(), refusals.clock == Verdict::Trusted);
+        let before = refusals.reason();
+        let was_trusted = refusals.clock == ClockVerdict::Trusted;
         set(&mut refusals);
         match (before, refusals.reason()) {
             (None, Some(why)) => tracing::warn!(why, "this node refuses to lead"),
@@ -299,12 +305,12 @@ impl Host {
     }
 
     /// Updates whether a replica may lead.
-    fn review(&self, refusals: &Refusals, replica: &Replica) {
+    fn review(&self, refusals: &LeadershipBlockers, replica: &Replica) {
         let voters = || replica.standing().voters.into_iter().map(|(_, node)| node);
         // A replica that has just started may not report any voter yet.
         let is_alone = || voters().eq([self.node]);
-        let has_heir = || voters().any(|node| node != self.node && self.context.transport().has_room(node));
-        replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_heir));
+        let has_successor = || voters().any(|node| node != self.node && self.context.transport().has_room(node));
+        replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_successor));
     }
 
     /// Transfers away the leadership of every shard that has a successor, waiting at most `within`. The node then
@@ -314,7 +320,7 @@ impl Host {
         let led = self.replicas().into_iter().filter(|replica| replica.is_leader()).collect();
         let left = left_after(within, led, |replica: Arc<Replica>| async move {
             let Some(successor) = replica.best_successor() else { return };
-            let result = tokio::time::timeout(HAND_OVER, replica.transfer_leader(successor)).await;
+            let result = tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, replica.transfer_leader(successor)).await;
             let error = match result {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
@@ -336,7 +342,7 @@ impl Host {
         let _alone = self.reconciling.lock().await;
         let replicas = std::mem::take(&mut *self.replicas.write());
         stream::iter(replicas.into_values())
-            .for_each_concurrent(AT_ONCE, |replica| async move { replica.stop().await })
+            .for_each_concurrent(CONCURRENCY_MAX, |replica| async move { replica.stop().await })
             .await;
     }
 }
@@ -348,10 +354,11 @@ fn spec(view: &CatalogView, record: ReplicaRecord) -> ReplicaSpec {
     ReplicaSpec { shard, replica, range, range_epoch, retention, initialize }
 }
 
-/// Runs `act` on each item, [`AT_ONCE`] at a time, for at most `within`. Returns the number of unfinished items.
+/// Runs `act` on each item, [`CONCURRENCY_MAX`] at a time, for at most `within`. Returns the number of unfinished
+/// items.
 async fn left_after<T, F: Future<Output = ()>>(within: Duration, items: Vec<T>, act: impl Fn(T) -> F) -> usize {
     let all = items.len();
-    let done = stream::iter(items.into_iter().map(act)).buffer_unordered(AT_ONCE);
+    let done = stream::iter(items.into_iter().map(act)).buffer_unordered(CONCURRENCY_MAX);
     all - done.take_until(tokio::time::sleep(within)).count().await
 }
 
@@ -375,6 +382,6 @@ mod tests {
         assert_eq!(left_after(Duration::MAX, vec![true; 100], act).await, 0, "nobody waits for the time to be up");
         assert_eq!(begun.swap(0, Ordering::Relaxed), 100);
         assert_eq!(left_after(Duration::from_millis(10), [[true; 50], [false; 50]].concat(), act).await, 50);
-        assert_eq!(begun.into_inner(), 50 + AT_ONCE);
+        assert_eq!(begun.into_inner(), 50 + CONCURRENCY_MAX);
     }
 }

@@ -25,10 +25,10 @@ use crate::version::VERSION;
 use kv_raft::failpoint;
 
 /// Timeout of one join request. The member may have to wait for an election.
-const ASK: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between two passes over all members; short, so that nodes that start together form a cluster quickly.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_BACKOFF: Duration = Duration::from_millis(300);
 
 /// Rounds between two log lines about waiting.
 const ROUNDS_QUIET: u32 = 20;
@@ -55,7 +55,7 @@ pub async fn join(
     for round in 0_u32.. {
         for address in &expand(addresses).await {
             failpoint!("join.ask");
-            let asked = peers.join(address, request(identity, config, keyring), ASK);
+            let asked = peers.join(address, request(identity, config, keyring), REQUEST_TIMEOUT);
             let Some(answer) = cancel.run_until_cancelled(asked).await else { return Err(JoinError::Stopped) };
             match answer {
                 Ok(response) => return Ok(response),
@@ -66,7 +66,7 @@ pub async fn join(
                 Err(error) => tracing::debug!(address, %error, "join attempt failed"),
             }
         }
-        if cancel.run_until_cancelled(tokio::time::sleep(PAUSE)).await.is_none() {
+        if cancel.run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF)).await.is_none() {
             return Err(JoinError::Stopped);
         }
     }

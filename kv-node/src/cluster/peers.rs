@@ -47,25 +47,25 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Peers {
     pool: NodePool,
     view: Arc<ArcSwap<CatalogView>>,
-    own: Arc<Own>,
+    own: Arc<LocalAddresses>,
     tls: Connector,
 }
 
 /// This node's advertised and local addresses. The advertised one may be routable only from outside.
-struct Own {
+struct LocalAddresses {
     advertised: String,
-    near: String,
+    local: String,
 }
 
-impl Own {
+impl LocalAddresses {
     fn of(config: &Config) -> Self {
-        let mut near = config.listen;
-        match near.ip() {
-            IpAddr::V4(ip) if ip.is_unspecified() => near.set_ip(Ipv4Addr::LOCALHOST.into()),
-            IpAddr::V6(ip) if ip.is_unspecified() => near.set_ip(Ipv6Addr::LOCALHOST.into()),
+        let mut local = config.listen;
+        match local.ip() {
+            IpAddr::V4(ip) if ip.is_unspecified() => local.set_ip(Ipv4Addr::LOCALHOST.into()),
+            IpAddr::V6(ip) if ip.is_unspecified() => local.set_ip(Ipv6Addr::LOCALHOST.into()),
             IpAddr::V4(_) | IpAddr::V6(_) => {}
         }
-        Self { advertised: config.advertise.clone(), near: near.to_string() }
+        Self { advertised: config.advertise.clone(), local: local.to_string() }
     }
 }
 
@@ -73,7 +73,7 @@ impl Peers {
     /// Creates a client that uses this connection pool and the catalog's addresses.
     #[must_use]
     pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, (config, tls): (&Config, &Connector)) -> Self {
-        Self { pool, view, own: Arc::new(Own::of(config)), tls: tls.clone() }
+        Self { pool, view, own: Arc::new(LocalAddresses::of(config)), tls: tls.clone() }
     }
 
     /// Returns a member's address.
@@ -198,7 +198,7 @@ impl Peers {
             why: error.to_string(),
             retry_after: Duration::from_millis(200),
         };
-        let address = if address == self.own.advertised { &self.own.near } else { address };
+        let address = if address == self.own.advertised { &self.own.local } else { address };
         self.pool.get(address).channel(Instant::now() + within).await.map_err(unreachable)
     }
 }

@@ -6,7 +6,7 @@ use kv_proto::address::{HTTP_PORT, PORT};
 use kv_proto::duration::TIMER_MAX;
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 
-use super::layers::Fault;
+use super::layers::SettingError;
 use super::{Config, Memory};
 
 /// More threads than any machine has cores; a larger value is a typo.
@@ -16,11 +16,11 @@ const WORKER_THREADS_MAX: u32 = 1024;
 const OTLP_PORT: u16 = 4317;
 
 /// Returns all validation errors.
-pub(super) fn check(config: &Config) -> Vec<Fault> {
-    let mut faults = Vec::new();
+pub(super) fn check(config: &Config) -> Vec<SettingError> {
+    let mut errors = Vec::new();
     let mut need = |holds: bool, key: &str, why: String| {
         if !holds {
-            faults.push(Fault::new(key, why));
+            errors.push(SettingError::new(key, why));
         }
     };
 
@@ -155,10 +155,10 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         format!("must be at most {WORKER_THREADS_MAX}"),
     );
     memory(&mut need, config);
-    if let Err(fault) = super::log_filter::parse(&config.log) {
-        need(false, "log", format!("is not a valid log filter: {fault}"));
+    if let Err(error) = super::log_filter::parse(&config.log) {
+        need(false, "log", format!("is not a valid log filter: {error}"));
     }
-    faults
+    errors
 }
 
 /// Checks that each memory share is large enough, and that their sum fits the budget.
@@ -190,8 +190,8 @@ fn memory(need: &mut impl FnMut(bool, &str, String), config: &Config) {
 }
 
 fn address(need: &mut impl FnMut(bool, &str, String), key: &str, address: &str, port: u16) {
-    if let Err(fault) = kv_proto::address::check(address, port) {
-        return need(false, key, fault.to_string());
+    if let Err(error) = kv_proto::address::check(address, port) {
+        return need(false, key, error.to_string());
     }
     let unspecified = address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
     need(

@@ -16,13 +16,13 @@ use crate::version::VERSION;
 
 /// An error in one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fault {
+pub(super) struct SettingError {
     pub(super) key: String,
     origin: String,
     pub(super) what: String,
 }
 
-impl Fault {
+impl SettingError {
     pub(super) fn new(key: impl Into<String>, what: impl Into<String>) -> Self {
         Self { key: key.into(), origin: String::new(), what: what.into() }
     }
@@ -35,12 +35,12 @@ impl Fault {
 
 /// All errors of a configuration, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct Faults(Vec<Fault>);
+pub struct ConfigErrors(Vec<SettingError>);
 
-impl fmt::Display for Faults {
+impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the configuration has {} error{}:", self.0.len(), if self.0.len() == 1 { "" } else { "s" })?;
-        for Fault { key, origin, what } in &self.0 {
+        for SettingError { key, origin, what } in &self.0 {
             write!(f, "\n  {key}: {what}")?;
             if !origin.is_empty() {
                 write!(f, " ({origin})")?;
@@ -103,7 +103,7 @@ pub fn subcommand_of(matches: &ArgMatches) -> Option<(&str, &ArgMatches)> {
 }
 
 /// Merges and validates the configuration sources. `variable` looks up an environment variable.
-pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> Result<Config, Faults> {
+pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> Result<Config, ConfigErrors> {
     load_with_warnings(matches, variable).map(|(config, _)| config)
 }
 
@@ -111,11 +111,11 @@ pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> 
 pub fn load_with_warnings(
     matches: &ArgMatches,
     variable: impl Fn(&str) -> Option<String>,
-) -> Result<(Config, Vec<String>), Faults> {
+) -> Result<(Config, Vec<String>), ConfigErrors> {
     // Container runtimes and service managers pass unset variables as empty ones.
     let variable = |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
     let mut config = Config::default();
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     let mut warnings = BTreeMap::new();
     let mut set = |setting: &Setting, text: &str| {
         warnings.insert(setting.key, setting.warning(text));
@@ -125,8 +125,8 @@ pub fn load_with_warnings(
     let given = matches.try_get_one::<String>("config").ok().flatten().cloned();
     if let Some(path) = given.or_else(|| variable("KV_CONFIG")) {
         match file::read(Path::new(&path)) {
-            Ok(values) => faults.extend(apply_file(&mut set, values, &path)),
-            Err(what) => faults.push(Fault::new("config", what)),
+            Ok(values) => errors.extend(apply_file(&mut set, values, &path)),
+            Err(what) => errors.push(SettingError::new("config", what)),
         }
     }
     for setting in SETTINGS {
@@ -135,7 +135,7 @@ pub fn load_with_warnings(
         let from_flag = flag_value(matches, setting.key).map(|text| (text, format!("--{}", setting.flag())));
         for (text, origin) in from_variable.into_iter().chain(from_flag) {
             if let Err(what) = set(setting, &text) {
-                faults.push(Fault::new(setting.key, what).from(origin));
+                errors.push(SettingError::new(setting.key, what).from(origin));
             }
         }
     }
@@ -146,11 +146,11 @@ pub fn load_with_warnings(
         config.http_advertise = config.http_listen.to_string();
     }
     // A value that failed to parse kept its default, so validating it would report spurious errors.
-    let unread: Vec<String> = faults.iter().map(|fault| fault.key.clone()).collect();
+    let unread: Vec<String> = errors.iter().map(|error| error.key.clone()).collect();
     // If the file could not be read, any setting may be missing.
     let is_known = !unread.iter().any(|key| key == "config");
-    faults.extend(check(&config).into_iter().filter(|fault| is_known && !unread.contains(&fault.key)));
-    if faults.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(Faults(faults)) }
+    errors.extend(check(&config).into_iter().filter(|error| is_known && !unread.contains(&error.key)));
+    if errors.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(ConfigErrors(errors)) }
 }
 
 fn flag_value(matches: &ArgMatches, key: &str) -> Option<String> {
@@ -162,26 +162,26 @@ fn apply_file(
     mut set: impl FnMut(&Setting, &str) -> Result<(), String>,
     values: toml::Table,
     file: &str,
-) -> Vec<Fault> {
+) -> Vec<SettingError> {
     let settings: BTreeMap<&str, &Setting> = SETTINGS.iter().map(|setting| (setting.key, setting)).collect();
     let apply = |(key, value): (String, toml::Value)| {
         let applied = match settings.get(key.as_str()) {
             None => Err(unknown_key(&key)),
             Some(setting) => value_text(&value).and_then(|text| set(setting, &text)),
         };
-        applied.err().map(|what| Fault::new(key, what).from(file))
+        applied.err().map(|what| SettingError::new(key, what).from(file))
     };
     values.into_iter().filter_map(apply).collect()
 }
 
 /// Minimum Jaro-Winkler similarity for a "did you mean" suggestion.
-const ALIKE: f64 = 0.9;
+const SIMILARITY_MIN: f64 = 0.9;
 
 pub(super) fn unknown_key(key: &str) -> String {
     let with_underscores = key.replace('-', "_");
     let likeness = |setting: &&Setting| strsim::jaro_winkler(setting.key, &with_underscores);
     let nearest = SETTINGS.iter().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
-    nearest.filter(|setting| likeness(setting) > ALIKE).map_or_else(
+    nearest.filter(|setting| likeness(setting) > SIMILARITY_MIN).map_or_else(
         || "is not a known key".to_owned(),
         |setting| format!("is not a known key; did you mean {}", setting.key),
     )

@@ -43,7 +43,8 @@ pub fn apply(own: &Config, of_cluster: &[Setting]) -> Config {
 /// Lists all settings with their effective and default values.
 #[must_use]
 pub fn list(own: &Config, of_cluster: &[Setting]) -> Vec<SettingListing> {
-    let (config, defaults) = (apply(own, of_cluster), Config::default());
+    let config = apply(own, of_cluster);
+    let defaults = Config::default();
     let listing = |setting: &settings::Setting| SettingListing {
         name: setting.key.to_owned(),
         value: (setting.show)(&config),
@@ -62,8 +63,8 @@ fn checked(setting: &settings::Setting, value: &str) -> Result<String, String> {
     }
     let mut config = Config::default();
     (setting.set)(&mut config, value)?;
-    if let Some(fault) = check(&config).into_iter().find(|fault| fault.key == setting.key) {
-        return Err(fault.what);
+    if let Some(error) = check(&config).into_iter().find(|error| error.key == setting.key) {
+        return Err(error.what);
     }
     // A misspelt level counts as a target, and would silence every node.
     if super::log_filter::parse(&config.log).is_ok_and(|filter| filter.default_level().is_none()) {
@@ -89,7 +90,9 @@ pub fn update(
             format!("must name 1 to {live_count} settings, including those in reset"),
         ));
     }
-    let (mut after, mut named, mut violations) = (before.to_vec(), Vec::new(), Vec::new());
+    let mut after = before.to_vec();
+    let mut named = Vec::new();
+    let mut violations = Vec::new();
     let set = request.set.iter().map(|setting| (&setting.name, Some(&setting.value)));
     for (name, value) in set.chain(request.reset.iter().map(|name| (name, None))) {
         let field: String = name.chars().take(kv_proto::limits::NAME_BYTES_MAX).collect();

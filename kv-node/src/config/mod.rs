@@ -21,7 +21,7 @@ mod units;
 
 use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
-pub use layers::{Faults, RECOVER, command, load, load_with_warnings, print, subcommand_of};
+pub use layers::{ConfigErrors, RECOVER, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
 pub use settings::Config;
 

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::settings::SETTINGS;
-use super::{Config, Faults, command, load, print};
+use super::{Config, ConfigErrors, command, load, print};
 
 /// Generates arbitrary strings and nearly valid values.
 fn value() -> impl Strategy<Value = String> {
@@ -26,7 +26,7 @@ fn key() -> impl Strategy<Value = &'static str> {
     select(SETTINGS.iter().map(|setting| setting.key).collect::<Vec<_>>())
 }
 
-fn load_file(text: &str) -> Result<Config, Faults> {
+fn load_file(text: &str) -> Result<Config, ConfigErrors> {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(text.as_bytes()).unwrap();
     let path = file.path().to_str().unwrap();
@@ -41,7 +41,7 @@ proptest! {
         let variable = format!("KV_{}", key.to_uppercase());
         match load(&matches, |name| (name == variable).then(|| value.clone())) {
             Ok(config) => prop_assert_eq!(load_file(&print(&config)).unwrap(), config),
-            Err(faults) => prop_assert!(!faults.to_string().is_empty()),
+            Err(errors) => prop_assert!(!errors.to_string().is_empty()),
         }
     }
 

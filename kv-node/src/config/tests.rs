@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 
-fn load_from(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Config, Faults> {
+fn load_from(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Config, ConfigErrors> {
     let matches = command().try_get_matches_from(std::iter::once(&"kv-node").chain(arguments)).unwrap();
     load(&matches, |name| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
 }
@@ -28,8 +28,8 @@ fn threads_are_half_of_the_cores_unless_they_are_set() {
     assert_eq!(load_from(&["--data-dir", "/data"], &[]).unwrap().worker_threads(), half.max(1));
     let set = load_from(&["--data-dir", "/data"], &[("KV_WORKER_THREADS", "3")]).unwrap();
     assert_eq!(set.worker_threads(), 3);
-    let faults = load_from(&["--data-dir", "/data", "--worker-threads", "5000"], &[]).unwrap_err().to_string();
-    assert!(faults.contains("worker_threads: must be at most 1024"), "{faults}");
+    let errors = load_from(&["--data-dir", "/data", "--worker-threads", "5000"], &[]).unwrap_err().to_string();
+    assert!(errors.contains("worker_threads: must be at most 1024"), "{errors}");
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn every_fault_is_reported_at_once_with_where_it_came_from() {
     let path = file.path().to_str().unwrap();
     let arguments =
         ["--config", path, "--bootstrap", "--join", "10.0.0.1:7001,10.0.0.1:7001", "--connections-max", "many"];
-    let faults = load_from(&arguments, &[("KV_DISK_FREE_MIN", "lots"), ("KV_ADVERTISE", "0.0.0.0:7001")]).unwrap_err();
-    let text = faults.to_string();
+    let errors = load_from(&arguments, &[("KV_DISK_FREE_MIN", "lots"), ("KV_ADVERTISE", "0.0.0.0:7001")]).unwrap_err();
+    let text = errors.to_string();
     for part in [
         "data_dirr: is not a known key; did you mean data_dir",
         "log-format: is not a known key; did you mean log_format",
@@ -114,8 +114,8 @@ fn what_grows_with_load_shares_one_memory_budget() {
     assert_eq!(config.memory(), expected);
     assert!(config.memory().total() < config.memory_budget);
 
-    let faults = load_from(&["--data-dir", "/a", "--memory-budget", "256MiB", "--data-cache", "300MiB"], &[]);
-    let text = faults.unwrap_err().to_string();
+    let errors = load_from(&["--data-dir", "/a", "--memory-budget", "256MiB", "--data-cache", "300MiB"], &[]);
+    let text = errors.unwrap_err().to_string();
     assert!(text.contains("memory_budget: is less than the sum of its parts"), "{text}");
     let text = load_from(&["--data-dir", "/a", "--memory-budget", "64MiB"], &[]).unwrap_err().to_string();
     assert!(text.contains("memory_budget: must be at least 128MiB"), "{text}");
@@ -134,8 +134,8 @@ fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count() {
     let spaced = [("KV_DATA_DIR", " /data "), ("KV_LISTEN", "127.0.0.1:1 \n"), ("KV_LOG", "\twarn")];
     let plain = ["--data-dir", "/data", "--listen", "127.0.0.1:1", "--log", "warn"];
     assert_eq!(load_from(&[], &spaced).unwrap(), load_from(&plain, &[]).unwrap());
-    let faults = load_from(&[], &[("KV_DATA_DIR", "/d\u{fffd}ta")]).unwrap_err().to_string();
-    assert!(faults.contains("is not UTF-8 (KV_DATA_DIR)"), "{faults}");
+    let errors = load_from(&[], &[("KV_DATA_DIR", "/d\u{fffd}ta")]).unwrap_err().to_string();
+    assert!(errors.contains("is not UTF-8 (KV_DATA_DIR)"), "{errors}");
 }
 
 #[test]

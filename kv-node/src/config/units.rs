@@ -39,7 +39,7 @@ pub(super) mod socket {
     pub(in super::super) fn parse(text: &str) -> Result<SocketAddr, String> {
         let text = text.trim();
         text.parse().map_err(|_| match check(text, PORT) {
-            Err(fault) => fault.to_string(),
+            Err(error) => error.to_string(),
             Ok(()) => format!("{text:?} is a name: write the IP address to listen at, as in 127.0.0.1:7001"),
         })
     }

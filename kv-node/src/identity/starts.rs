@@ -29,43 +29,44 @@ const FORMAT: u32 = 1;
 const STARTS_KEPT: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+struct StartHistory {
     format: u32,
     /// The starts on this directory, oldest first.
-    starts: Vec<Line>,
+    starts: Vec<StartRecord>,
     /// Each peer's latest known start and log position.
-    peers: BTreeMap<u64, Line>,
+    peers: BTreeMap<u64, StartRecord>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Line {
+struct StartRecord {
     number: u64,
     incarnation: u64,
     position: u64,
 }
 
-impl From<Start> for Line {
+impl From<Start> for StartRecord {
     fn from(Start { number, incarnation, position }: Start) -> Self {
         Self { number, incarnation, position }
     }
 }
 
-impl From<Line> for Start {
-    fn from(Line { number, incarnation, position }: Line) -> Self {
+impl From<StartRecord> for Start {
+    fn from(StartRecord { number, incarnation, position }: StartRecord) -> Self {
         Self { number, incarnation, position }
     }
 }
 
 /// Durably records a new start at the log's current durable position.
 pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityError> {
-    let Content { mut starts, peers, .. } = read(&path)?;
+    let StartHistory { mut starts, peers, .. } = read(&path)?;
     let number = starts.last().map_or(0, |last| last.number) + 1;
-    let start = Line { number, incarnation: rand::random::<u64>().max(1), position: position.load(Ordering::Relaxed) };
+    let start =
+        StartRecord { number, incarnation: rand::random::<u64>().max(1), position: position.load(Ordering::Relaxed) };
     let kept = starts.len().min(STARTS_KEPT - 1);
-    let listed: Vec<Line> = starts.split_off(starts.len() - kept).into_iter().chain([start]).collect();
-    let mut told = listed.iter().copied().map(Start::from).collect();
+    let listed: Vec<StartRecord> = starts.split_off(starts.len() - kept).into_iter().chain([start]).collect();
+    let mut reported = listed.iter().copied().map(Start::from).collect();
     let known = peers.iter().map(|(node, line)| (NodeId(*node), (*line).into())).collect();
-    if let Err(error) = write(&path, &Content { format: FORMAT, starts: listed.clone(), peers }) {
+    if let Err(error) = write(&path, &StartHistory { format: FORMAT, starts: listed.clone(), peers }) {
         let IdentityError::Io { source, .. } = &error else { return Err(error) };
         if !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(error);
@@ -73,63 +74,69 @@ pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityEr
         // Report no history, like a build that keeps none. Otherwise a later process, whose history lacks this start,
         // would appear to run on an outdated copy.
         tracing::warn!(%error, "cannot record this start");
-        told = Vec::new();
+        reported = Vec::new();
     }
-    let file =
-        File { path, starts: listed, has_failed: Arc::default(), asked: AtomicU64::new(0), written: Arc::default() };
-    Ok(Past { starts: told, position, known, memory: Some(Arc::new(file)) })
+    let file = StartsFile {
+        path,
+        starts: listed,
+        has_failed: Arc::default(),
+        requested: AtomicU64::new(0),
+        written: Arc::default(),
+    };
+    Ok(Past { starts: reported, position, known, memory: Some(Arc::new(file)) })
 }
 
 /// Durably excludes `nodes` from rejoining with their old data, and lifts an earlier exclusion of `kept`. The node must
 /// be stopped.
 pub fn give_up(path: &Path, nodes: &[NodeId], kept: &[NodeId]) -> Result<(), IdentityError> {
     let mut content = read(path)?;
-    let was_given_up = |node: u64, line: Line| kept.contains(&NodeId(node)) && Start::from(line) == GIVEN_UP;
+    let was_given_up = |node: u64, line: StartRecord| kept.contains(&NodeId(node)) && Start::from(line) == GIVEN_UP;
     content.peers.retain(|node, line| !was_given_up(*node, *line));
     content.peers.extend(nodes.iter().map(|node| (node.0, GIVEN_UP.into())));
     write(path, &content)
 }
 
-fn read(path: &Path) -> Result<Content, IdentityError> {
+fn read(path: &Path) -> Result<StartHistory, IdentityError> {
     let Some(bytes) = read_if_there(path)? else {
-        return Ok(Content { format: FORMAT, starts: Vec::new(), peers: BTreeMap::new() });
+        return Ok(StartHistory { format: FORMAT, starts: Vec::new(), peers: BTreeMap::new() });
     };
     let unreadable = |why| IdentityError::Unreadable { path: path.to_owned(), why };
-    let content: Content = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
+    let content: StartHistory = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
     if content.format != FORMAT {
         return Err(unreadable(format!("format {} is not known, only {FORMAT}", content.format)));
     }
     Ok(content)
 }
 
-fn write(path: &Path, content: &Content) -> Result<(), IdentityError> {
+fn write(path: &Path, content: &StartHistory) -> Result<(), IdentityError> {
     write_atomically(path, &serde_json::to_vec(content).expect("numbers become JSON"))
 }
 
 /// The running process's handle to `starts.json`, and its only writer.
 #[derive(Debug)]
-struct File {
+struct StartsFile {
     path: PathBuf,
-    starts: Vec<Line>,
+    starts: Vec<StartRecord>,
     has_failed: Arc<AtomicBool>,
-    asked: AtomicU64,
+    requested: AtomicU64,
     /// The sequence number of the last write. Locked during a write, which may outlive the task that requested it.
     written: Arc<Mutex<u64>>,
 }
 
-impl Memory for File {
+impl Memory for StartsFile {
     fn keep(&self, known: BTreeMap<NodeId, Start>) -> BoxFuture<'static, bool> {
         let peers = known.into_iter().map(|(node, start)| (node.0, start.into())).collect();
-        let content = Content { format: FORMAT, starts: self.starts.clone(), peers };
-        let (path, has_failed) = (self.path.clone(), Arc::clone(&self.has_failed));
-        let turn = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
+        let content = StartHistory { format: FORMAT, starts: self.starts.clone(), peers };
+        let path = self.path.clone();
+        let has_failed = Arc::clone(&self.has_failed);
+        let sequence = self.requested.fetch_add(1, Ordering::Relaxed) + 1;
         let last = Arc::clone(&self.written);
         let written = kv_raft::blocking::spawn_blocking(move || {
             let mut last = last.lock();
-            if *last > turn {
+            if *last > sequence {
                 return true;
             }
-            *last = turn;
+            *last = sequence;
             let written = write(&path, &content);
             let failed_before = has_failed.swap(written.is_err(), Ordering::Relaxed);
             if let Err(error) = &written

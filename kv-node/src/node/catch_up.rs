@@ -26,8 +26,8 @@ const CHECK: &str = "replicas";
 
 /// Bounds of the exponential backoff between polls. Most restarts catch up at once, and each poll makes all nodes list
 /// their replicas.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Polls for which a shard is still waited for after its leader disappears, to bridge an election.
 const SILENT_ROUNDS_MAX: u64 = 10;
@@ -47,7 +47,8 @@ pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<
 }
 
 async fn caught_up(shared: &NodeShared) {
-    let (mut goals, mut pause) = (Goals::default(), PAUSE_MIN);
+    let mut goals = CatchUpTargets::default();
+    let mut pause = BACKOFF_MIN;
     // A node with a full disk cannot catch up, but can still serve reads.
     while shared.host.context().takes_entries() {
         let view = shared.view.load_full();
@@ -58,45 +59,47 @@ async fn caught_up(shared: &NodeShared) {
         let Some(why) = goals.missing(view.version(), |shard| own(shared, shard)) else { return };
         shared.readiness.set(CHECK, Check::Failed(why));
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(BACKOFF_MAX);
     }
 }
 
 /// A replica of this node, and the last index that it holds.
 #[derive(Clone, Copy, Debug)]
-struct Own {
+struct LocalReplica {
     replica_id: u64,
     index: u64,
 }
 
-fn own(shared: &NodeShared, shard: ShardId) -> Option<Own> {
+fn own(shared: &NodeShared, shard: ShardId) -> Option<LocalReplica> {
     match shared.host.replica(shard).map(|replica| replica.standing()) {
         Some(state) if state.quarantined => None,
-        Some(state) => Some(Own { replica_id: state.replica.0, index: state.last.max(state.applied) }),
+        Some(state) => Some(LocalReplica { replica_id: state.replica.0, index: state.last.max(state.applied) }),
         // The shard may have been split off while this node was down.
-        None => Some(Own { replica_id: shared.view.load().shard(shard)?.replica_on(shared.node())?.0, index: 0 }),
+        None => {
+            Some(LocalReplica { replica_id: shared.view.load().shard(shard)?.replica_on(shared.node())?.0, index: 0 })
+        }
     }
 }
 
 /// The versions and commit indexes that peers first reported. A target that advanced with new writes might never be
 /// reached.
 #[derive(Debug, Default)]
-struct Goals {
+struct CatchUpTargets {
     /// An older catalog may lack shards, and the nodes that lead them.
     catalog_version: Option<u64>,
-    shards: BTreeMap<u64, Goal>,
+    shards: BTreeMap<u64, ShardTarget>,
     round: u64,
 }
 
 #[derive(Debug)]
-struct Goal {
+struct ShardTarget {
     index: u64,
     voters: Vec<u64>,
     /// The last round in which a leader responded.
     heard: u64,
 }
 
-impl Goals {
+impl CatchUpTargets {
     /// Records the responses of one round.
     fn learn<'a>(&mut self, others: impl Iterator<Item = &'a NodeStatus> + Clone) {
         self.round += 1;
@@ -105,18 +108,18 @@ impl Goals {
         self.catalog_version = self.catalog_version.or(newest).min(newest);
         for leader in others.flat_map(|node| &node.replicas).filter(|replica| replica.role == Role::Leader.as_str()) {
             let index = self.shards.get(&leader.shard_id).map_or(leader.committed_index, |goal| goal.index);
-            let goal = Goal { index, voters: leader.voter_replica_ids.clone(), heard: self.round };
+            let goal = ShardTarget { index, voters: leader.voter_replica_ids.clone(), heard: self.round };
             self.shards.insert(leader.shard_id, goal);
         }
         self.shards.retain(|_, goal| self.round - goal.heard <= SILENT_ROUNDS_MAX);
     }
 
     /// Describes how far this node is behind; `None` if it has caught up.
-    fn missing(&self, catalog_version: u64, own: impl Fn(ShardId) -> Option<Own>) -> Option<String> {
+    fn missing(&self, catalog_version: u64, own: impl Fn(ShardId) -> Option<LocalReplica>) -> Option<String> {
         if Some(catalog_version) < self.catalog_version {
             return Some("other nodes have a newer catalog".to_owned());
         }
-        let lack = |(shard, goal): (&u64, &Goal)| {
+        let lack = |(shard, goal): (&u64, &ShardTarget)| {
             let own = own(ShardId(*shard)).filter(|own| goal.voters.contains(&own.replica_id))?;
             (own.index < goal.index).then(|| (goal.index - own.index, *shard))
         };
@@ -133,8 +136,8 @@ mod tests {
     use super::*;
 
     /// After rounds in each of which one replica of shard 7 told its role and committed index.
-    fn after(rounds: &[(Role, u64)]) -> Goals {
-        let mut goals = Goals::default();
+    fn after(rounds: &[(Role, u64)]) -> CatchUpTargets {
+        let mut goals = CatchUpTargets::default();
         for (role, committed_index) in rounds.iter().copied() {
             let (role, voter_replica_ids) = (role.as_str().to_owned(), vec![1, 2, 3]);
             let replica = ReplicaStatus { shard_id: 7, role, committed_index, voter_replica_ids, ..Default::default() };
@@ -143,8 +146,8 @@ mod tests {
         goals
     }
 
-    fn at(replica_id: u64, index: u64) -> impl Fn(ShardId) -> Option<Own> {
-        move |_| Some(Own { replica_id, index })
+    fn at(replica_id: u64, index: u64) -> impl Fn(ShardId) -> Option<LocalReplica> {
+        move |_| Some(LocalReplica { replica_id, index })
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use super::status::CLOCK_AGE_MAX;
-use crate::cluster::host::clocks::{Comparison, Verdict};
+use crate::cluster::host::clocks::{ClockVerdict, Comparison};
 use crate::observe::readiness::Check;
 
 /// Between comparisons, and so about how long it takes to follow a step that the peers confirm.
@@ -24,7 +24,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let transport = shared.host.context().transport();
     let mut compared = transport.watch_clocks();
     let mut catalog = shared.current.watch();
-    let mut verdict = Verdict::Open;
+    let mut verdict = ClockVerdict::Open;
     let mut answering = 0;
     let mut answering_since = Instant::now();
     loop {
@@ -47,8 +47,8 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
         set_basis(&shared.clock, comparison.basis(), comparison.max_offset);
         verdict = comparison.verdict(verdict);
         let check = match &verdict {
-            Verdict::Off(why) => Check::Warned(format!("refuses to lead: {why}")),
-            Verdict::Open | Verdict::Trusted => Check::Passed,
+            ClockVerdict::Off(why) => Check::Warned(format!("refuses to lead: {why}")),
+            ClockVerdict::Open | ClockVerdict::Trusted => Check::Passed,
         };
         shared.readiness.set("clock", check);
         shared.host.set_clock(verdict.clone());
@@ -58,7 +58,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
             () = sleep(COMPARE_INTERVAL) => {}
             Ok(()) = compared.changed() => {}
             // The catalog may show that there is no peer to wait for.
-            Ok(()) = catalog.changed(), if verdict == Verdict::Open => {}
+            Ok(()) = catalog.changed(), if verdict == ClockVerdict::Open => {}
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::observe::readiness::{Check, Readiness};
 const FILLS_PER_SECOND: u64 = 4 << 30;
 
 /// Poll interval near a threshold. The writes of one interval use only part of the remaining space.
-const LOOK_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Minimum number of free inodes, on file systems that limit them. A node has a few hundred files.
 const FILES_MIN: u64 = 256;
@@ -67,7 +67,7 @@ fn pause(room: Room, free: u64, free_min: u64, interval: Duration) -> Duration {
         Room::None => return interval,
     };
     let left = Duration::from_secs_f64(free.saturating_sub(next) as f64 / FILLS_PER_SECOND as f64);
-    if next == 0 { interval } else { left.max(LOOK_MIN).min(interval) }
+    if next == 0 { interval } else { left.max(POLL_INTERVAL_MIN).min(interval) }
 }
 
 /// Describes the shortage of space or inodes.
@@ -83,15 +83,18 @@ fn scarcity(space: Space, free_min: u64, files: Room, folder: &Path) -> String {
     }
 }
 
-/// Polls the disk until cancelled. Calls `tell` after every poll, with a reason if space is short.
+/// Polls the disk until cancelled. Calls `report` after every poll, with a reason if space is short.
 pub async fn watch(
     config: Arc<Config>,
     readiness: Arc<Readiness>,
     stop: CancellationToken,
-    tell: impl Fn(Room, Option<String>),
+    report: impl Fn(Room, Option<String>),
 ) {
-    let (interval, free_min) = (config.disk_check_interval, config.disk_free_min);
-    let (mut bytes, mut files, mut room) = (Room::Plenty, Room::Plenty, Room::Plenty);
+    let interval = config.disk_check_interval;
+    let free_min = config.disk_free_min;
+    let mut bytes = Room::Plenty;
+    let mut files = Room::Plenty;
+    let mut room = Room::Plenty;
     let mut until_next = Duration::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(until_next)).await.is_some() {
         until_next = interval;
@@ -120,7 +123,7 @@ pub async fn watch(
         if room != was || room != Room::Plenty {
             readiness.set("disk", why.clone().map_or(Check::Passed, Check::Warned));
         }
-        tell(room, why);
+        report(room, why);
     }
 }
 
@@ -147,7 +150,7 @@ mod tests {
         let (gib, mib) = (1 << 30, 1 << 20);
         assert_eq!(pause(Room::Plenty, 100 * gib, 256 * mib, second), second);
         assert_eq!(pause(Room::Plenty, gib + 256 * mib, 256 * mib, second), second / 4);
-        assert_eq!(pause(Room::Plenty, 257 * mib, 256 * mib, second), LOOK_MIN);
+        assert_eq!(pause(Room::Plenty, 257 * mib, 256 * mib, second), POLL_INTERVAL_MIN);
         assert_eq!(pause(Room::Low, 128 * mib + gib, 256 * mib, second), second / 4);
         assert_eq!(pause(Room::None, 0, 256 * mib, second), second, "there is nothing more to notice soon");
         assert_eq!(pause(Room::Plenty, 0, 0, second), second, "a threshold of 0 switches it off");

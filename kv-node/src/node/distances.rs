@@ -14,19 +14,20 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::cluster::host::distance::too_far;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Consecutive slow polls before a warning, so that a briefly busy machine causes none.
-const LASTS: u32 = 5;
+const SLOW_POLLS_MIN: u32 = 5;
 
 /// Polls the round-trip times until cancelled.
 pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut seen = BTreeMap::new();
-    while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+    while cancel.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         for peer in shared.host.context().transport().peers() {
-            let (node, round_trip) = (peer.node, peer.round_trip.unwrap_or_default());
+            let node = peer.node;
+            let round_trip = peer.round_trip.unwrap_or_default();
             let problem = too_far(&shared.config, round_trip);
-            match (told(&mut seen, node, problem.is_some()), problem) {
+            match (should_log(&mut seen, node, problem.is_some()), problem) {
                 (true, Some(problem)) => {
                     tracing::warn!(peer = %node, ?round_trip, problem, "the round-trip time to a peer is too long");
                 }
@@ -40,10 +41,10 @@ pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken)
 }
 
 /// Counts a peer's consecutive slow polls, and returns whether its state should be logged now.
-fn told(seen: &mut BTreeMap<NodeId, u32>, node: NodeId, is_far: bool) -> bool {
-    let looks = seen.entry(node).or_default();
-    let before = std::mem::replace(looks, if is_far { looks.saturating_add(1) } else { 0 });
-    if is_far { *looks == LASTS } else { before >= LASTS }
+fn should_log(seen: &mut BTreeMap<NodeId, u32>, node: NodeId, is_far: bool) -> bool {
+    let polls = seen.entry(node).or_default();
+    let before = std::mem::replace(polls, if is_far { polls.saturating_add(1) } else { 0 });
+    if is_far { *polls == SLOW_POLLS_MIN } else { before >= SLOW_POLLS_MIN }
 }
 
 #[cfg(test)]
@@ -53,7 +54,7 @@ mod tests {
     #[test]
     fn a_distance_is_told_once_when_it_has_lasted_and_when_it_is_gone() {
         let mut seen = BTreeMap::new();
-        let mut look = |is_far| told(&mut seen, NodeId(2), is_far);
+        let mut look = |is_far| should_log(&mut seen, NodeId(2), is_far);
         assert!(![true, true, false, false].map(&mut look).contains(&true), "it did not last");
         assert_eq!((1..=8).filter(|_| look(true)).count(), 1);
         assert!(look(false));

@@ -20,8 +20,8 @@ use super::start::StartError;
 use crate::catalog::current::CurrentCatalog;
 use crate::cluster::membership::bootstrap::FIRST_NODE;
 use crate::cluster::membership::members::{self, Members};
-use crate::cluster::membership::seeds::{self, Way};
-use crate::cluster::membership::waiting::{Introduce, Waiting};
+use crate::cluster::membership::seeds::{self, JoinMode};
+use crate::cluster::membership::waiting::{Introduce, StartupServer};
 use crate::cluster::membership::{self, JoinError};
 use crate::cluster::peers::Peers;
 use crate::config::Config;
@@ -32,7 +32,7 @@ use crate::security::keyring::Keyring;
 
 /// The parts of a starting node that are needed to join or rejoin a cluster.
 #[derive(Clone, Copy)]
-pub(super) struct Entry<'a> {
+pub(super) struct JoinContext<'a> {
     pub(super) config: &'a Config,
     pub(super) keyring: &'a Keyring,
     pub(super) peers: &'a Peers,
@@ -41,24 +41,25 @@ pub(super) struct Entry<'a> {
     pub(super) cancel: &'a CancellationToken,
 }
 
-impl Entry<'_> {
+impl JoinContext<'_> {
     /// Creates or joins a cluster, and returns the new node's identity.
     pub(super) async fn begin(
         &self,
         identity: Identity,
-        folder: &DataFolder,
+        directory: &DataFolder,
         port: Option<Port>,
     ) -> Result<Identity, StartError> {
         self.waits("waiting to join the cluster");
         let list = Arc::new(Mutex::new(if self.config.bootstrap { self.config.join.clone() } else { Vec::new() }));
         let own = IntroduceResponse { instance_id: identity.instance_bytes().into(), ..IntroduceResponse::default() };
-        let told = Arc::clone(&list);
-        let introduce = move |_: &IntroduceRequest| IntroduceResponse { seeds: told.lock().clone(), ..own.clone() };
-        self.answering(port, Box::new(introduce), self.enter(identity, folder, &list)).await
+        let seeds_to_report = Arc::clone(&list);
+        let introduce =
+            move |_: &IntroduceRequest| IntroduceResponse { seeds: seeds_to_report.lock().clone(), ..own.clone() };
+        self.answering(port, Box::new(introduce), self.enter(identity, directory, &list)).await
     }
 
     /// Waits until all reachable peers accept this process as the member that it claims to be.
-    pub(super) async fn come_back(
+    pub(super) async fn rejoin(
         &self,
         identity: &Identity,
         transport: &Transport,
@@ -70,12 +71,14 @@ impl Entry<'_> {
         // Clients that connect now wait, as they do during log replay. Only other starting nodes need an early
         // response.
         let asked = members.ask_all(self.cancel).await?;
-        if asked.is_welcome() {
+        if asked.is_accepted() {
             return Ok(());
         }
         // The node that last rejected this process; 0 if none has.
         let refused_by = Arc::<AtomicU64>::default();
-        let (own, speaks, refuser) = (identity.clone(), transport.clone(), Arc::clone(&refused_by));
+        let own = identity.clone();
+        let speaks = transport.clone();
+        let refuser = Arc::clone(&refused_by);
         let introduce = move |request: &IntroduceRequest| {
             let mut answer = members::answer(&own, &speaks, request);
             let refuser = refuser.load(Ordering::Relaxed);
@@ -108,7 +111,7 @@ impl Entry<'_> {
         introduce: Box<Introduce>,
         done: impl Future<Output = Result<T, StartError>>,
     ) -> Result<T, StartError> {
-        let waiting = port.map(|port| Waiting::start(port, introduce, self.config));
+        let waiting = port.map(|port| StartupServer::start(port, introduce, self.config));
         let done = done.await?;
         if let Some(waiting) = waiting {
             waiting.end().await;
@@ -119,19 +122,19 @@ impl Entry<'_> {
     async fn enter(
         &self,
         identity: Identity,
-        folder: &DataFolder,
+        directory: &DataFolder,
         list: &Mutex<Vec<String>>,
     ) -> Result<Identity, StartError> {
         let Self { config, keyring, peers, current, cancel, .. } = self;
         if config.join.is_empty() {
-            return Err(StartError::WhichCluster(folder.path().display().to_string()));
+            return Err(StartError::WhichCluster(directory.path().display().to_string()));
         }
         if config.bootstrap {
             // `kvctl doctor` recognizes this state by the words "waiting for".
             let waits = |why: &str| self.waits(&format!("waiting for the other nodes in its join list: {why}"));
-            if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == Way::Begin {
+            if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == JoinMode::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
-                folder.write_identity(&identity)?;
+                directory.write_identity(&identity)?;
                 tracing::info!(cluster = identity.cluster_id, "every node in the join list is new: creating a cluster");
                 return Ok(identity);
             }
@@ -147,7 +150,7 @@ impl Entry<'_> {
             keyring.adopt(config, &answer.cluster_secret)?;
         }
         let identity = identity.into_member(answer.cluster_id, NodeId(answer.node_id));
-        folder.write_identity(&identity)?;
+        directory.write_identity(&identity)?;
         if let Some(catalog) = answer.catalog {
             current.publish(catalog).await;
         }

@@ -23,16 +23,16 @@ use crate::catalog::{CatalogView, LeaderRecord, store};
 use crate::observe::readiness::Check;
 
 /// Interval between polls of the local replica of shard 1. A poll takes microseconds.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a member may delay its response while it has no newer catalog.
 const LONG_POLL: Duration = Duration::from_secs(5);
 
 /// Interval between polls of all peers for the shards they lead. Redirects cover changes in between.
-const GOSSIP: Duration = Duration::from_secs(1);
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after a failed fetch.
-const RETRY: Duration = Duration::from_millis(200);
+const FETCH_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Updates the catalog view until cancelled. `changed` signals changes made on this node.
 pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cancel: CancellationToken) {
@@ -40,15 +40,15 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
     let mut turn: usize = 0;
     let mut said = false;
     while !cancel.is_cancelled() {
-        note_knowledge(&shared, &mut said);
+        update_catalog_check(&shared, &mut said);
         let is_local = shared.host.replica(SYSTEM_SHARD).is_some();
         let pause = if is_local {
             read_local(&shared, &mut applied).await;
-            LOOK
+            POLL_INTERVAL
         } else {
             turn = turn.wrapping_add(1);
             let fetched = cancel.run_until_cancelled(fetch(&shared, turn)).await;
-            if fetched == Some(true) { Duration::ZERO } else { RETRY }
+            if fetched == Some(true) { Duration::ZERO } else { FETCH_BACKOFF }
         };
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -60,7 +60,7 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
 
 /// Returns the `catalog` readiness check. Routing needs a catalog. A removed node still forwards requests, but must not
 /// appear ready.
-fn knowledge(view: &CatalogView, node: NodeId) -> Check {
+fn catalog_check(view: &CatalogView, node: NodeId) -> Check {
     if view.version() == 0 {
         return Check::Failed("it has not received the catalog yet".to_owned());
     }
@@ -87,8 +87,8 @@ fn content(shared: &NodeShared) -> Check {
 }
 
 /// Updates the `catalog` readiness check, and logs once if the node is no longer a member.
-fn note_knowledge(shared: &NodeShared, said: &mut bool) {
-    let check = knowledge(&shared.view.load(), shared.node());
+fn update_catalog_check(shared: &NodeShared, said: &mut bool) {
+    let check = catalog_check(&shared.view.load(), shared.node());
     if let Check::Failed(why) = &check
         && shared.view.load().version() > 0
         && !std::mem::replace(said, true)
@@ -127,7 +127,7 @@ async fn fetch(shared: &Arc<NodeShared>, turn: usize) -> bool {
 
 /// Updates the leader cache from local replicas and from all peers, until cancelled.
 pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    while cancel.run_until_cancelled(tokio::time::sleep(GOSSIP)).await.is_some() {
+    while cancel.run_until_cancelled(tokio::time::sleep(GOSSIP_INTERVAL)).await.is_some() {
         shared.host.note_leaders();
         shared.readiness.set("content", content(&shared));
         let asks = others(&shared).into_iter().map(|node| {
@@ -250,16 +250,16 @@ mod tests {
             let format = crate::catalog::records::FORMAT;
             CatalogView::new(Catalog { format, version: 1, nodes: vec![node], ..Default::default() }).unwrap()
         };
-        let check = |state| knowledge(&view(state), NodeId(4));
+        let check = |state| catalog_check(&view(state), NodeId(4));
         assert_eq!(check(NodeState::Removed), Check::Failed("removed from the cluster: stop it".to_owned()));
         assert!(matches!(check(NodeState::Lost), Check::Failed(why) if why.contains("empty data directory")));
         for state in [NodeState::Active, NodeState::Draining, NodeState::Drained] {
             assert_eq!(check(state), Check::Passed);
         }
         assert!(
-            matches!(knowledge(&view(NodeState::Active), NodeId(5)), Check::Warned(_)),
+            matches!(catalog_check(&view(NodeState::Active), NodeId(5)), Check::Warned(_)),
             "the view is older than it"
         );
-        assert!(matches!(knowledge(&CatalogView::default(), NodeId(4)), Check::Failed(_)));
+        assert!(matches!(catalog_check(&CatalogView::default(), NodeId(4)), Check::Failed(_)));
     }
 }

@@ -23,32 +23,37 @@ const FILE: &str = "disk-history";
 const HOURS_KEPT: u64 = 28 * 24;
 /// Samples of less than a day reflect the daily cycle rather than growth.
 const SAMPLES_MIN: usize = 24;
-const LOOK: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Samples the disk and updates the forecast until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     // Skip the first sample: disk use just after a start is not typical.
-    let mut notes = false;
+    let mut should_record = false;
     loop {
         let config = Arc::clone(&shared.config);
-        match kv_raft::blocking::spawn_blocking(move || look(&config, now_ms() / 3_600_000, notes)).await {
+        match kv_raft::blocking::spawn_blocking(move || {
+            sample_and_forecast(&config, now_ms() / 3_600_000, should_record)
+        })
+        .await
+        {
             Ok(Ok(found)) => *shared.forecast.lock() = found,
             failed => tracing::debug!(?failed, "cannot record the disk usage"),
         }
-        notes = true;
-        if cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_none() {
+        should_record = true;
+        if cancel.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
             return;
         }
     }
 }
 
-fn look(config: &Config, now: u64, notes: bool) -> io::Result<Option<DiskForecast>> {
-    let (file, space) = (config.data_dir.join(FILE), space(&config.data_dir)?);
+fn sample_and_forecast(config: &Config, now: u64, should_record: bool) -> io::Result<Option<DiskForecast>> {
+    let file = config.data_dir.join(FILE);
+    let space = space(&config.data_dir)?;
     let sample = |line: &str| line.split_once(' ').and_then(|(hour, used)| hour.parse().ok().zip(used.parse().ok()));
     let mut samples: Vec<(u64, u64)> =
         fs::read_to_string(&file).unwrap_or_default().lines().filter_map(sample).collect();
     samples.retain(|(hour, _)| now.checked_sub(*hour).is_some_and(|age| age < HOURS_KEPT));
-    if notes && samples.last().is_none_or(|(hour, _)| *hour < now) {
+    if should_record && samples.last().is_none_or(|(hour, _)| *hour < now) {
         samples.push((now, space.total.saturating_sub(space.free)));
         let lines: String = samples.iter().map(|(hour, used)| format!("{hour} {used}\n")).collect();
         atomic_file::replace(&file, lines.as_bytes(), atomic_file::DEFAULT_MODE)?;
@@ -95,7 +100,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let config = Config { data_dir: folder.path().to_owned(), ..Config::default() };
         fs::write(folder.path().join(FILE), "torn\n99999 1\n").unwrap();
-        assert!((0..46).all(|half| look(&config, half / 2, true).unwrap().is_none()));
-        assert!(look(&config, 23, true).unwrap().is_some());
+        assert!((0..46).all(|half| sample_and_forecast(&config, half / 2, true).unwrap().is_none()));
+        assert!(sample_and_forecast(&config, 23, true).unwrap().is_some());
     }
 }

@@ -13,17 +13,19 @@ use kv_raft::replica::Replica;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use super::status::processor_time;
+use super::status::cpu_time;
 use crate::cluster::host::report::replica_load;
 
 /// Measurement interval: well below the one-minute average, and well above the kernel's 10 ms resolution.
-const TICK: Duration = Duration::from_secs(5);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Measures until cancelled.
 pub async fn follow_loads(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let (mut at, mut taken) = (Instant::now(), processor_time());
-    while cancel.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
-        let (now, taken_now) = (Instant::now(), processor_time());
+    let mut at = Instant::now();
+    let mut taken = cpu_time();
+    while cancel.run_until_cancelled(tokio::time::sleep(MEASURE_INTERVAL)).await.is_some() {
+        let now = Instant::now();
+        let taken_now = cpu_time();
         let processor = taken.zip(taken_now).map(|(before, now)| now.saturating_sub(before));
         shared.host.context().measure(now.saturating_duration_since(at), processor);
         (at, taken) = (now, taken_now);

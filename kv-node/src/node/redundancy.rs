@@ -1,10 +1,11 @@
 //! Keeps the nodes of a new cluster from being ready until the cluster survives the failure of one node.
 //!
-//! The catalog starts with one voter, and gets two more once three nodes have joined. Operators who start each node after the
-//! previous one is ready must not deadlock, so a node waits only for nodes that are known to run: members, and the nodes of its
-//! seed list.
+//! The catalog starts with one voter, and gets two more once three nodes have joined. Operators who start each node
+//! after the previous one is ready must not deadlock, so a node waits only for nodes that are known to run: members,
+//! and the nodes of its seed list.
 //!
-//! Invariants: once the check has passed without a warning, it never fails again; every wait is bounded, and ends in a warning.
+//! Invariants: once the check has passed without a warning, it never fails again; every wait is bounded, and ends in a
+//! warning.
 //!
 //! Not here: waiting for this node's own replicas (catch_up); adding the voters (controller, repair).
 
@@ -45,7 +46,9 @@ enum Formation {
 /// Returns once the cluster has formed, and reports its progress under the readiness check `name` until then.
 pub(super) async fn formed(shared: &NodeShared, name: &'static str) {
     let mut version = shared.current.watch();
-    let (mut waiting_since, mut silent_since, mut has_given_up) = (None, None, false);
+    let mut waiting_since = None;
+    let mut silent_since = None;
+    let mut has_given_up = false;
     loop {
         let view = shared.view.load_full();
         let check = match formation(view.catalog(), seeds_are_first_nodes(&shared.config)) {

@@ -12,7 +12,8 @@ use crate::telemetry;
 
 /// Applies the settings of each new catalog version until cancelled.
 pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let (mut version, mut applied) = (shared.current.watch(), Vec::new());
+    let mut version = shared.current.watch();
+    let mut applied = Vec::new();
     loop {
         let settings = shared.view.load().catalog().settings.clone();
         if settings != applied {

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, Leaders};
-use crate::cluster::controller::observed::Sight;
+use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
 use crate::cluster::peers::Peers;
@@ -46,10 +46,10 @@ use crate::time::now_ms;
 pub(super) const DISK_READS_MAX: usize = 128;
 
 /// Retry hint for a tenant at its connection limit: another connection may close soon.
-const CONNECTION: Duration = Duration::from_secs(1);
+const CONNECTION_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Retry hint while a tenant's encryption key is missing. The node fetches it from peers at once.
-const KEYS: Duration = Duration::from_millis(200);
+const KEY_FETCH_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The shared parts of a running node.
 pub struct NodeShared {
@@ -102,7 +102,7 @@ pub struct NodeShared {
     /// The readiness checks.
     pub readiness: Arc<Readiness>,
     /// The placement controller's latest observation, while it is active on this node.
-    pub sight: Sight,
+    pub sight: SharedObservation,
     /// Shards that this node's watchers follow.
     pub followed: Mutex<Vec<u64>>,
 }
@@ -127,7 +127,7 @@ fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
     }
     made.ok_or_else(|| {
         let why = format!("it is fetching the encryption key of tenant {:?} from other nodes", tenant.name);
-        ServiceError::NotReady { why, retry_after: KEYS }
+        ServiceError::NotReady { why, retry_after: KEY_FETCH_RETRY_AFTER }
     })
 }
 
@@ -189,7 +189,7 @@ impl NodeShared {
                 "tenant {:?} reached its limit of {} connections: close a connection or retry later",
                 tenant.name, tenant.connections
             );
-            return Err(ServiceError::quota_exceeded(message, CONNECTION));
+            return Err(ServiceError::quota_exceeded(message, CONNECTION_RETRY_AFTER));
         }
         self.quotas.note_stream(tenant.tenant_id, true);
         Ok(Some(Counted { shared: Arc::clone(self), tenant: tenant.tenant_id }))

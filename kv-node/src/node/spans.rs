@@ -19,13 +19,14 @@ use super::shared::NodeShared;
 use crate::config::live;
 use crate::observe::activity::otlp::{self, Export};
 
-const EVERY: Duration = Duration::from_secs(1);
-const WITHIN: Duration = Duration::from_secs(5);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exports batches of spans until cancelled.
 pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let (mut collector, mut fails) = (None, false);
-    while cancel.run_until_cancelled(sleep(EVERY)).await.is_some() {
+    let mut collector = None;
+    let mut fails = false;
+    while cancel.run_until_cancelled(sleep(EXPORT_INTERVAL)).await.is_some() {
         let requests = shared.activity.take_unsent();
         if requests.is_empty() {
             continue;
@@ -36,7 +37,7 @@ pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
             continue;
         }
         let known = collector.take().filter(|(at, _)| *at == address).map(|(_, channel)| channel);
-        let sent = timeout(WITHIN, send(&address, known, otlp::export(&requests, shared.node(), &view)));
+        let sent = timeout(EXPORT_TIMEOUT, send(&address, known, otlp::export(&requests, shared.node(), &view)));
         let Some(sent) = cancel.run_until_cancelled(sent).await else { return };
         match sent.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(channel) => collector = Some((address, channel)),

@@ -6,13 +6,15 @@
 //!
 //! Not here: shutdown (`node`).
 
+mod announce;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kv_client::connection::{ConnectionOptions, NodePool};
-use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
 use kv_raft::clock::{Clock, TimeBasis};
 use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError};
@@ -23,27 +25,26 @@ use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, Past, Registry, Transport, TransportConfig};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::clock::watch_clock;
 use super::distances::watch_distances;
-use super::enter::Entry;
+use super::enter::JoinContext;
 use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
 use super::shared::{DISK_READS_MAX, NodeShared};
-use super::{Node, Owned};
+use super::{Node, TaskGroup};
 use super::{reclaim, settings, tenants};
 use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{Leaders, ShardInfo};
-use crate::cluster::controller::observed::Sight;
+use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
+use crate::cluster::membership::JoinError;
 use crate::cluster::membership::bootstrap::{self, BootstrapError, FIRST_NODE};
 use crate::cluster::membership::members::Members;
-use crate::cluster::membership::{self, JoinError};
 use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::connections::places::NODE_AGENT;
@@ -62,7 +63,6 @@ use crate::security::keyring::{Keyring, KeyringError};
 use crate::security::tenants::quotas::Quotas;
 use crate::security::tenants::ring::{Ring, RingError};
 use crate::time::now_ms;
-use crate::version::VERSION;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -161,18 +161,18 @@ impl Node {
         let StartParts { config, readiness, raft_metrics, log_metrics, admission, keyring, early, cancel } = parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
         starting("opening its data directory");
-        let folder = DataFolder::open(&config.data_dir)?;
-        let mut identity = identity(&folder, &config)?;
-        let current = Arc::new(CurrentCatalog::open(folder.catalog_file(), !keyring.secrets().is_empty())?);
-        check_catalog(&folder, &identity, &current)?;
+        let directory = DataFolder::open(&config.data_dir)?;
+        let mut identity = identity(&directory, &config)?;
+        let current = Arc::new(CurrentCatalog::open(directory.catalog_file(), !keyring.secrets().is_empty())?);
+        check_catalog(&directory, &identity, &current)?;
         keyring.follow_mode(&current.load());
-        check_engines(&folder, &identity, &current)?;
+        check_engines(&directory, &identity, &current)?;
         let mut connections = ConnectionOptions::default();
         connections.user_agent = NODE_AGENT.to_owned();
         connections.tls = keyring.connector().clone();
         let pool = NodePool::new(connections);
         let peers = Peers::new(pool.clone(), Arc::clone(current.view()), (&config, keyring.connector()));
-        let entry = Entry {
+        let entry = JoinContext {
             config: &config,
             keyring: &keyring,
             peers: &peers,
@@ -183,16 +183,16 @@ impl Node {
         let is_new = identity.stage == Stage::Joining;
         let mut early = early;
         if is_new {
-            identity = entry.begin(identity, &folder, early.take()).await?;
+            identity = entry.begin(identity, &directory, early.take()).await?;
         }
         failpoint!("start.joined");
         starting("opening its engines");
-        for engine in [folder.log_dir(), folder.data_dir()] {
-            folder.claim(&engine, &identity)?;
+        for engine in [directory.log_dir(), directory.data_dir()] {
+            directory.claim(&engine, &identity)?;
         }
         failpoint!("start.claimed");
-        let engines = open_engines(&folder, &config, log_metrics).await?;
-        let past = starts::begin(folder.starts_file(), engines.log.position())?;
+        let engines = open_engines(&directory, &config, log_metrics).await?;
+        let past = starts::begin(directory.starts_file(), engines.log.position())?;
         let leaders = Arc::new(Leaders::default());
         let clock = Clock::new(config.clock_offset_max);
         // The node that creates a cluster has no peers to compare its clock with.
@@ -202,10 +202,11 @@ impl Node {
         crate::time::install(&clock);
         let transport = transport(&identity, (&config, &keyring), past, &current, (&clock, &raft_metrics));
         if !is_new && identity.stage == Stage::Member {
-            entry.come_back(&identity, &transport, early).await?;
+            entry.rejoin(&identity, &transport, early).await?;
         }
         let Engines { log, data } = engines;
-        let (timing, metrics) = (timing(&config), raft_metrics);
+        let timing = timing(&config);
+        let metrics = raft_metrics;
         let parts = ContextParts { log, data, transport: transport.clone(), clock: clock.clone(), metrics, timing };
         let context = RaftContext::new(parts).map_err(StartError::Other)?;
         // The feature level must be set before any replica starts.
@@ -217,17 +218,21 @@ impl Node {
             failpoint!("bootstrap.begin");
             bootstrap::bootstrap(&host, &identity, &config).await?;
             failpoint!("bootstrap.written");
-            let (cluster_id, node) = (identity.cluster_id.clone(), identity.node());
+            let cluster_id = identity.cluster_id.clone();
+            let node = identity.node();
             identity = identity.into_member(cluster_id, node);
-            folder.write_identity(&identity)?;
+            directory.write_identity(&identity)?;
         } else {
             host.reopen(&current.load()).await?;
         }
         // The simulation has no threads.
-        let audit =
-            if cfg!(kv_sim) { Audit::default() } else { Audit::open(&folder.path().join("audit"), identity.node().0)? };
+        let audit = if cfg!(kv_sim) {
+            Audit::default()
+        } else {
+            Audit::open(&directory.path().join("audit"), identity.node().0)?
+        };
         // Local splits must be in the view before any request is routed.
-        host.tell_births(&current);
+        host.publish_split_children(&current);
         let changed = Arc::new(Notify::new());
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
         let shared = Arc::new(NodeShared {
@@ -250,16 +255,21 @@ impl Node {
             editor,
             clock,
             audit,
-            ring: Ring::open(folder.path().join("tenant-keys"), &keyring.secrets())?,
+            ring: Ring::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             quotas: Quotas::default(),
             keyring,
             strangers: Strangers::default(),
             readiness: Arc::clone(&readiness),
-            sight: Sight::default(),
+            sight: SharedObservation::default(),
             followed: parking_lot::Mutex::default(),
         });
-        let node =
-            Self { transport, _folder: folder, controller: Owned::default(), background: Owned::default(), shared };
+        let node = Self {
+            transport,
+            _directory: directory,
+            controller: TaskGroup::default(),
+            background: TaskGroup::default(),
+            shared,
+        };
         node.begin(changed);
         node.shared.audit.record(Event::of_node(now_ms(), "Start"));
         tracing::info!(node = %node.shared.node(), cluster = node.shared.cluster_id(), "node started");
@@ -280,15 +290,17 @@ impl Node {
         self.background.spawn(|cancel| watch_clock(Arc::clone(shared), cancel));
         self.background.supervise("distance measurement", Arc::clone(shared), watch_distances);
         self.background.supervise("load measurement", Arc::clone(shared), follow_loads);
-        let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
+        let host = Arc::clone(&shared.host);
+        let current = Arc::clone(&shared.current);
         self.background.spawn(|cancel| async move { host.follow(&current, &cancel).await });
-        let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
-        self.background.spawn(|cancel| async move { host.follow_births(&current, &cancel).await });
+        let host = Arc::clone(&shared.host);
+        let current = Arc::clone(&shared.current);
+        self.background.spawn(|cancel| async move { host.follow_splits(&current, &cancel).await });
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
         self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
-        self.background.supervise("announcement", Arc::clone(shared), announce);
+        self.background.supervise("announcement", Arc::clone(shared), announce::run);
         self.background.supervise("member discovery", Arc::clone(shared), look_for_members);
     }
 }
@@ -302,7 +314,7 @@ async fn run_controller((shared, changed): (Arc<NodeShared>, Arc<Notify>), cance
         shared.peers.clone(),
         changed,
     );
-    controller.configured(Arc::clone(&shared.config)).showing(&shared.sight).run(cancel).await;
+    controller.configured(Arc::clone(&shared.config)).publishing_to(&shared.sight).run(cancel).await;
 }
 
 /// Updates the node's connection security whenever authentication is enabled or disabled.
@@ -325,65 +337,8 @@ async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
     members.follow(&cancel).await;
 }
 
-/// Minimum interval between two announcements.
-const TOLD_AGAIN: Duration = Duration::from_secs(1);
-
-/// Announces this node's addresses and version whenever the catalog has others. They may have changed while the node
-/// was stopped, or a process on a copy of the data directory may have announced its own before it was rejected.
-async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let is_known = || {
-        let (view, config) = (shared.view.load(), &shared.config);
-        view.node(shared.node()).is_some_and(|node| {
-            node.address == config.advertise && node.http_address == config.http_advertise && node.version == VERSION
-        })
-    };
-    let mut version = shared.current.watch();
-    // A node with no cached catalog and no replica of shard 1 can contact only its `join` addresses.
-    let asks_seeds = || shared.host.replica(SYSTEM_SHARD).is_none() && !shared.config.join.is_empty();
-    while shared.view.load().version() == 0 && !asks_seeds() {
-        if cancel.run_until_cancelled(version.changed()).await.is_none() {
-            return;
-        }
-    }
-    loop {
-        while is_known() {
-            if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
-                return;
-            }
-        }
-        if !tell(&shared, &cancel).await || cancel.run_until_cancelled(sleep(TOLD_AGAIN)).await.is_none() {
-            return;
-        }
-    }
-}
-
-/// Sends one announcement. Returns whether the cluster accepted it.
-async fn tell(shared: &NodeShared, cancel: &CancellationToken) -> bool {
-    let addresses: Vec<String> = {
-        let view = shared.view.load();
-        let own = [shared.config.advertise.clone()];
-        let members = view.members().filter_map(|node| view.address(NodeId(node.node_id)));
-        members.map(str::to_owned).chain(shared.config.join.iter().cloned()).chain(own).collect()
-    };
-    match membership::join(&shared.peers, &addresses, &shared.identity, (&shared.config, &shared.keyring), cancel).await
-    {
-        Ok(answer) => {
-            if let Some(catalog) = answer.catalog {
-                shared.current.publish(catalog).await;
-            }
-            tracing::info!(address = shared.config.advertise, "announced this node's address to the cluster");
-            true
-        }
-        Err(JoinError::Stopped) => false,
-        Err(JoinError::Refused(error)) => {
-            tracing::error!(%error, "the cluster refuses this node");
-            false
-        }
-    }
-}
-
-fn identity(folder: &DataFolder, config: &Config) -> Result<Identity, StartError> {
-    if let Some(identity) = folder.read_identity()? {
+fn identity(directory: &DataFolder, config: &Config) -> Result<Identity, StartError> {
+    if let Some(identity) = directory.read_identity()? {
         return Ok(identity);
     }
     let is_named = |path: &Path| !path.as_os_str().is_empty();
@@ -394,14 +349,14 @@ fn identity(folder: &DataFolder, config: &Config) -> Result<Identity, StartError
     let identity = match (config.bootstrap, config.join.is_empty()) {
         (true, true) => Identity::create(Stage::Bootstrapping, random_id(), FIRST_NODE),
         (_, false) => Identity::create(Stage::Joining, String::new(), NodeId(0)),
-        (false, true) => return Err(StartError::WhichCluster(folder.path().display().to_string())),
+        (false, true) => return Err(StartError::WhichCluster(directory.path().display().to_string())),
     };
-    folder.write_identity(&identity)?;
+    directory.write_identity(&identity)?;
     Ok(identity)
 }
 
 /// Refuses a data directory whose cached catalog and identity come from different nodes or clusters.
-fn check_catalog(folder: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
+fn check_catalog(directory: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let view = current.load();
     if view.version() == 0 || identity.stage != Stage::Member {
         return Ok(());
@@ -411,36 +366,37 @@ fn check_catalog(folder: &DataFolder, identity: &Identity, current: &CurrentCata
         return Ok(());
     }
     Err(StartError::Identity(IdentityError::Foreign {
-        path: folder.identity_file(),
+        path: directory.identity_file(),
         ours: identity.cluster_id.clone(),
         our_node: identity.node(),
-        theirs: format!("the cluster is {} in {}", view.cluster_id(), folder.catalog_file().display()),
+        theirs: format!("the cluster is {} in {}", view.cluster_id(), directory.catalog_file().display()),
     }))
 }
 
 /// Refuses a voter's data directory that lost both engines: a voter without its votes and log could cause the loss of
 /// acknowledged writes. A node that never opened its engines is not a voter.
-fn check_engines(folder: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
+fn check_engines(directory: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let is_there = |engine: PathBuf| std::fs::read_dir(engine).is_ok_and(|mut files| files.next().is_some());
     let view = current.load();
     let is_voter = |shard: &Arc<ShardInfo>| {
         let votes = |replica: &Replica| replica.node_id == identity.node().0 && replica.role() == ReplicaRole::Voter;
         !shard.descriptor.creating && shard.descriptor.replicas.iter().any(votes)
     };
-    if is_there(folder.log_dir()) || is_there(folder.data_dir()) || !view.shards().any(is_voter) {
+    if is_there(directory.log_dir()) || is_there(directory.data_dir()) || !view.shards().any(is_voter) {
         return Ok(());
     }
-    let found = format!("a catalog with voters on this node in {}", folder.catalog_file().display());
-    Err(IdentityError::Missing { path: folder.log_dir(), found }.into())
+    let found = format!("a catalog with voters on this node in {}", directory.catalog_file().display());
+    Err(IdentityError::Missing { path: directory.log_dir(), found }.into())
 }
 
 /// Opens both storage engines of a data directory.
 pub async fn open_engines(
-    folder: &DataFolder,
+    directory: &DataFolder,
     config: &Config,
     metrics: Arc<LogMetrics>,
 ) -> Result<Engines, StartError> {
-    let (log_dir, data_dir) = (folder.log_dir(), folder.data_dir());
+    let log_dir = directory.log_dir();
+    let data_dir = directory.data_dir();
     let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
     let shares = config.memory();
     let log_options = LogOptions { memory_bytes: bytes(shares.log), metrics };

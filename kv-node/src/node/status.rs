@@ -111,7 +111,7 @@ fn disk(folder: &Path) -> (u64, u64) {
 
 /// Returns the CPU time that this process has used, if available. `None` in the simulation, which must be
 /// deterministic.
-pub(super) fn processor_time() -> Option<Duration> {
+pub(super) fn cpu_time() -> Option<Duration> {
     let seconds = if cfg!(kv_sim) { 0.0 } else { Process::read().processor_seconds };
     (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
 }
@@ -140,7 +140,8 @@ impl Process {
         // The process name may contain parentheses and spaces, so fields are counted from the last closing parenthesis.
         let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
         let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|ticks| ticks.parse().ok()).unwrap_or(0_u32);
-        let (user, system) = (ticks(11), ticks(12));
+        let user = ticks(11);
+        let system = ticks(12);
         Self {
             resident_bytes: pages * PAGE_BYTES,
             processor_seconds: (f64::from(user) + f64::from(system)) / TICKS_PER_SECOND,

@@ -13,10 +13,10 @@ use super::shared::NodeShared;
 use crate::catalog::CatalogView;
 
 /// Interval between passes. A new catalog version triggers one sooner.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the keys of an unknown tenant are kept: they may arrive before the catalog that lists the tenant.
-const UNKNOWN: Duration = Duration::from_secs(600);
+const UNKNOWN_TENANT_GRACE: Duration = Duration::from_secs(600);
 
 /// Passes between two size estimates, which come from the storage engine's tables.
 const SIZES_EVERY: u32 = 10;
@@ -42,7 +42,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
                 measure(&shared).await;
             }
         }
-        let next = async { drop(tokio::time::timeout(LOOK, version.changed()).await) };
+        let next = async { drop(tokio::time::timeout(POLL_INTERVAL, version.changed()).await) };
         if cancel.run_until_cancelled(next).await.is_none() {
             return;
         }
@@ -55,7 +55,7 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
     tenants.retain(|tenant| view.version() > 0 && view.policies().tenant(*tenant).is_none());
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {
-        if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN
+        if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
             && let Err(error) = shared.ring.drop_tenant(tenant, &shared.keyring.secrets())
         {
             tracing::error!(%error, tenant, "the keys of a deleted tenant are not destroyed yet");
@@ -88,7 +88,8 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
 
 /// Measures each tenant's bytes in the shards that this node leads.
 pub(super) async fn measure(shared: &Arc<NodeShared>) {
-    let (node, view) = (Arc::clone(shared), shared.view.load_full());
+    let node = Arc::clone(shared);
+    let view = shared.view.load_full();
     let sizes = move || {
         let mut bytes = BTreeMap::new();
         for replica in node.host.replicas().into_iter().filter(|replica| replica.is_leader()) {

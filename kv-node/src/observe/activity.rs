@@ -19,7 +19,7 @@ use kv_raft::timeline::{keep, micros, now_us};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use self::attempts::Retried;
+use self::attempts::RetriedRequests;
 use self::record::{Detailed, Record, RequestId};
 use self::series::{Counted, HEAT_ONE_IN, Series, TICK_MS, Tally};
 use crate::config::Config;
@@ -29,21 +29,21 @@ const RECENT_MAX: usize = 16_384;
 /// Capacity of each list of detailed records: slow, traced, and awaiting export.
 const DETAILED_MAX: usize = 4096;
 /// How long a slow request is listed.
-const LISTED: Duration = Duration::from_secs(3600);
-/// One slowest request for each tick of [`LISTED`].
-const WORST_MAX: usize = (LISTED.as_secs() * 1000 / TICK_MS) as usize;
+const SLOW_RETENTION: Duration = Duration::from_secs(3600);
+/// One slowest request for each tick of [`SLOW_RETENTION`].
+const WORST_MAX: usize = (SLOW_RETENTION.as_secs() * 1000 / TICK_MS) as usize;
 
 /// A node's log of recent requests.
 pub struct Activity {
-    recent: Mutex<Recent>,
-    kept: Mutex<Kept>,
+    recent: Mutex<RecentRecords>,
+    kept: Mutex<DetailedRecords>,
     /// The time series of request totals.
     pub series: Mutex<Series>,
 }
 
 /// The state that every request updates.
 #[derive(Default)]
-struct Recent {
+struct RecentRecords {
     records: VecDeque<Record>,
     /// The last record's number. It starts at the time in microseconds, so that ids are not reused after a restart.
     number: u64,
@@ -56,14 +56,14 @@ struct Recent {
 }
 
 #[derive(Default)]
-struct Kept {
+struct DetailedRecords {
     slow: VecDeque<Detailed>,
     /// The slowest request of each tick, which a flood of slow requests cannot evict.
     worst: VecDeque<Detailed>,
     named: VecDeque<Detailed>,
     unsent: VecDeque<Detailed>,
-    retried: Retried,
-    /// A copy of the threshold in [`Recent`], so that a request takes that lock only once.
+    retried: RetriedRequests,
+    /// A copy of the threshold in [`RecentRecords`], so that a request takes that lock only once.
     slow_us: u64,
 }
 
@@ -108,7 +108,7 @@ impl Activity {
     /// Creates an empty log.
     #[must_use]
     pub fn new(config: &Config) -> Self {
-        let recent = Recent { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..Recent::default() };
+        let recent = RecentRecords { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..RecentRecords::default() };
         let activity = Self { recent: recent.into(), kept: Mutex::default(), series: Mutex::default() };
         activity.configure(config);
         activity
@@ -117,7 +117,8 @@ impl Activity {
     /// Applies the slow request threshold and the tracing settings.
     pub fn configure(&self, config: &Config) {
         self.kept.lock().slow_us = micros(config.slow_request);
-        let (mut recent, exports) = (self.recent.lock(), !config.otlp_endpoint.is_empty());
+        let mut recent = self.recent.lock();
+        let exports = !config.otlp_endpoint.is_empty();
         (recent.slow_us, recent.exports) = (micros(config.slow_request), exports);
         recent.traces = Sampler::new(if exports { config.trace_one_in } else { 0 });
     }
@@ -129,8 +130,10 @@ impl Activity {
         keep(&mut recent.records, record, RECENT_MAX);
         recent.number += 1;
         recent.tally.count(counted, record.took_us);
-        let (number, is_slow) = (recent.number, u64::from(record.took_us) >= recent.slow_us);
-        let (for_heat, for_trace) = (recent.heat.takes(number), recent.traces.takes(number));
+        let number = recent.number;
+        let is_slow = u64::from(record.took_us) >= recent.slow_us;
+        let for_heat = recent.heat.takes(number);
+        let for_trace = recent.traces.takes(number);
         (is_named || is_slow || for_heat || for_trace).then_some(Wanted {
             number,
             is_slow,
@@ -186,7 +189,8 @@ impl Activity {
     /// Returns up to `limit` of the last hour's slowest requests. The attempts of a retried request also count as a
     /// whole.
     pub fn slowest(&self, limit: usize) -> Vec<Detailed> {
-        let (since_us, slow_us) = (now_us().saturating_sub(micros(LISTED)), self.recent.lock().slow_us);
+        let since_us = now_us().saturating_sub(micros(SLOW_RETENTION));
+        let slow_us = self.recent.lock().slow_us;
         let is_listed = |one: &Detailed| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us;
         let mut found = self.kept(is_listed);
         found.extend(self.kept.lock().retried.requests().filter(is_listed));

@@ -106,7 +106,8 @@ impl EdgeMetrics {
         registry.register_with_unit("kv_edge_stage", help, Unit::Seconds, stages.clone());
         let handles = |label: &&'static str| {
             let labels = [("call", *label)];
-            let (served, seconds) = (served.get_or_create(&labels).clone(), seconds.get_or_create(&labels).clone());
+            let served = served.get_or_create(&labels).clone();
+            let seconds = seconds.get_or_create(&labels).clone();
             CallHandles { label, served, seconds }
         };
         let metrics = Self {

@@ -10,7 +10,7 @@ use kv_proto::pb::access::v1::{
 };
 use kv_proto::pb::admin::v1::Cluster;
 
-use super::{needs, refused, tenants};
+use super::{refused, require_level, tenants};
 use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -199,7 +199,7 @@ pub fn set_security(records: &Records, mode: SecurityMode) -> Result<Change, Ser
 
 /// Requires the feature level of access control: earlier builds cannot read a catalog with these records.
 pub(super) fn ready(records: &Records) -> Result<Cluster, ServiceError> {
-    needs(records, ACCESS, "users and roles")
+    require_level(records, ACCESS, "users and roles")
 }
 
 pub(super) fn next_id(cluster: &mut Cluster) -> u64 {
@@ -221,12 +221,12 @@ fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<G
     let is_known = |verb: &i32| Verb::try_from(*verb).is_ok_and(|verb| verb != Verb::Unspecified);
     let is_narrow = keyspace_id != 0 || !named.prefix.is_empty();
     let mut violations = Vec::new();
-    let mut fault =
+    let mut add_violation =
         |field: &str, why: &str| violations.push(Violation { field: field.into(), description: why.into() });
     if named.verbs.is_empty() || !named.verbs.iter().all(is_known) {
-        fault("verbs", "must be one or more of read, write, observe, operate, manage");
+        add_violation("verbs", "must be one or more of read, write, observe, operate, manage");
     } else if is_narrow && !named.verbs.iter().all(is_of_data) {
-        fault(
+        add_violation(
             "verbs",
             "only read and write can be limited to a keyspace or prefix; observe, operate and manage are \
              cluster-wide",
@@ -247,7 +247,8 @@ pub(super) fn check_name(name: &str) -> Result<(), ServiceError> {
     Ok(())
 }
 
-/// Users and roles have the names that identity providers give them, such as `system:serviceaccount:shop:web` or `/staff`.
+/// Users and roles have the names that identity providers give them, such as `system:serviceaccount:shop:web` or
+/// `/staff`.
 fn check_principal_name(name: &str) -> Result<(), ServiceError> {
     let is_printable = name.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
     if name.is_empty() || name.len() > USER_NAME_BYTES_MAX || !is_printable || name.trim() != name {

@@ -17,13 +17,13 @@ use kv_proto::pb::admin::v1::{
 };
 
 use super::nodes::{ended, find, state_name};
-use super::voters::{want, want_no_more};
+use super::voters::{reset_voter_override, set_voter_override};
 use super::{FORCE_QUORUM, check_force, cluster, forced, refused, replica_on, voter_nodes};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records, runs};
 use crate::catalog::zones::check_move;
 
-type Started = Result<(Change, Action), ServiceError>;
+type StartResult = Result<(Change, Action), ServiceError>;
 
 /// Parameters that all requests to start an action have.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub struct Caller<'a> {
 }
 
 /// Adds a learner on a node.
-pub fn add_learner(records: &Records, request: &AddLearnerRequest, now_ms: u64) -> Started {
+pub fn add_learner(records: &Records, request: &AddLearnerRequest, now_ms: u64) -> StartResult {
     let caller = Caller { now_ms, epoch: request.epoch, force: &[] };
     let shard = idle_shard(records, request.shard_id, &caller)?;
     check_takes(records, shard, request.node_id)?;
@@ -46,7 +46,7 @@ pub fn add_learner(records: &Records, request: &AddLearnerRequest, now_ms: u64) 
 }
 
 /// Makes a learner a voter.
-pub fn promote(records: &Records, request: &PromoteLearnerRequest, now_ms: u64) -> Started {
+pub fn promote(records: &Records, request: &PromoteLearnerRequest, now_ms: u64) -> StartResult {
     let caller = Caller { now_ms, epoch: request.epoch, force: &[] };
     let shard = idle_shard(records, request.shard_id, &caller)?;
     match replica_on(shard, request.node_id).map(|replica| replica.role()) {
@@ -58,11 +58,11 @@ pub fn promote(records: &Records, request: &PromoteLearnerRequest, now_ms: u64) 
     }
     let action = Action { kind: ActionKind::Promote.into(), to_node_id: request.node_id, ..Default::default() };
     let voters = voter_nodes(shard).into_iter().chain([request.node_id]).collect();
-    want(records, &voters, start(records, shard, action, &caller)?)
+    set_voter_override(records, &voters, start(records, shard, action, &caller)?)
 }
 
 /// Moves a replica, learner or voter, from one node to another.
-pub fn move_replica(records: &Records, request: &MoveReplicaRequest, now_ms: u64) -> Started {
+pub fn move_replica(records: &Records, request: &MoveReplicaRequest, now_ms: u64) -> StartResult {
     let caller = Caller { now_ms, epoch: request.epoch, force: &[] };
     let shard = idle_shard(records, request.shard_id, &caller)?;
     replica_on(shard, request.from_node_id).ok_or_else(|| no_replica(shard, request.from_node_id))?;
@@ -73,7 +73,7 @@ pub fn move_replica(records: &Records, request: &MoveReplicaRequest, now_ms: u64
 }
 
 /// Removes a replica.
-pub fn remove_replica(records: &Records, request: &RemoveReplicaRequest, now_ms: u64) -> Started {
+pub fn remove_replica(records: &Records, request: &RemoveReplicaRequest, now_ms: u64) -> StartResult {
     check_force(&request.force, &[FORCE_QUORUM])?;
     let caller = Caller { now_ms, epoch: request.epoch, force: &request.force };
     let shard = idle_shard(records, request.shard_id, &caller)?;
@@ -85,11 +85,11 @@ pub fn remove_replica(records: &Records, request: &RemoveReplicaRequest, now_ms:
     let mut left = voter_nodes(shard);
     left.remove(&request.node_id);
     check_voters(records, shard, &left, &request.force)?;
-    want(records, &left, start(records, shard, action, &caller)?)
+    set_voter_override(records, &left, start(records, shard, action, &caller)?)
 }
 
 /// Changes the voters to exactly the replicas on these nodes, adding and removing as needed.
-pub fn change_voters(records: &Records, request: &ChangeVotersRequest, now_ms: u64) -> Started {
+pub fn change_voters(records: &Records, request: &ChangeVotersRequest, now_ms: u64) -> StartResult {
     check_force(&request.force, &[FORCE_QUORUM])?;
     let caller = Caller { now_ms, epoch: request.epoch, force: &request.force };
     let shard = idle_shard(records, request.shard_id, &caller)?;
@@ -102,11 +102,11 @@ pub fn change_voters(records: &Records, request: &ChangeVotersRequest, now_ms: u
     }
     check_voters(records, shard, &wanted, &request.force)?;
     let action = voters(shard, &wanted, 0, &caller);
-    want(records, &wanted, start(records, shard, action, &caller)?)
+    set_voter_override(records, &wanted, start(records, shard, action, &caller)?)
 }
 
 /// Cancels an action before its next step. Completed steps are not rolled back.
-pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
+pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> StartResult {
     let missing = || ServiceError::NotFound { what: "action".into(), name: action_id.to_string() };
     let action = records.actions.get(&action_id).ok_or_else(missing)?;
     if !runs(action) {
@@ -129,7 +129,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
     let ended = ended(action, ActionState::Cancelled, "cancelled", now_ms);
     let mut change = Change::default();
     change.put(Record::Action(ended.clone()));
-    want_no_more(records, action, &mut change);
+    reset_voter_override(records, action, &mut change);
     Ok((change, ended))
 }
 
@@ -173,7 +173,7 @@ fn running(action: Action, shard: &Shard, caller: &Caller<'_>) -> Action {
     }
 }
 
-pub(super) fn start(records: &Records, shard: &Shard, action: Action, caller: &Caller<'_>) -> Started {
+pub(super) fn start(records: &Records, shard: &Shard, action: Action, caller: &Caller<'_>) -> StartResult {
     let mut cluster = cluster(records)?;
     let action = running(Action { action_id: cluster.next_action_id, ..action }, shard, caller);
     cluster.next_action_id += 1;

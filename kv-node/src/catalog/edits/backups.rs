@@ -9,7 +9,7 @@ use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
 use super::access::{check_name, exists, missing};
 use super::bootstrap::SYSTEM_NAME;
-use super::{needs, refused};
+use super::{refused, require_level};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 
@@ -31,7 +31,7 @@ pub fn create(
     schedule: &BackupSchedule,
     now_ms: u64,
 ) -> Result<(Change, BackupSchedule), ServiceError> {
-    let mut cluster = needs(records, SCHEDULES, "backup schedules")?;
+    let mut cluster = require_level(records, SCHEDULES, "backup schedules")?;
     check_name(&schedule.name)?;
     let violations = violations(schedule);
     if !violations.is_empty() {
@@ -44,8 +44,8 @@ pub fn create(
     if records.backup_schedules.values().any(|known| known.name == schedule.name) {
         return Err(exists("schedule", &schedule.name));
     }
-    let place = |target: &str| target.trim_start_matches("file://").trim_end_matches('/').to_owned();
-    let same = records.backup_schedules.values().find(|known| place(&known.target) == place(&schedule.target));
+    let location = |target: &str| target.trim_start_matches("file://").trim_end_matches('/').to_owned();
+    let same = records.backup_schedules.values().find(|known| location(&known.target) == location(&schedule.target));
     if let Some(known) = same {
         let why = format!(
             "schedule {} already writes to that target, and the two would delete each other's files: choose \
@@ -68,7 +68,7 @@ pub fn create(
 
 fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
     let BackupSchedule { target, every_seconds, full_every_seconds, keep_seconds, .. } = schedule;
-    let faults = [
+    let checks = [
         ("target", target.is_empty() || target.len() > TARGET_BYTES_MAX, "must be 1 to 1024 bytes".to_owned()),
         ("every_seconds", *every_seconds < EVERY_SECONDS_MIN, format!("must be at least {EVERY_SECONDS_MIN}")),
         ("every_seconds", *every_seconds > EVERY_SECONDS_MAX, format!("must be at most {EVERY_SECONDS_MAX}")),
@@ -88,7 +88,7 @@ fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
             "must be at least every_seconds, or 0 to keep all backups".to_owned(),
         ),
     ];
-    let found = faults.into_iter().filter(|(_, is_wrong, _)| *is_wrong);
+    let found = checks.into_iter().filter(|(_, is_wrong, _)| *is_wrong);
     found.map(|(field, _, description)| Violation { field: field.into(), description }).collect()
 }
 

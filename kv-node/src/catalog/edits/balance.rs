@@ -5,13 +5,13 @@
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::SPLITS;
 
-use super::needs;
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 
 /// Pauses or resumes balancing.
 pub fn pause(records: &Records, paused: bool) -> Result<Change, ServiceError> {
-    let mut cluster = needs(records, SPLITS, "pausing and resuming the balancer")?;
+    let mut cluster = require_level(records, SPLITS, "pausing and resuming the balancer")?;
     let mut change = Change::default();
     if cluster.balance_paused != paused {
         cluster.balance_paused = paused;

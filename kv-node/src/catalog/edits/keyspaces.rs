@@ -14,9 +14,9 @@ use kv_proto::pb::admin::v1::{
 
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
-use super::{REPLICAS_MAX, cluster, needs, refused, tenants};
+use super::{REPLICAS_MAX, cluster, refused, require_level, tenants};
 use crate::catalog::change::Change;
-use crate::catalog::placement::{Loads, Spread};
+use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::{lineage, links, zones};
 
@@ -47,13 +47,13 @@ pub fn create(
     now_ms: u64,
 ) -> Result<(Change, Keyspace), ServiceError> {
     let mut cluster = cluster(records)?;
-    let loads = Loads::of(records).enough_for(request.replicas as usize, usable);
+    let loads = PlacementCounts::of(records).enough_for(request.replicas as usize, usable);
     let violations = violations(request, loads.iter().count());
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });
     }
     if let Some(keyspace) = records.keyspaces.values().find(|keyspace| keyspace.name == request.name) {
-        let what = if is_as_asked(records, keyspace, request) { IDENTICAL } else { OTHER };
+        let what = if matches_request(records, keyspace, request) { IDENTICAL } else { OTHER };
         return Err(ServiceError::AlreadyExists { what: what.into(), name: request.name.clone() });
     }
     let id = if request.name == DEFAULT_NAME && !records.keyspaces.contains_key(&DEFAULT_KEYSPACE_ID) {
@@ -101,16 +101,16 @@ pub fn update(
     keyspace.max_age_seconds = request.max_age_seconds.unwrap_or(keyspace.max_age_seconds);
     update_placement(records, request, &mut keyspace)?;
     if let Some(retention) = request.retention_seconds.filter(|retention| *retention != keyspace.retention_seconds) {
-        needs(records, LEASES, "retention changes")?;
-        if let Some(why) = retention_fault(retention) {
+        require_level(records, LEASES, "retention changes")?;
+        if let Some(why) = retention_error(retention) {
             return Err(ServiceError::invalid("retention_seconds", why));
         }
         keyspace.first_retention_seconds.get_or_insert(keyspace.retention_seconds);
         keyspace.retention_seconds = retention;
     }
     if let Some(link) = &request.link {
-        needs(records, SCHEDULES, "standby keyspaces")?;
-        keyspace.link = links::tie(&keyspace, link)?;
+        require_level(records, SCHEDULES, "standby keyspaces")?;
+        keyspace.link = links::update_link(&keyspace, link)?;
     }
     let restored_from = request.restored_from_cluster_id.as_str();
     if restored_from.len() > NAME_BYTES_MAX {
@@ -131,7 +131,7 @@ pub fn update(
     Ok((change, keyspace))
 }
 
-fn retention_fault(seconds: u64) -> Option<String> {
+fn retention_error(seconds: u64) -> Option<String> {
     (seconds > RETENTION_SECONDS_MAX).then(|| format!("must be at most {RETENTION_SECONDS_MAX}"))
 }
 
@@ -144,21 +144,24 @@ fn update_placement(
     if request.split == 0 && request.split_bytes.is_none() && request.leader_zones.is_none() {
         return Ok(());
     }
-    needs(records, SPLITS, "splits and zones")?;
+    require_level(records, SPLITS, "splits and zones")?;
     let mut violations = Vec::new();
-    let mut fault = |field: &str, description| violations.push(Violation { field: field.into(), description });
+    let mut add_violation = |field: &str, description| violations.push(Violation { field: field.into(), description });
     if SplitMode::try_from(request.split).is_err() {
-        fault("split", "is not known".to_owned());
+        add_violation("split", "is not known".to_owned());
     }
     if request.split_bytes.is_some_and(|bytes| (1..SPLIT_BYTES_MIN).contains(&bytes)) {
-        fault("split_bytes", format!("must be at least {SPLIT_BYTES_MIN} (1 MiB), or 0 for the cluster's default"));
+        add_violation(
+            "split_bytes",
+            format!("must be at least {SPLIT_BYTES_MIN} (1 MiB), or 0 for the cluster's default"),
+        );
     }
     let zones = request.leader_zones.as_ref().map(|leader| &leader.zones);
-    if let Some(why) = zones.iter().flat_map(|zones| zones.iter()).find_map(|zone| zone_fault(zone)) {
-        fault("leader_zones", why);
+    if let Some(why) = zones.iter().flat_map(|zones| zones.iter()).find_map(|zone| zone_error(zone)) {
+        add_violation("leader_zones", why);
     }
     if zones.is_some_and(|zones| zones.len() > LEADER_ZONES_MAX) {
-        fault("leader_zones", format!("must be at most {LEADER_ZONES_MAX}"));
+        add_violation("leader_zones", format!("must be at most {LEADER_ZONES_MAX}"));
     }
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });
@@ -173,25 +176,25 @@ fn update_placement(
     Ok(())
 }
 
-fn zone_fault(zone: &str) -> Option<String> {
-    if zone.is_empty() { Some("must not be empty: leave it out".to_owned()) } else { zones::fault(zone) }
+fn zone_error(zone: &str) -> Option<String> {
+    if zone.is_empty() { Some("must not be empty: leave it out".to_owned()) } else { zones::name_error(zone) }
 }
 
 /// Whether a keyspace matches every setting that the request specifies. If so, a client that retries after an unknown
 /// outcome can treat the creation as done.
-fn is_as_asked(records: &Records, keyspace: &Keyspace, request: &CreateKeyspaceRequest) -> bool {
+fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeyspaceRequest) -> bool {
     let plan = Plan { request, id: keyspace.keyspace_id, replicas: keyspace.replicas };
     let mut shards: Vec<&Shard> =
         records.shards.values().filter(|shard| shard.keyspace_id == keyspace.keyspace_id).collect();
     shards.sort_by(|one, other| one.start.cmp(&other.start));
-    let is_cut_by_default = plan.kind() == KeyspaceKind::Hash && request.shards == 0;
+    let has_default_ranges = plan.kind() == KeyspaceKind::Hash && request.shards == 0;
     let ranges = plan.ranges(0);
-    let is_cut_so = shards.len() == ranges.len()
+    let has_same_ranges = shards.len() == ranges.len()
         && shards.iter().zip(&ranges).all(|(shard, range)| shard.start == *range.start() && shard.end == *range.end());
     keyspace.kind() == plan.kind()
         && keyspace.retention_seconds == request.retention_seconds
         && (request.replicas == 0 || keyspace.replicas == request.replicas)
-        && (is_cut_by_default || is_cut_so)
+        && (has_default_ranges || has_same_ranges)
         && keyspace.state() != KeyspaceState::Deleting
 }
 
@@ -202,7 +205,7 @@ struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    fn change(&self, mut cluster: Cluster, mut loads: Loads) -> Result<(Change, Keyspace), ServiceError> {
+    fn change(&self, mut cluster: Cluster, mut loads: PlacementCounts) -> Result<(Change, Keyspace), ServiceError> {
         let mut change = Change::default();
         for range in self.ranges(cluster.default_shards) {
             let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
@@ -252,7 +255,7 @@ fn replicas(request: &CreateKeyspaceRequest, nodes: usize) -> u32 {
     }
 }
 
-fn new_shard(id: u64, keyspace: u32, range: &KeyRange, spread: &Spread) -> Shard {
+fn new_shard(id: u64, keyspace: u32, range: &KeyRange, spread: &ShardPlacement) -> Shard {
     let replicas: Vec<Replica> = (1..)
         .zip(&spread.nodes)
         .map(|(replica_id, node_id)| Replica { replica_id, node_id: *node_id, role: ReplicaRole::Voter.into() })
@@ -274,45 +277,49 @@ fn new_shard(id: u64, keyspace: u32, range: &KeyRange, spread: &Spread) -> Shard
 
 fn violations(request: &CreateKeyspaceRequest, nodes: usize) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut fault = |field: &str, description: String| found.push(Violation { field: field.into(), description });
+    let mut add_violation =
+        |field: &str, description: String| found.push(Violation { field: field.into(), description });
     let name = &request.name;
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed) {
-        fault("name", format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-' and '_'"));
+        add_violation("name", format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-' and '_'"));
     }
     if name == SYSTEM_NAME {
-        fault("name", format!("{SYSTEM_NAME:?} is reserved for the catalog"));
+        add_violation("name", format!("{SYSTEM_NAME:?} is reserved for the catalog"));
     }
     if request.replicas != 0 && (request.replicas.is_multiple_of(2) || request.replicas > REPLICAS_MAX) {
-        fault("replicas", format!("must be odd and at most {REPLICAS_MAX}, or 0 for the default"));
+        add_violation("replicas", format!("must be odd and at most {REPLICAS_MAX}, or 0 for the default"));
     } else if usize::try_from(request.replicas).is_ok_and(|replicas| replicas > nodes) {
-        fault("replicas", format!("is {}, but only {nodes} active nodes are reachable", request.replicas));
+        add_violation("replicas", format!("is {}, but only {nodes} active nodes are reachable", request.replicas));
     }
-    if let Some(why) = retention_fault(request.retention_seconds) {
-        fault("retention_seconds", why);
+    if let Some(why) = retention_error(request.retention_seconds) {
+        add_violation("retention_seconds", why);
     }
     if request.shards > KEYSPACE_SHARDS_MAX || request.split_keys.len() >= KEYSPACE_SHARDS_MAX as usize {
-        fault("shards", format!("must be at most {KEYSPACE_SHARDS_MAX}"));
+        add_violation("shards", format!("must be at most {KEYSPACE_SHARDS_MAX}"));
     }
     match KeyspaceKind::try_from(request.kind) {
-        Err(_) => fault("kind", "is not known".to_owned()),
+        Err(_) => add_violation("kind", "is not known".to_owned()),
         Ok(KeyspaceKind::Hash | KeyspaceKind::Unspecified) if !request.split_keys.is_empty() => {
-            fault("split_keys", "are for range keyspaces; a hash keyspace is split evenly".to_owned());
+            add_violation("split_keys", "are for range keyspaces; a hash keyspace is split evenly".to_owned());
         }
         Ok(KeyspaceKind::Hash | KeyspaceKind::Unspecified) => {}
-        Ok(KeyspaceKind::Range) => split_violations(request, &mut fault),
+        Ok(KeyspaceKind::Range) => split_violations(request, &mut add_violation),
     }
     found
 }
 
-fn split_violations(request: &CreateKeyspaceRequest, fault: &mut impl FnMut(&str, String)) {
+fn split_violations(request: &CreateKeyspaceRequest, add_violation: &mut impl FnMut(&str, String)) {
     let shards = request.split_keys.len() + 1;
     if request.shards != 0 && usize::try_from(request.shards).is_ok_and(|asked| asked != shards) {
-        fault("shards", format!("is {}, but {shards} follow from split_keys", request.shards));
+        add_violation("shards", format!("is {}, but {shards} follow from split_keys", request.shards));
     }
     let too_long = |key: &Bytes| key.len() > KEY_BYTES_MAX;
     if request.split_keys.iter().any(too_long) || keys::split_by_keys(KeyspaceId(0), &request.split_keys).is_none() {
-        fault("split_keys", format!("must ascend, be distinct, not empty and at most {KEY_BYTES_MAX} bytes each"));
+        add_violation(
+            "split_keys",
+            format!("must ascend, be distinct, not empty and at most {KEY_BYTES_MAX} bytes each"),
+        );
     }
 }
 

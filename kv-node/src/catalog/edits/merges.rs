@@ -10,7 +10,7 @@ use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, ActionKind, MergeShardsRequest, Shard};
 
 use super::actions::{Caller, idle_shard, start};
-use super::{needs, refused};
+use super::{refused, require_level};
 use crate::catalog::change::Change;
 use crate::catalog::records::{RecordKey, Records};
 
@@ -21,20 +21,21 @@ pub fn merge(
     reason: &str,
     now_ms: u64,
 ) -> Result<(Change, Action), ServiceError> {
-    needs(records, SPLITS, "merges")?;
+    require_level(records, SPLITS, "merges")?;
     let caller = Caller { now_ms, epoch: request.epoch, force: &[] };
-    let taker = idle_shard(records, request.shard_id, &caller)?;
-    let id = taker.shard_id;
-    if taker.keyspace_id == SYSTEM_KEYSPACE.0 {
+    let target = idle_shard(records, request.shard_id, &caller)?;
+    let id = target.shard_id;
+    if target.keyspace_id == SYSTEM_KEYSPACE.0 {
         return Err(refused(format!("shard {id} holds the catalog and cannot be merged"), ""));
     }
-    let giver = after(records, taker).ok_or_else(|| {
+    let source = after(records, target).ok_or_else(|| {
         refused(format!("shard {id} is the last of its keyspace: there is no next shard to merge it with"), "")
     })?;
-    idle_shard(records, giver.shard_id, &Caller { epoch: 0, ..caller })?;
-    let (kind, merged_shard_id) = (ActionKind::Merge.into(), giver.shard_id);
+    idle_shard(records, source.shard_id, &Caller { epoch: 0, ..caller })?;
+    let kind = ActionKind::Merge.into();
+    let merged_shard_id = source.shard_id;
     let action = Action { kind, merged_shard_id, reason: reason.to_owned(), ..Default::default() };
-    let (mut change, action) = start(records, taker, action, &caller)?;
+    let (mut change, action) = start(records, target, action, &caller)?;
     change.watch(RecordKey::Shard(merged_shard_id));
     Ok((change, action))
 }

@@ -10,10 +10,10 @@ use kv_proto::pb::raft::v1::JoinRequest;
 
 use super::actions::{self, Caller};
 use super::{
-    BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, needs, refused, replica_on,
+    BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, refused, replica_on, require_level,
 };
 use crate::catalog::change::Change;
-use crate::catalog::placement::{Loads, WEIGHT_MAX};
+use crate::catalog::placement::{PlacementCounts, WEIGHT_MAX};
 use crate::catalog::records::{Record, Records, runs};
 use crate::catalog::zones::{self, others};
 
@@ -35,7 +35,8 @@ pub fn join(
     if request.address.is_empty() {
         return Err(ServiceError::invalid("address", "must be the node's advertised address"));
     }
-    let (known, (_, needed)) = (request.known_feature_level.max(FIRST), levels::of_cluster(&cluster));
+    let known = request.known_feature_level.max(FIRST);
+    let (_, needed) = levels::of_cluster(&cluster);
     if known < needed {
         let why = format!(
             "the node's build supports feature levels up to {known}, but the cluster needs {needed}: start a \
@@ -56,7 +57,8 @@ pub fn join(
     let known = records.nodes.values().find(|node| node.instance_id == request.instance_id);
     let node = match known {
         Some(node) if matches!(node.state(), NodeState::Removed | NodeState::Lost) => {
-            let (id, state) = (node.node_id, state_name(node));
+            let id = node.node_id;
+            let state = state_name(node);
             return Err(refused(format!("node {id} is {state}: start it with a new data directory"), ""));
         }
         Some(node) => Node {
@@ -132,7 +134,7 @@ pub fn drain(
     let mut change = Change::default();
     change.put(Record::Node(node.clone()));
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
-    let targets = Loads::of(&after);
+    let targets = PlacementCounts::of(&after);
     let mut started = Vec::new();
     let mut cluster = cluster(records)?;
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
@@ -252,15 +254,15 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
 
 /// Sets a node's zone and placement weight.
 pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change, Node), ServiceError> {
-    needs(records, SPLITS, "zones and weights")?;
+    require_level(records, SPLITS, "zones and weights")?;
     let known = find(records, request.node_id)?;
     let mut violations = Vec::new();
-    let mut fault = |field: &str, description| violations.push(Violation { field: field.into(), description });
-    if let Some(why) = request.zone.as_deref().and_then(zones::fault) {
-        fault("zone", why);
+    let mut add_violation = |field: &str, description| violations.push(Violation { field: field.into(), description });
+    if let Some(why) = request.zone.as_deref().and_then(zones::name_error) {
+        add_violation("zone", why);
     }
     if request.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
-        fault("weight", format!("must be 1 to {WEIGHT_MAX}; the default is 100"));
+        add_violation("weight", format!("must be 1 to {WEIGHT_MAX}; the default is 100"));
     }
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });

@@ -6,7 +6,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::SETTINGS;
 use kv_proto::pb::admin::v1::{Cluster, UpdateSettingsRequest, UpdateSettingsResponse};
 
-use super::needs;
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::config::{Config, live};
@@ -17,7 +17,7 @@ pub fn update(
     request: &UpdateSettingsRequest,
     own: &Config,
 ) -> Result<(Change, UpdateSettingsResponse), ServiceError> {
-    let cluster = needs(records, SETTINGS, "cluster settings")?;
+    let cluster = require_level(records, SETTINGS, "cluster settings")?;
     let (settings, changes) = live::update(own, &cluster.settings, request)?;
     for warning in live::warnings(request) {
         tracing::warn!("{warning}");

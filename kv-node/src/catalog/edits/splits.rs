@@ -14,7 +14,7 @@ use kv_proto::pb::admin::v1::{Action, ActionKind, Keyspace, Shard, SplitShardReq
 use kv_proto::slot::Slot;
 
 use super::actions::{Caller, idle_shard, start};
-use super::{needs, refused};
+use super::{refused, require_level};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::catalog::view::layout;
@@ -26,7 +26,7 @@ pub fn split(
     reason: &str,
     now_ms: u64,
 ) -> Result<(Change, Action), ServiceError> {
-    let mut edited = needs(records, SPLITS, "splits")?;
+    let mut edited = require_level(records, SPLITS, "splits")?;
     let caller = Caller { now_ms, epoch: request.epoch, force: &[] };
     let shard = idle_shard(records, request.shard_id, &caller)?;
     let id = shard.shard_id;
@@ -41,7 +41,7 @@ pub fn split(
             format!("is {} bytes long; at most {KEY_BYTES_MAX}", request.at.len()),
         ));
     }
-    let split_key = place(records, shard, keyspace, &request.at)?;
+    let split_key = split_key(records, shard, keyspace, &request.at)?;
     let new_shard_id = edited.next_shard_id;
     edited.next_shard_id += 1;
     let mut with_id = Change::default();
@@ -60,8 +60,9 @@ pub fn at(records: &Records, shard: u64, encoded: &Bytes) -> Result<Bytes, Servi
 }
 
 /// Returns the encoded start key of the new shard.
-fn place(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) -> Result<Bytes, ServiceError> {
-    let (space, layout) = (KeyspaceId(keyspace.keyspace_id), layout(keyspace));
+fn split_key(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) -> Result<Bytes, ServiceError> {
+    let space = KeyspaceId(keyspace.keyspace_id);
+    let layout = layout(keyspace);
     let encoded = keys::encode(space, layout, at);
     let holds = |shard: &&Shard, key: &Bytes| *key >= shard.start && (shard.end.is_empty() || *key < shard.end);
     if !holds(&shard, &encoded) {

@@ -60,6 +60,7 @@ pub fn add_key(
 ) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
     let found = records.tenants.get(&tenant_id).filter(|tenant| tenant.is_sealed && !tenant.is_erased);
+    // The kind of the missing object is part of the error's metadata, which clients may match on.
     let mut tenant = found.ok_or_else(|| missing("sealed tenant", &tenant_id.to_string()))?.clone();
     let mut change = Change::default();
     if !tenant.key_ids.contains(&key_id) {

@@ -13,7 +13,7 @@ use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 
 /// Adds the new voter count to the change that starts an operator's action.
-pub(super) fn want(
+pub(super) fn set_voter_override(
     records: &Records,
     nodes: &BTreeSet<u64>,
     (mut change, action): (Change, Action),
@@ -23,15 +23,15 @@ pub(super) fn want(
 }
 
 /// Resets the override to the current voter count when an operator's forced action is cancelled.
-pub(super) fn want_no_more(records: &Records, action: &Action, change: &mut Change) {
-    if let Some(shard) = records.shards.get(&action.shard_id).filter(|_| is_persons(action)) {
+pub(super) fn reset_voter_override(records: &Records, action: &Action, change: &mut Change) {
+    if let Some(shard) = records.shards.get(&action.shard_id).filter(|_| is_forced_by_operator(action)) {
         note(records, shard.shard_id, voter_nodes(shard).len(), change);
     }
 }
 
 /// Whether an operator, rather than a drain or repair, forced the action past the voter count check.
 #[must_use]
-pub fn is_persons(action: &Action) -> bool {
+pub fn is_forced_by_operator(action: &Action) -> bool {
     let has = |name: &str| action.forced.iter().any(|forced| forced == name);
     has(FORCE_QUORUM) && !has(BY_DRAIN) && !has(BY_CHECK)
 }

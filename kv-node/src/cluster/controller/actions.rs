@@ -24,19 +24,21 @@ use crate::catalog::records::{Record, RecordKey, Records};
 
 /// The desired membership of a shard, by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Goal {
+pub struct DesiredMembership {
     /// Nodes with voters.
     pub voters: BTreeSet<u64>,
     /// Nodes with learners.
     pub learners: BTreeSet<u64>,
 }
 
-impl Goal {
+impl DesiredMembership {
     /// Returns an action's goal, which is the same before, during and after its steps.
     #[must_use]
     pub fn of(action: &Action, shard: &Shard) -> Self {
-        let (mut voters, mut learners) = (voter_nodes(shard), learner_nodes(shard));
-        let (from, to) = (action.from_node_id, action.to_node_id);
+        let mut voters = voter_nodes(shard);
+        let mut learners = learner_nodes(shard);
+        let from = action.from_node_id;
+        let to = action.to_node_id;
         match action.kind() {
             ActionKind::AddLearner => {
                 if !voters.contains(&to) {
@@ -95,33 +97,34 @@ pub fn next(records: &Records, observed: &Observed, action: &Action) -> Option<S
     if action.kind() == ActionKind::Merge {
         return merge::next(records, observed, action, shard);
     }
-    let mut driver = Driver { records, observed, action, shard, goal: Goal::of(action, shard), doomed: None };
+    let mut driver =
+        ActionDriver { records, observed, action, shard, goal: DesiredMembership::of(action, shard), failure: None };
     if let Some((node, why)) = driver.out_of_reach() {
-        (driver.goal, driver.doomed) = (Goal::without(node, shard), Some(why));
+        (driver.goal, driver.failure) = (DesiredMembership::without(node, shard), Some(why));
     }
     match driver.grow().or_else(|| driver.lead()) {
-        Some(Next::Take(step)) => Some(step),
-        Some(Next::Wait) | None => None,
+        Some(StageDecision::Take(step)) => Some(step),
+        Some(StageDecision::Wait) | None => None,
     }
 }
 
 /// The decision of an unfinished stage of an action. A finished stage returns `None` instead.
-enum Next {
+enum StageDecision {
     Take(Step),
     Wait,
 }
 
-struct Driver<'a> {
+struct ActionDriver<'a> {
     records: &'a Records,
     observed: &'a Observed,
     action: &'a Action,
     shard: &'a Shard,
-    goal: Goal,
+    goal: DesiredMembership,
     /// Why the action cannot succeed. If set, the action removes its learner from the dead node and then fails.
-    doomed: Option<String>,
+    failure: Option<String>,
 }
 
-impl Driver<'_> {
+impl ActionDriver<'_> {
     /// Returns a target node that left the cluster or has been unreachable for too long, with the reason. Replicas that
     /// already vote are left to repair.
     fn out_of_reach(&self) -> Option<(u64, String)> {
@@ -148,7 +151,7 @@ impl Driver<'_> {
     }
 
     /// Adds the missing replicas to the catalog as learners, which makes their nodes create them.
-    fn grow(&self) -> Option<Next> {
+    fn grow(&self) -> Option<StageDecision> {
         let missing: Vec<u64> = self.goal.voters.union(&self.goal.learners).copied().collect();
         let missing: Vec<u64> = missing.into_iter().filter(|node| replica_on(self.shard, *node).is_none()).collect();
         if missing.is_empty() {
@@ -163,11 +166,11 @@ impl Driver<'_> {
         shard.epoch += 1;
         let mut change = Change::default();
         change.put(Record::Shard(shard)).put(Record::Action(self.progress("creating replicas", 5)));
-        Some(Next::Take(catalog(&mut change, self.action, &format!("puts learners on nodes {missing:?}"))))
+        Some(StageDecision::Take(catalog(&mut change, self.action, &format!("puts learners on nodes {missing:?}"))))
     }
 
     /// Runs the stages that need the group's leader.
-    fn lead(&self) -> Option<Next> {
+    fn lead(&self) -> Option<StageDecision> {
         let Some(group) = self.observed.groups.get(&self.shard.shard_id) else {
             return self.report("waiting: the shard has no reachable leader", self.action.percent);
         };
@@ -179,7 +182,7 @@ impl Driver<'_> {
     }
 
     /// Adds a replica that is in the catalog but not yet in the Raft group as a learner.
-    fn join_group(&self, group: &Group) -> Option<Next> {
+    fn join_group(&self, group: &Group) -> Option<StageDecision> {
         let wanted = |replica: &&Replica| {
             let node = &replica.node_id;
             self.goal.voters.contains(node) || self.goal.learners.contains(node)
@@ -193,7 +196,7 @@ impl Driver<'_> {
         Some(self.take(group, kind))
     }
 
-    fn catch_up(&self, group: &Group) -> Option<Next> {
+    fn catch_up(&self, group: &Group) -> Option<StageDecision> {
         let added = self.replicas(&self.goal.voters).union(&self.replicas(&self.goal.learners)).copied().collect();
         let added: BTreeSet<u64> = added;
         let behind = added.iter().find(|replica| group.learners.contains(replica) && !group.caught_up(**replica))?;
@@ -203,7 +206,7 @@ impl Driver<'_> {
         self.report(&format!("replica {behind} is catching up"), shown)
     }
 
-    fn change_voters(&self, group: &Group) -> Option<Next> {
+    fn change_voters(&self, group: &Group) -> Option<StageDecision> {
         let voters = self.replicas(&self.goal.voters);
         if voters == group.voters {
             return None;
@@ -228,15 +231,15 @@ impl Driver<'_> {
         Some(self.take(group, GroupStepKind::ChangeVoters { voters: both }))
     }
 
-    fn drop_learners(&self, group: &Group) -> Option<Next> {
+    fn drop_learners(&self, group: &Group) -> Option<StageDecision> {
         let wanted = self.replicas(&self.goal.learners);
         let replica = group.learners.difference(&wanted).next()?;
         Some(self.take(group, GroupStepKind::RemoveLearner { replica: *replica }))
     }
 
     /// Records the group's final membership in the catalog and ends the action.
-    fn finish(&self, group: &Group) -> Option<Next> {
-        let (state, progress) = match &self.doomed {
+    fn finish(&self, group: &Group) -> Option<StageDecision> {
+        let (state, progress) = match &self.failure {
             Some(why) => (ActionState::Failed, why.as_str()),
             None => (ActionState::Done, "done"),
         };
@@ -250,9 +253,9 @@ impl Driver<'_> {
             }
             None => None,
         };
-        let fails = if self.doomed.is_some() { "fails: " } else { "" };
+        let fails = if self.failure.is_some() { "fails: " } else { "" };
         let why = format!("action {}: {fails}{progress}", self.action.action_id);
-        Some(Next::Take(Step::Catalog { change, why, check }))
+        Some(StageDecision::Take(Step::Catalog { change, why, check }))
     }
 
     fn replicas(&self, nodes: &BTreeSet<u64>) -> BTreeSet<u64> {
@@ -264,9 +267,9 @@ impl Driver<'_> {
         self.observed.held.contains(&(self.shard.shard_id, replica))
     }
 
-    fn take(&self, group: &Group, kind: GroupStepKind) -> Next {
+    fn take(&self, group: &Group, kind: GroupStepKind) -> StageDecision {
         let Shard { shard_id: shard, epoch, .. } = *self.shard;
-        Next::Take(Step::Group(GroupStep { shard, epoch, leader_node: group.leader_node, kind }))
+        StageDecision::Take(Step::Group(GroupStep { shard, epoch, leader_node: group.leader_node, kind }))
     }
 
     fn progress(&self, words: &str, percent: u32) -> Action {
@@ -275,13 +278,13 @@ impl Driver<'_> {
     }
 
     /// Waits, and writes the new progress if there is any.
-    fn report(&self, words: &str, percent: u32) -> Option<Next> {
+    fn report(&self, words: &str, percent: u32) -> Option<StageDecision> {
         let action = self.progress(words, percent);
         if action == *self.action {
-            return Some(Next::Wait);
+            return Some(StageDecision::Wait);
         }
         let why = action.progress.clone();
-        Some(Next::Take(catalog(Change::default().put(Record::Action(action)), self.action, &why)))
+        Some(StageDecision::Take(catalog(Change::default().put(Record::Action(action)), self.action, &why)))
     }
 }
 

@@ -10,8 +10,9 @@
 //!
 //! Invariants:
 //! - no step reduces the number of zones that a shard is in;
-//! - a load-based step relieves the busier of its two nodes by [`RELIEF`] of its capacity, so even load moves nothing;
-//! - a shard that was moved for load is not moved again for [`REST_MS`], even by another controller;
+//! - a load-based step relieves the busier of its two nodes by [`RELIEF_MIN`] of its capacity, so even load moves
+//!   nothing;
+//! - a shard that was moved for load is not moved again for [`MOVE_COOLDOWN_MS`], even by another controller;
 //! - the catalog's shard moves only to spread over zones.
 //!
 //! Not here: measuring node load (`load`), replacing lost replicas (`repair`).
@@ -23,22 +24,22 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, BalanceStep, LoadShift, NodeState, Replica, Shard};
 
-use super::burden::{Burden, Cost, RELIEF, relief, words};
+use super::cluster_state::ClusterState;
+use super::load::{Cost, RELIEF_MIN, ResourceUsage, describe_imbalance, relief};
 use super::observed::Group;
-use super::picture::Picture;
 use super::repair::ACTIONS_MAX;
-use super::step::{Cut, GroupStepKind, Step, catalog};
+use super::step::{AutoSplit, GroupStepKind, Step, catalog};
 use crate::catalog::change::Change;
 use crate::catalog::edits::actions::{Caller, movement, watch};
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::edits::{replica_on, voter_nodes};
-use crate::catalog::placement::{Load, Loads, is_for_leaders};
+use crate::catalog::placement::{Load, PlacementCounts, is_for_leaders};
 use crate::catalog::records::{Record, runs};
 use crate::catalog::zones::{self, others};
 
 /// Maximum number of moves planned per round. A leader transfer leaves its shard leaderless for a few heartbeats.
 /// Concurrent replica copies are limited separately, like all actions.
-const SHIFTS_AT_ONCE: usize = 16;
+const MOVES_PER_ROUND_MAX: usize = 16;
 
 /// Maximum number of node pairs examined per step, most uneven first. Each pair costs a pass over all shards.
 const PAIRS_MAX: usize = 64;
@@ -47,17 +48,17 @@ const PAIRS_MAX: usize = 64;
 const MEASURED_SECONDS: u64 = 180;
 
 /// How long a shard stays in place after a load-based move.
-const REST_MS: u64 = 600_000;
+const MOVE_COOLDOWN_MS: u64 = 600_000;
 
 /// Balancing steps, and their descriptions for operators.
 #[derive(Debug, Default)]
 pub(super) struct Balance {
     pub(super) steps: Vec<Step>,
-    pub(super) told: Vec<BalanceStep>,
+    pub(super) descriptions: Vec<BalanceStep>,
 }
 
 /// A planned move of a leader or replica to another node.
-struct Shift<'a> {
+struct PlannedMove<'a> {
     shard: &'a Shard,
     from: u64,
     to: u64,
@@ -68,19 +69,19 @@ struct Shift<'a> {
 
 /// Whether a move transfers leadership or a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Freight {
+enum MoveKind {
     Leader,
     Replica,
 }
 
-type Burdens = BTreeMap<u64, Burden>;
+type UsageByNode = BTreeMap<u64, ResourceUsage>;
 
 /// A node id and the node's load.
-type Laden<'a> = (u64, &'a Burden);
+type NodeUsage<'a> = (u64, &'a ResourceUsage);
 
-impl<'a> Picture<'a> {
+impl<'a> ClusterState<'a> {
     /// Returns why balancing must wait, if it must.
-    pub(super) fn keeps_from_balance(&self) -> Option<String> {
+    pub(super) fn balance_blocker(&self) -> Option<String> {
         if self.records.cluster.as_ref().is_some_and(|cluster| cluster.balance_paused) {
             return Some("it is paused".to_owned());
         }
@@ -92,33 +93,33 @@ impl<'a> Picture<'a> {
 
     /// Plans the next balancing steps.
     pub(super) fn balance(&self) -> Balance {
-        let home = self.homecoming();
-        if !home.steps.is_empty() || !self.holders_answer() {
+        let home = self.restore_preferred_leaders();
+        if !home.steps.is_empty() || !self.all_hosts_reachable() {
             return home;
         }
         // Below this level, a controller of an older build could undo load-based moves to even out the counts.
         let by_load = self.records.cluster.as_ref().is_some_and(|cluster| of_cluster(cluster).0 >= SPLITS);
-        let burdens = if by_load { self.burdens() } else { Burdens::new() };
-        let loads = Loads::of(self.records);
-        let leaders = |shifts| self.lead(shifts);
-        let replicas = |shifts| self.carry(shifts);
+        let usages = if by_load { self.usages() } else { UsageByNode::new() };
+        let loads = PlacementCounts::of(self.records);
+        let leaders = |shifts| self.move_leaders(shifts);
+        let replicas = |shifts| self.move_replicas(shifts);
         let found = self.spread_over_zones(&loads).map(replicas);
         let found = found.or_else(|| self.lead_in_zones(loads.clone()).map(leaders));
-        let found = found.or_else(|| self.relieve(&burdens, Freight::Leader).map(leaders));
-        let found = found.or_else(|| self.relieve(&burdens, Freight::Replica).map(replicas));
-        let found = found.or_else(|| self.cut_hottest(&burdens));
-        let found = found.or_else(|| self.even_out(&loads, &burdens, Freight::Replica).map(replicas));
-        found.or_else(|| self.even_out(&loads, &burdens, Freight::Leader).map(leaders)).unwrap_or_default()
+        let found = found.or_else(|| self.relieve(&usages, MoveKind::Leader).map(leaders));
+        let found = found.or_else(|| self.relieve(&usages, MoveKind::Replica).map(replicas));
+        let found = found.or_else(|| self.split_hottest(&usages));
+        let found = found.or_else(|| self.even_out(&loads, &usages, MoveKind::Replica).map(replicas));
+        found.or_else(|| self.even_out(&loads, &usages, MoveKind::Leader).map(leaders)).unwrap_or_default()
     }
 
     /// Transfers leadership back to preferred replicas that are able to lead.
-    fn homecoming(&self) -> Balance {
+    fn restore_preferred_leaders(&self) -> Balance {
         let mut balance = Balance::default();
         let movable = self.idle_shards().filter(|shard| !self.observed.stuck.contains(&shard.shard_id));
-        for (shard, group, replica) in movable.filter_map(|shard| self.away(shard)).take(SHIFTS_AT_ONCE) {
+        for (shard, group, replica) in movable.filter_map(|shard| self.away(shard)).take(MOVES_PER_ROUND_MAX) {
             let kind = GroupStepKind::TransferLeader { replica: replica.replica_id };
             balance.steps.push(self.group_step(shard, group.leader_node, kind));
-            balance.told.push(BalanceStep {
+            balance.descriptions.push(BalanceStep {
                 what: format!("transfers the leadership of shard {} to node {}", shard.shard_id, replica.node_id),
                 why: "that node is its preferred leader and is healthy".to_owned(),
             });
@@ -134,8 +135,8 @@ impl<'a> Picture<'a> {
     }
 
     /// Moves one replica of a shard that has two in one zone, if a node in another zone can host it.
-    fn spread_over_zones(&self, loads: &Loads) -> Option<Vec<Shift<'a>>> {
-        let takers = loads.clone().only(|node| self.takes(node));
+    fn spread_over_zones(&self, loads: &PlacementCounts) -> Option<Vec<PlannedMove<'a>>> {
+        let targets = loads.clone().only(|node| self.accepts_replicas(node));
         let shift = |shard: &'a Shard| {
             // Learners stay: an operator placed them.
             let voters = voter_nodes(shard);
@@ -149,10 +150,10 @@ impl<'a> Picture<'a> {
             crowded.into_iter().find_map(|replica| {
                 let from = replica.node_id;
                 let excluded: BTreeSet<u64> = self.without_room_for(shard).chain([from]).collect();
-                let to = takers.least(&others(shard, from), &excluded)?;
+                let to = targets.least(&others(shard, from), &excluded)?;
                 let why = || format!("{} has two of its replicas, {} none", self.zone(from), self.zone(to));
                 let helps = self.zones.would_spread(shard, from, to);
-                helps.then(|| vec![Shift { shard, from, to, cost: None, why: why() }])
+                helps.then(|| vec![PlannedMove { shard, from, to, cost: None, why: why() }])
             })
         };
         self.idle_shards().find_map(shift)
@@ -163,54 +164,57 @@ impl<'a> Picture<'a> {
     }
 
     /// Moves leaders that are outside their keyspace's leader zones to a voter inside them.
-    fn lead_in_zones(&self, mut loads: Loads) -> Option<Vec<Shift<'a>>> {
+    fn lead_in_zones(&self, mut loads: PlacementCounts) -> Option<Vec<PlannedMove<'a>>> {
         let mut shifts = Vec::new();
         for shard in self.movable() {
             let Some(from) = preferred(shard).map(|replica| replica.node_id) else { continue };
             if is_for_leaders(self.records, shard, from) {
                 continue;
             }
-            let heirs = self.heirs(shard).filter(|node| is_for_leaders(self.records, shard, *node));
+            let successors = self.successors(shard).filter(|node| is_for_leaders(self.records, shard, *node));
             let rank = |node: &u64| (loads.get(*node).map(|load| load.leaders_with(1)), *node);
-            let Some(to) = heirs.min_by_key(rank) else { continue };
+            let Some(to) = successors.min_by_key(rank) else { continue };
             loads.move_leader(from, to);
             let why = format!("its keyspace prefers leaders in {}", self.zone(to));
-            shifts.push(Shift { shard, from, to, cost: None, why });
-            if shifts.len() == SHIFTS_AT_ONCE {
+            shifts.push(PlannedMove { shard, from, to, cost: None, why });
+            if shifts.len() == MOVES_PER_ROUND_MAX {
                 break;
             }
         }
         (!shifts.is_empty()).then_some(shifts)
     }
 
-    /// Finds moves from a busy node to a less busy one, largest first, that together bring at least [`RELIEF`].
-    fn relieve(&self, burdens: &Burdens, freight: Freight) -> Option<Vec<Shift<'a>>> {
+    /// Finds moves from a busy node to a less busy one, largest first, that together bring at least [`RELIEF_MIN`].
+    fn relieve(&self, usages: &UsageByNode, kind: MoveKind) -> Option<Vec<PlannedMove<'a>>> {
         if !self.observed.measured {
             return None;
         }
         let movable: Vec<&Shard> = self.movable().collect();
-        for ((busy, from), (idle, to)) in self.uneven(burdens) {
-            let fits = |shard: &&Shard| self.may_go(shard, freight, busy, idle);
-            let costs =
-                movable.iter().copied().filter(fits).map(|shard| (shard, self.cost(shard, freight, busy, idle)));
+        for ((busy, from), (idle, to)) in self.uneven(usages) {
+            let fits = |shard: &&Shard| self.may_go(shard, kind, busy, idle);
+            let costs = movable.iter().copied().filter(fits).map(|shard| (shard, self.cost(shard, kind, busy, idle)));
             let mut costs: Vec<(&Shard, Cost)> = costs.collect();
             let size = |cost: &Cost| (cost.cores.into_iter().sum::<f64>(), cost.bytes);
             costs.sort_by(|(_, one), (_, other)| {
-                let ((cores, bytes), (other_cores, other_bytes)) = (size(one), size(other));
+                let (cores, bytes) = size(one);
+                let (other_cores, other_bytes) = size(other);
                 other_cores.total_cmp(&cores).then(other_bytes.total_cmp(&bytes))
             });
-            let (mut left, mut taken, mut shifts) = (*from, *to, Vec::new());
+            let mut left = *from;
+            let mut taken = *to;
+            let mut shifts = Vec::new();
             for (shard, cost) in costs {
-                let (next_left, next_taken) = (left.minus(&cost), taken.plus(&cost));
+                let next_left = left.minus(&cost);
+                let next_taken = taken.plus(&cost);
                 if relief((&left, &taken), (&next_left, &next_taken)) <= 0.0 {
                     continue;
                 }
                 (left, taken) = (next_left, next_taken);
-                let why = words((busy, from), (idle, to));
-                shifts.push(Shift { shard, from: busy, to: idle, cost: Some(cost), why });
-                if relief((from, to), (&left, &taken)) >= RELIEF {
+                let why = describe_imbalance((busy, from), (idle, to));
+                shifts.push(PlannedMove { shard, from: busy, to: idle, cost: Some(cost), why });
+                if relief((from, to), (&left, &taken)) >= RELIEF_MIN {
                     // The remaining moves follow in later rounds.
-                    shifts.truncate(if freight == Freight::Leader { SHIFTS_AT_ONCE } else { ACTIONS_MAX });
+                    shifts.truncate(if kind == MoveKind::Leader { MOVES_PER_ROUND_MAX } else { ACTIONS_MAX });
                     return Some(shifts);
                 }
             }
@@ -219,57 +223,61 @@ impl<'a> Picture<'a> {
     }
 
     /// Splits a shard that would overload any node, if moving half of its load would help.
-    fn cut_hottest(&self, burdens: &Burdens) -> Option<Balance> {
+    fn split_hottest(&self, usages: &UsageByNode) -> Option<Balance> {
         if !self.observed.measured {
             return None;
         }
         // For a while after a split, the load averages still describe the unsplit shard.
         let is_new = |shard: &Shard| {
-            shard.range_changed_ms != 0 && self.observed.now_ms.saturating_sub(shard.range_changed_ms) < REST_MS
+            shard.range_changed_ms != 0
+                && self.observed.now_ms.saturating_sub(shard.range_changed_ms) < MOVE_COOLDOWN_MS
         };
-        let has_cut = |node: u64| {
+        let has_split = |node: u64| {
             let leads = |shard: &&Shard| preferred(shard).is_some_and(|replica| replica.node_id == node);
             self.records.shards.values().filter(leads).any(is_new)
         };
-        let cut = |((busy, from), (idle, to)): (Laden<'_>, Laden<'_>)| {
-            if has_cut(busy) {
+        let split = |((busy, from), (idle, to)): (NodeUsage<'_>, NodeUsage<'_>)| {
+            if has_split(busy) {
                 return None;
             }
-            let may_go = |shard: &&Shard| self.may_cut(shard) && self.may_go(shard, Freight::Leader, busy, idle);
+            let may_go = |shard: &&Shard| self.may_resize(shard) && self.may_go(shard, MoveKind::Leader, busy, idle);
             let halves = self.movable().filter(may_go).map(|shard| {
-                let half = self.cost(shard, Freight::Leader, busy, idle).half();
+                let half = self.cost(shard, MoveKind::Leader, busy, idle).half();
                 (relief((from, to), (&from.minus(&half), &to.plus(&half))), shard)
             });
             let (brought, shard) = halves.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-            (brought >= RELIEF).then(|| (shard, busy, words((busy, from), (idle, to))))
+            (brought >= RELIEF_MIN).then(|| (shard, busy, describe_imbalance((busy, from), (idle, to))))
         };
-        let (shard, leader_node, why) = self.uneven(burdens).into_iter().find_map(cut)?;
+        let (shard, leader_node, why) = self.uneven(usages).into_iter().find_map(split)?;
         let Shard { shard_id, epoch, .. } = *shard;
-        let told =
+        let descriptions =
             BalanceStep { what: format!("splits shard {shard_id} into two halves of equal load"), why: why.clone() };
-        let cut = Cut { shard: shard_id, epoch, leader_node, by_load: true, why };
-        Some(Balance { steps: vec![Step::Cut(cut)], told: vec![told] })
+        let split = AutoSplit { shard: shard_id, epoch, leader_node, by_load: true, why };
+        Some(Balance { steps: vec![Step::AutoSplit(split)], descriptions: vec![descriptions] })
     }
 
-    /// Returns the pairs of nodes whose utilization differs by at least [`RELIEF`] in both averages, most uneven first.
-    fn uneven<'b>(&self, burdens: &'b Burdens) -> Vec<(Laden<'b>, Laden<'b>)> {
+    /// Returns the pairs of nodes whose utilization differs by at least [`RELIEF_MIN`] in both averages, most uneven
+    /// first.
+    fn uneven<'b>(&self, usages: &'b UsageByNode) -> Vec<(NodeUsage<'b>, NodeUsage<'b>)> {
         let is_measured = |node: u64| {
             let machine = self.observed.machines.get(&node);
             machine.is_some_and(|machine| machine.uptime_seconds >= MEASURED_SECONDS)
         };
         let counts = |node: u64| self.state(node) == NodeState::Active && is_measured(node);
-        let active = || burdens.iter().filter(|(node, _)| counts(**node));
-        let is_uneven = |from: &Burden, to: &Burden| {
-            let ([minute, ten], [other_minute, other_ten]) = (from.uses(), to.uses());
-            minute - other_minute >= RELIEF && ten - other_ten >= RELIEF
+        let active = || usages.iter().filter(|(node, _)| counts(**node));
+        let is_uneven = |from: &ResourceUsage, to: &ResourceUsage| {
+            let [minute, ten] = from.uses();
+            let [other_minute, other_ten] = to.uses();
+            minute - other_minute >= RELIEF_MIN && ten - other_ten >= RELIEF_MIN
         };
         let mut pairs: Vec<_> = active()
             .flat_map(|from| active().map(move |to| (from, to)))
             .filter(|((_, from), (_, to))| is_uneven(from, to))
             .map(|((busy, from), (idle, to))| ((*busy, from), (*idle, to)))
             .collect();
-        let gap =
-            |from: &Burden, to: &Burden| from.uses().into_iter().sum::<f64>() - to.uses().into_iter().sum::<f64>();
+        let gap = |from: &ResourceUsage, to: &ResourceUsage| {
+            from.uses().into_iter().sum::<f64>() - to.uses().into_iter().sum::<f64>()
+        };
         pairs.sort_by(|((_, from), (_, to)), ((_, other_from), (_, other_to))| {
             gap(other_from, other_to).total_cmp(&gap(from, to))
         });
@@ -278,16 +286,18 @@ impl<'a> Picture<'a> {
     }
 
     /// Evens out replica or leader counts by repeatedly moving one from the fullest node to the emptiest.
-    fn even_out(&self, loads: &Loads, burdens: &Burdens, freight: Freight) -> Option<Vec<Shift<'a>>> {
-        let (mut loads, mut burdens, mut shifts) = (loads.clone(), burdens.clone(), Vec::new());
-        while shifts.len() < SHIFTS_AT_ONCE
-            && let Some(shift) = self.level(&loads, &burdens, freight, &shifts)
+    fn even_out(&self, loads: &PlacementCounts, usages: &UsageByNode, kind: MoveKind) -> Option<Vec<PlannedMove<'a>>> {
+        let mut loads = loads.clone();
+        let mut usages = usages.clone();
+        let mut shifts = Vec::new();
+        while shifts.len() < MOVES_PER_ROUND_MAX
+            && let Some(shift) = self.next_count_move(&loads, &usages, kind, &shifts)
         {
-            let Shift { shard, from, to, .. } = shift;
-            let cost = self.cost(shard, freight, from, to);
-            burdens.entry(from).and_modify(|burden| *burden = burden.minus(&cost));
-            burdens.entry(to).and_modify(|burden| *burden = burden.plus(&cost));
-            if freight == Freight::Replica {
+            let PlannedMove { shard, from, to, .. } = shift;
+            let cost = self.cost(shard, kind, from, to);
+            usages.entry(from).and_modify(|usage| *usage = usage.minus(&cost));
+            usages.entry(to).and_modify(|usage| *usage = usage.plus(&cost));
+            if kind == MoveKind::Replica {
                 loads.move_replica(from, to);
             }
             if preferred(shard).is_some_and(|replica| replica.node_id == from) {
@@ -299,12 +309,18 @@ impl<'a> Picture<'a> {
     }
 
     /// Finds one move from the fullest node to the emptiest, relative to their weights. Skips nodes with busy CPUs.
-    fn level(&self, loads: &Loads, burdens: &Burdens, freight: Freight, before: &[Shift<'a>]) -> Option<Shift<'a>> {
-        let is_quiet = |node: u64| burdens.get(&node).is_none_or(|burden| !burden.is_busy());
+    fn next_count_move(
+        &self,
+        loads: &PlacementCounts,
+        usages: &UsageByNode,
+        kind: MoveKind,
+        before: &[PlannedMove<'a>],
+    ) -> Option<PlannedMove<'a>> {
+        let is_quiet = |node: u64| usages.get(&node).is_none_or(|usage| !usage.is_busy());
         let loads = loads.clone().only(is_quiet);
-        let share = |load: &Load, more| match freight {
-            Freight::Replica => load.replicas_with(more),
-            Freight::Leader => load.leaders_with(more),
+        let share = |load: &Load, more| match kind {
+            MoveKind::Replica => load.replicas_with(more),
+            MoveKind::Leader => load.leaders_with(more),
         };
         let mut pairs: Vec<_> = loads
             .iter()
@@ -314,8 +330,8 @@ impl<'a> Picture<'a> {
         pairs.sort_by_key(|((full, most), (empty, least))| (Reverse((share(most, 0), *full)), share(least, 1), *empty));
         let shards: Vec<&Shard> = if pairs.is_empty() { Vec::new() } else { self.movable().collect() };
         pairs.into_iter().take(PAIRS_MAX).find_map(|((full, most), (empty, least))| {
-            let stays_quiet = |shard: &&Shard| match (burdens.get(&full), burdens.get(&empty)) {
-                (Some(from), Some(to)) => to.takes_quietly(&self.cost(shard, freight, full, empty), from),
+            let stays_quiet = |shard: &&Shard| match (usages.get(&full), usages.get(&empty)) {
+                (Some(from), Some(to)) => to.takes_quietly(&self.cost(shard, kind, full, empty), from),
                 (None, _) | (_, None) => true,
             };
             // Move a leading replica only if no other can move, or if the node also has too many leaders.
@@ -324,20 +340,21 @@ impl<'a> Picture<'a> {
                 let leads = preferred(shard).is_some_and(|replica| replica.node_id == full);
                 (leads != prefers_leader, shard.shard_id)
             };
-            let movable = shards.iter().copied().filter(|shard| match freight {
-                Freight::Replica => self.may_take(shard, full, empty),
-                Freight::Leader => self.may_go(shard, freight, full, empty),
+            let movable = shards.iter().copied().filter(|shard| match kind {
+                MoveKind::Replica => self.may_take(shard, full, empty),
+                MoveKind::Leader => self.may_go(shard, kind, full, empty),
             });
             let is_new = |shard: &&Shard| before.iter().all(|shift| shift.shard.shard_id != shard.shard_id);
             let shard = movable.filter(is_new).filter(stays_quiet).min_by_key(rank)?;
-            let why = counts(freight, (full, &most), (empty, &least));
-            Some(Shift { shard, from: full, to: empty, cost: None, why })
+            let why = counts(kind, (full, &most), (empty, &least));
+            Some(PlannedMove { shard, from: full, to: empty, cost: None, why })
         })
     }
 
     /// Shards that may be moved for balance.
     fn movable(&self) -> impl Iterator<Item = &'a Shard> {
-        let rests = |shard: &Shard| shard.shift.as_ref().is_some_and(|shift| self.since_shift(shard, shift) < REST_MS);
+        let rests =
+            |shard: &Shard| shard.shift.as_ref().is_some_and(|shift| self.since_shift(shard, shift) < MOVE_COOLDOWN_MS);
         let stays = move |shard: &Shard| {
             let id = shard.shard_id;
             id == SYSTEM_SHARD.0 || self.observed.stuck.contains(&id) || rests(shard)
@@ -346,14 +363,14 @@ impl<'a> Picture<'a> {
     }
 
     /// Whether the move is allowed. A leading replica is moved only if it is the shard's only replica.
-    fn may_go(&self, shard: &Shard, freight: Freight, from: u64, to: u64) -> bool {
+    fn may_go(&self, shard: &Shard, kind: MoveKind, from: u64, to: u64) -> bool {
         let leads = preferred(shard).is_some_and(|replica| replica.node_id == from);
-        match freight {
-            Freight::Leader => {
+        match kind {
+            MoveKind::Leader => {
                 let is_for = |node| is_for_leaders(self.records, shard, node);
-                leads && (is_for(to) || !is_for(from)) && self.heirs(shard).any(|node| node == to)
+                leads && (is_for(to) || !is_for(from)) && self.successors(shard).any(|node| node == to)
             }
-            Freight::Replica => (!leads || shard.replicas.len() == 1) && self.may_take(shard, from, to),
+            MoveKind::Replica => (!leads || shard.replicas.len() == 1) && self.may_take(shard, from, to),
         }
     }
 
@@ -361,28 +378,29 @@ impl<'a> Picture<'a> {
     fn may_take(&self, shard: &Shard, from: u64, to: u64) -> bool {
         replica_on(shard, from).is_some()
             && replica_on(shard, to).is_none()
-            && self.takes(to)
+            && self.accepts_replicas(to)
             && self.without_room_for(shard).all(|node| node != to)
             && !self.zones.would_crowd(shard, from, to)
     }
 
     /// Nodes of the voters that could lead a shard now.
-    fn heirs(&self, shard: &'a Shard) -> impl Iterator<Item = u64> {
+    fn successors(&self, shard: &'a Shard) -> impl Iterator<Item = u64> {
         let group = self.observed.groups.get(&shard.shard_id);
         let can_lead = move |replica: &&Replica| group.is_some_and(|group| self.can_lead(shard, group, replica));
         shard.replicas.iter().filter(can_lead).map(|replica| replica.node_id)
     }
 
     /// Returns the load that a move shifts from one node to the other.
-    fn cost(&self, shard: &Shard, freight: Freight, from: u64, to: u64) -> Cost {
+    fn cost(&self, shard: &Shard, kind: MoveKind, from: u64, to: u64) -> Cost {
         let cores = |node| replica_on(shard, node).map_or([0.0; 2], |replica| self.cores(shard, replica.replica_id));
-        match freight {
-            Freight::Leader => {
+        match kind {
+            MoveKind::Leader => {
                 // Leader and follower swap roles, so only the difference moves.
-                let ([minute, ten], [other_minute, other_ten]) = (cores(from), cores(to));
+                let [minute, ten] = cores(from);
+                let [other_minute, other_ten] = cores(to);
                 Cost { cores: [minute - other_minute, ten - other_ten].map(|cores| cores.max(0.0)), bytes: 0.0 }
             }
-            Freight::Replica => {
+            MoveKind::Replica => {
                 let bytes = self.observed.bytes.get(&shard.shard_id).copied().unwrap_or(0);
                 Cost { cores: cores(from), bytes: bytes as f64 }
             }
@@ -390,44 +408,44 @@ impl<'a> Picture<'a> {
     }
 
     /// Changes the shards' preferred leaders. The next round transfers leadership.
-    fn lead(&self, shifts: Vec<Shift<'_>>) -> Balance {
+    fn move_leaders(&self, shifts: Vec<PlannedMove<'_>>) -> Balance {
         let mut change = Change::default();
-        let mut told = Vec::new();
+        let mut descriptions = Vec::new();
         for shift in shifts {
-            let Some(heir) = replica_on(shift.shard, shift.to) else { continue };
-            let shard = Shard { preferred_leader_replica_id: heir.replica_id, ..self.noted(&shift) };
+            let Some(successor) = replica_on(shift.shard, shift.to) else { continue };
+            let shard = Shard { preferred_leader_replica_id: successor.replica_id, ..self.noted(&shift) };
             change.put(Record::Shard(shard));
-            let Shift { shard, from, to, why, .. } = shift;
+            let PlannedMove { shard, from, to, why, .. } = shift;
             let what = format!("moves the leader of shard {} from node {from} to {to}", shard.shard_id);
-            told.push(BalanceStep { what, why });
+            descriptions.push(BalanceStep { what, why });
         }
-        balance(change, told)
+        balance(change, descriptions)
     }
 
     /// Starts replica move actions.
-    fn carry(&self, shifts: Vec<Shift<'_>>) -> Balance {
+    fn move_replicas(&self, shifts: Vec<PlannedMove<'_>>) -> Balance {
         let Some(mut cluster) = self.records.cluster.clone() else { return Balance::default() };
         let mut change = Change::default();
-        let mut told = Vec::new();
+        let mut descriptions = Vec::new();
         for shift in shifts {
             if shift.cost.is_some() {
                 change.put(Record::Shard(self.noted(&shift)));
             }
-            let Shift { shard, from, to, why, .. } = shift;
+            let PlannedMove { shard, from, to, why, .. } = shift;
             let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
             let action = movement(shard, from, to, cluster.next_action_id, &caller);
             cluster.next_action_id += 1;
             watch(&mut change, &action);
             change.put(Record::Action(Action { reason: why.clone(), ..action }));
             let what = format!("moves a replica of shard {} from node {from} to {to}", shard.shard_id);
-            told.push(BalanceStep { what, why });
+            descriptions.push(BalanceStep { what, why });
         }
         change.put(Record::Cluster(cluster));
-        balance(change, told)
+        balance(change, descriptions)
     }
 
     /// Returns the shard's descriptor with a record of the load that is being moved, if any.
-    fn noted(&self, shift: &Shift<'_>) -> Shard {
+    fn noted(&self, shift: &PlannedMove<'_>) -> Shard {
         let Some(cost) = &shift.cost else { return shift.shard.clone() };
         let [minute, _] = cost.cores;
         let load = LoadShift {
@@ -440,9 +458,9 @@ impl<'a> Picture<'a> {
     }
 }
 
-fn balance(change: Change, told: Vec<BalanceStep>) -> Balance {
-    let lines: Vec<String> = told.iter().map(|step| format!("{}: {}", step.what, step.why)).collect();
-    Balance { steps: catalog(change, &format!("balances: {}", lines.join("; "))).into_iter().collect(), told }
+fn balance(change: Change, descriptions: Vec<BalanceStep>) -> Balance {
+    let lines: Vec<String> = descriptions.iter().map(|step| format!("{}: {}", step.what, step.why)).collect();
+    Balance { steps: catalog(change, &format!("balances: {}", lines.join("; "))).into_iter().collect(), descriptions }
 }
 
 fn preferred(shard: &Shard) -> Option<&Replica> {
@@ -450,10 +468,10 @@ fn preferred(shard: &Shard) -> Option<&Replica> {
 }
 
 /// Describes the imbalance in counts between two nodes.
-fn counts(freight: Freight, (full, most): (u64, &Load), (empty, least): (u64, &Load)) -> String {
-    let (things, many, few) = match freight {
-        Freight::Replica => ("replicas", most.replicas, least.replicas),
-        Freight::Leader => ("leaders", most.leaders, least.leaders),
+fn counts(kind: MoveKind, (full, most): (u64, &Load), (empty, least): (u64, &Load)) -> String {
+    let (things, many, few) = match kind {
+        MoveKind::Replica => ("replicas", most.replicas, least.replicas),
+        MoveKind::Leader => ("leaders", most.leaders, least.leaders),
     };
     if most.weight == least.weight {
         return format!("node {full} has {many} {things}, node {empty} {few}");

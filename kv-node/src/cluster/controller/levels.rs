@@ -8,20 +8,21 @@
 
 use kv_proto::levels::BY_ITSELF;
 
+use super::cluster_state::ClusterState;
 use super::observed::Levels;
-use super::picture::Picture;
 use super::step::{Step, catalog};
 use crate::catalog::change::Change;
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::records::Record;
 use crate::catalog::view::is_member;
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Returns the next step towards a higher feature level, if one is due.
     pub(super) fn raise_level(&self) -> Option<Step> {
         let mut cluster = self.records.cluster.clone()?;
         let (level, next) = of_cluster(&cluster);
-        let (known, noted) = (self.lowest(|levels| levels.known)?, self.lowest(|levels| levels.noted)?);
+        let known = self.lowest(|levels| levels.known)?;
+        let noted = self.lowest(|levels| levels.noted)?;
         let why = if noted > level {
             cluster.feature_level = noted;
             format!("all nodes have persisted feature level {noted}: it is now active")

@@ -13,7 +13,7 @@ use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
 use super::observed::Observed;
 use super::split::report;
-use super::step::{GroupStep, GroupStepKind, Merge, Side, Step};
+use super::step::{GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use crate::catalog::change::Change;
 use crate::catalog::edits::merges::reshaped;
 use crate::catalog::edits::nodes::ended;
@@ -21,52 +21,62 @@ use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::view::layout;
 
 /// No further chunk is started after this time. Keys that have moved stay in the target.
-const GIVE_UP_MS: u64 = 600_000;
+const TIMEOUT_MS: u64 = 600_000;
 
 /// The boundary between the two shards after a step, as their Raft groups report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Border {
+pub struct MergeBoundary {
     /// The encoded end key of the target shard.
     pub end: Bytes,
     /// The target's range epoch.
-    pub takers_epoch: u64,
+    pub target_epoch: u64,
     /// The source's range epoch.
-    pub givers_epoch: u64,
+    pub source_epoch: u64,
     /// Why the merge cannot continue, if it cannot.
     pub refusal: Option<String>,
 }
 
 /// Returns the merge's next step.
 #[must_use]
-pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Shard) -> Option<Step> {
-    let Some(giver) = records.shards.get(&action.merged_shard_id) else {
+pub fn next(records: &Records, observed: &Observed, action: &Action, target: &Shard) -> Option<Step> {
+    let Some(source) = records.shards.get(&action.merged_shard_id) else {
         return Some(end(action, ActionState::Failed, "the other shard no longer exists", observed.now_ms));
     };
-    let [Some(taking), Some(giving)] = [taker, giver].map(|shard| observed.groups.get(&shard.shard_id)) else {
+    let [Some(target_group), Some(source_group)] = [target, source].map(|shard| observed.groups.get(&shard.shard_id))
+    else {
         return report(action, "waiting: one of the shards has no reachable leader");
     };
-    let is_late = observed.now_ms.saturating_sub(action.started_ms) > GIVE_UP_MS;
+    let is_late = observed.now_ms.saturating_sub(action.started_ms) > TIMEOUT_MS;
     // A merged shard has the later of both times, which would expire the other shard's keys early.
-    let refusal = if taking.is_ahead || giving.is_ahead {
+    let refusal = if target_group.is_ahead || source_group.is_ahead {
         Some("the timestamps of one of the shards are ahead of the clocks (see `kvctl doctor`)")
     } else {
         is_late.then_some("the merge timed out")
     };
-    let is_over = giving.frozen && taking.range_end == giver.end;
-    let has_changed = taking.range_epoch > taker.range_epoch || giving.range_epoch > giver.range_epoch;
-    if is_over || !giving.frozen && has_changed {
-        let (end, takers_epoch) = (taking.range_end.clone(), taking.range_epoch);
-        let border =
-            Border { end, takers_epoch, givers_epoch: giving.range_epoch, refusal: refusal.map(str::to_owned) };
-        return Some(follow(action, [taker, giver], &border, observed.now_ms));
+    let is_over = source_group.frozen && target_group.range_end == source.end;
+    let has_changed = target_group.range_epoch > target.range_epoch || source_group.range_epoch > source.range_epoch;
+    if is_over || !source_group.frozen && has_changed {
+        let end = target_group.range_end.clone();
+        let target_epoch = target_group.range_epoch;
+        let boundary = MergeBoundary {
+            end,
+            target_epoch,
+            source_epoch: source_group.range_epoch,
+            refusal: refusal.map(str::to_owned),
+        };
+        return Some(follow(action, [target, source], &boundary, observed.now_ms));
     }
-    if !giving.frozen && refusal.is_some() {
+    if !source_group.frozen && refusal.is_some() {
         // Raise the source's range epoch, or a log entry in flight could still freeze it.
-        let (key, range_epoch, leader_node) = (Bytes::new(), giving.range_epoch, giving.leader_node);
-        let (shard, epoch, kind) = (giver.shard_id, giver.epoch, GroupStepKind::GiveUpSplit { key, range_epoch });
+        let key = Bytes::new();
+        let range_epoch = source_group.range_epoch;
+        let leader_node = source_group.leader_node;
+        let shard = source.shard_id;
+        let epoch = source.epoch;
+        let kind = GroupStepKind::GiveUpSplit { key, range_epoch };
         return Some(Step::Group(GroupStep { shard, epoch, leader_node, kind }));
     }
-    let side = |shard: &Shard, leader_node: u64, range_epoch: u64| Side {
+    let side = |shard: &Shard, leader_node: u64, range_epoch: u64| MergeParticipant {
         shard: shard.shard_id,
         epoch: shard.epoch,
         leader_node,
@@ -74,43 +84,44 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Sha
     };
     Some(Step::Merge(Merge {
         action: action.action_id,
-        taker: side(taker, taking.leader_node, taking.range_epoch),
-        giver: side(giver, giving.leader_node, giving.range_epoch),
-        is_hashed: records.keyspaces.get(&taker.keyspace_id).is_some_and(|keyspace| layout(keyspace) == Layout::Hash),
-        is_frozen: giving.frozen,
+        target: side(target, target_group.leader_node, target_group.range_epoch),
+        source: side(source, source_group.leader_node, source_group.range_epoch),
+        is_hashed: records.keyspaces.get(&target.keyspace_id).is_some_and(|keyspace| layout(keyspace) == Layout::Hash),
+        is_frozen: source_group.frozen,
     }))
 }
 
 /// Returns the step that records the new boundary in the catalog.
 #[must_use]
-pub fn follow(action: &Action, [taker, giver]: [&Shard; 2], border: &Border, now_ms: u64) -> Step {
+pub fn follow(action: &Action, [target, source]: [&Shard; 2], boundary: &MergeBoundary, now_ms: u64) -> Step {
     let mut change = Change::default();
-    let wider = Shard { end: border.end.clone(), ..reshaped(taker, border.takers_epoch, now_ms) };
+    let wider = Shard { end: boundary.end.clone(), ..reshaped(target, boundary.target_epoch, now_ms) };
     change.put(Record::Shard(wider));
-    let is_over = border.end == giver.end;
+    let is_over = boundary.end == source.end;
     if is_over {
-        change.delete(RecordKey::Shard(giver.shard_id));
+        change.delete(RecordKey::Shard(source.shard_id));
     } else {
-        let start = border.end.clone();
-        change.put(Record::Shard(Shard { start, ..reshaped(giver, border.givers_epoch, now_ms) }));
+        let start = boundary.end.clone();
+        change.put(Record::Shard(Shard { start, ..reshaped(source, boundary.source_epoch, now_ms) }));
     }
-    let (taker, giver) = (taker.shard_id, giver.shard_id);
-    let (after, progress) = match &border.refusal {
+    let target = target.shard_id;
+    let source = source.shard_id;
+    let (after, progress) = match &boundary.refusal {
         _ if is_over => {
-            let progress = format!("it holds the keys of shard {giver}");
+            let progress = format!("it holds the keys of shard {source}");
             (ended(action, ActionState::Done, &progress, now_ms), progress)
         }
         Some(why) => {
-            let progress = format!("shard {giver} keeps its remaining keys: {why}");
+            let progress = format!("shard {source} keeps its remaining keys: {why}");
             (ended(action, ActionState::Failed, &progress, now_ms), progress)
         }
         None => {
-            let progress = format!("takes over the keys of shard {giver}");
+            let progress = format!("takes over the keys of shard {source}");
             (Action { progress: progress.clone(), ..action.clone() }, progress)
         }
     };
     change.put(Record::Action(after));
-    Step::Catalog { change, why: format!("action {} on shard {taker}: {progress}", action.action_id), check: None }
+    Step::Catalog { change, why: format!("action {} on shard {target}: {progress}", action.action_id), check: None }
 }
 
 /// Returns the step that fails the merge because the source refused to hand over its keys.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus};
 
-use super::silence::Silent;
+use super::downtime::Downtimes;
 
 /// Entries a learner may be behind and still count as caught up: far less than a second of a busy shard.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -84,7 +84,7 @@ pub struct Observed {
     /// Nodes that responded, or that a responding node has just heard from.
     pub heard: BTreeSet<u64>,
     /// Nodes that are or recently were unreachable.
-    pub silent: Silent,
+    pub silent: Downtimes,
     /// Responding nodes whose disk is nearly full.
     pub full: BTreeSet<u64>,
     /// Each responding node's free bytes above its `disk_free_min`.
@@ -104,7 +104,7 @@ pub struct Observed {
     /// Shards whose leader transfer failed recently. They are skipped so that they do not block other shards.
     pub stuck: BTreeSet<u64>,
     /// Shards in which no split key was found recently.
-    pub uncut: BTreeSet<u64>,
+    pub unsplittable: BTreeSet<u64>,
     /// Adjacent shards may be merged after staying small for this long; 0 disables merges.
     pub merge_after_ms: u64,
     /// Whether the cluster has been stable for long enough to balance it.
@@ -118,7 +118,7 @@ pub struct Observed {
 }
 
 /// The controller's latest observation; empty on a node whose controller is inactive.
-pub type Sight = Arc<ArcSwapOption<Observed>>;
+pub type SharedObservation = Arc<ArcSwapOption<Observed>>;
 
 impl Observed {
     /// Condenses status responses, given by node id.

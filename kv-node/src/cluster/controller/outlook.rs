@@ -5,8 +5,8 @@
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{GetBalanceResponse, Node, NodeLoad};
 
+use super::cluster_state::ClusterState;
 use super::observed::Observed;
-use super::picture::Picture;
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::records::Records;
 use crate::catalog::view::is_member;
@@ -21,15 +21,15 @@ pub fn outlook(records: &Records, observed: Option<&Observed>) -> GetBalanceResp
         return GetBalanceResponse { paused, waiting, ..Default::default() };
     };
     let zones = Zones::of(records);
-    let picture = Picture { records, observed, zones: &zones };
-    let steps = picture.balance().told;
-    let first = || picture.needed().first().map(|step| format!("another step has priority: {step}"));
-    let waiting = picture.keeps_from_balance().or_else(first);
-    let waiting = waiting.or_else(|| if steps.is_empty() { picture.lacks() } else { None }).unwrap_or_default();
-    GetBalanceResponse { paused, nodes: picture.loads(), steps, waiting }
+    let state = ClusterState { records, observed, zones: &zones };
+    let steps = state.balance().descriptions;
+    let first = || state.needed().first().map(|step| format!("another step has priority: {step}"));
+    let waiting = state.balance_blocker().or_else(first);
+    let waiting = waiting.or_else(|| if steps.is_empty() { state.lacks() } else { None }).unwrap_or_default();
+    GetBalanceResponse { paused, nodes: state.loads(), steps, waiting }
 }
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Returns the missing precondition for load-based balancing, if any.
     fn lacks(&self) -> Option<String> {
         let mut holders = self.records.shards.values().flat_map(|shard| &shard.replicas);
@@ -48,11 +48,11 @@ impl Picture<'_> {
     }
 
     fn loads(&self) -> Vec<NodeLoad> {
-        let burdens = self.burdens();
+        let usages = self.usages();
         let load = |node: &Node| {
             let node_id = node.node_id;
             let machine = self.observed.machines.get(&node_id).copied().unwrap_or_default();
-            let [minute, _] = burdens.get(&node_id).map_or([0.0; 2], |burden| burden.uses());
+            let [minute, _] = usages.get(&node_id).map_or([0.0; 2], |usage| usage.uses());
             let replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
             let led = self.observed.groups.values().filter(|group| group.leader_node == node_id);
             let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);

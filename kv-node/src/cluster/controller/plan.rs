@@ -11,8 +11,8 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
 
 use super::actions;
+use super::cluster_state::ClusterState;
 use super::observed::{Group, Observed};
-use super::picture::Picture;
 use super::repair::ACTIONS_MAX;
 use super::step::{GroupStepKind, Step, catalog};
 use crate::catalog::change::Change;
@@ -32,16 +32,16 @@ pub fn plan(records: &Records, observed: &Observed) -> Vec<Step> {
         return Vec::new();
     }
     let zones = Zones::of(records);
-    let picture = Picture { records, observed, zones: &zones };
-    let steps = picture.needed();
-    if !steps.is_empty() || picture.keeps_from_balance().is_some() {
+    let state = ClusterState { records, observed, zones: &zones };
+    let steps = state.needed();
+    if !steps.is_empty() || state.balance_blocker().is_some() {
         return steps;
     }
-    let steps = picture.balance().steps;
-    if steps.is_empty() { picture.join_smallest().into_iter().collect() } else { steps }
+    let steps = state.balance().steps;
+    if steps.is_empty() { state.merge_smallest().into_iter().collect() } else { steps }
 }
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Returns the required steps, which take priority over balancing.
     pub(super) fn needed(&self) -> Vec<Step> {
         if let Some(step) = self.note_recoveries() {
@@ -53,11 +53,11 @@ impl Picture<'_> {
         steps.extend(self.default_keyspace());
         steps.extend(self.deletions());
         steps.extend(self.nodes_done());
-        steps.extend(self.go_on());
+        steps.extend(self.advance_actions());
         steps.extend(self.settle());
         steps.extend(self.drain_leaders());
         steps.extend(self.begin());
-        steps.extend(self.cut_largest());
+        steps.extend(self.split_largest());
         // Last, so that earlier steps that are conditional on the node records do not conflict.
         steps.extend(self.note_nodes());
         steps.extend(self.forget_ended());
@@ -148,15 +148,15 @@ impl Picture<'_> {
         catalog(change, "departing nodes have no replicas left")
     }
 
-    fn go_on(&self) -> Vec<Step> {
-        let mut places = ACTIONS_MAX;
-        let mut has_place = |action: &&Action| {
-            let takes = usize::from(self.takes_a_place(action));
-            let has = takes <= places;
-            places = places.saturating_sub(takes);
+    fn advance_actions(&self) -> Vec<Step> {
+        let mut slots = ACTIONS_MAX;
+        let mut has_slot = |action: &&Action| {
+            let needed = usize::from(self.counts_towards_limit(action));
+            let has = needed <= slots;
+            slots = slots.saturating_sub(needed);
             has
         };
-        let running = self.records.actions.values().filter(|action| runs(action)).filter(|action| has_place(action));
+        let running = self.records.actions.values().filter(|action| runs(action)).filter(|action| has_slot(action));
         running.filter_map(|action| actions::next(self.records, self.observed, action)).collect()
     }
 
@@ -165,8 +165,8 @@ impl Picture<'_> {
         let mut steps = Vec::new();
         for shard in self.idle_shards() {
             let Some(group) = self.observed.groups.get(&shard.shard_id) else { continue };
-            if let Some(taker) = self.cut_short(shard, group) {
-                let request = MergeShardsRequest { shard_id: taker.shard_id, epoch: taker.epoch };
+            if let Some(target) = self.interrupted_merge_target(shard, group) {
+                let request = MergeShardsRequest { shard_id: target.shard_id, epoch: target.epoch };
                 let why = "an earlier merge was interrupted";
                 if let Ok((change, action)) = merges::merge(self.records, &request, why, self.observed.now_ms) {
                     steps.extend(catalog(change, &format!("action {}: {why}", action.action_id)));
@@ -199,13 +199,13 @@ impl Picture<'_> {
 
     /// Returns the target of an interrupted merge of this shard whose result the catalog lacks. Merging them again
     /// determines their boundary. This happens if a step of a replaced controller was still applied.
-    fn cut_short<'a>(&'a self, shard: &Shard, group: &Group) -> Option<&'a Shard> {
+    fn interrupted_merge_target<'a>(&'a self, shard: &Shard, group: &Group) -> Option<&'a Shard> {
         if !group.frozen && group.range_epoch <= shard.range_epoch {
             return None;
         }
-        let taker = merges::before(self.records, shard)?;
-        let taking = self.observed.groups.get(&taker.shard_id)?;
-        (group.frozen || taking.range_end != taker.end).then_some(taker)
+        let target = merges::before(self.records, shard)?;
+        let target_group = self.observed.groups.get(&target.shard_id)?;
+        (group.frozen || target_group.range_end != target.end).then_some(target)
     }
 
     /// Transfers leadership away from draining nodes.

@@ -1,9 +1,11 @@
-//! Detects shards that `kv-node unsafe-recover-shard` has recovered, and invalidates the watch positions of their keyspaces. Pure.
+//! Detects shards that `kv-node unsafe-recover-shard` has recovered, and invalidates the watch positions of their
+//! keyspaces. Pure.
 //!
-//! A watcher may have received changes that the recovery lost. The recovery runs offline and cannot write the catalog, so the controller
-//! infers it: the group has a single voter, and has dropped voters that no action could have removed.
+//! A watcher may have received changes that the recovery lost. The recovery runs offline and cannot write the catalog,
+//! so the controller infers it: the group has a single voter, and has dropped voters that no action could have removed.
 //!
-//! Invariant: this step precedes every step that updates the shard's replicas, because such a step removes the evidence.
+//! Invariant: this step precedes every step that updates the shard's replicas, because such a step removes the
+//! evidence.
 //!
 //! Not here: the recovery itself (`run/recover`).
 
@@ -11,14 +13,14 @@ use std::collections::BTreeSet;
 
 use kv_proto::pb::admin::v1::{ReplicaRole, Shard};
 
+use super::cluster_state::ClusterState;
 use super::observed::Group;
-use super::picture::Picture;
 use super::step::{Step, catalog};
 use crate::catalog::change::Change;
 use crate::catalog::lineage;
 use crate::catalog::records::Record;
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Starts a new generation of each keyspace with a recovered shard that the catalog has not recorded yet.
     pub(super) fn note_recoveries(&self) -> Option<Step> {
         if !lineage::is_enabled(self.records) {
@@ -42,7 +44,8 @@ impl Picture<'_> {
     }
 }
 
-/// A false positive only restarts watches. It occurs when an action is cancelled just after it reduced a shard to one voter.
+/// A false positive only restarts watches. It occurs when an action is cancelled just after it reduced a shard to one
+/// voter.
 fn is_unrecorded_recovery(shard: &Shard, group: &Group, has_action: impl Fn() -> bool) -> bool {
     if group.voters.len() != 1 || shard.recovered_epoch == shard.epoch {
         return false;

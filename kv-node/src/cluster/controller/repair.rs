@@ -13,27 +13,27 @@ use std::collections::BTreeSet;
 
 use kv_proto::pb::admin::v1::{Action, ActionState, NodeState, Replica, ReplicaRole, Shard};
 
-use super::picture::Picture;
+use super::cluster_state::ClusterState;
 use super::step::{Step, catalog};
 use crate::catalog::change::Change;
 use crate::catalog::edits::actions::{Caller, movement, removal, voters, watch};
-use crate::catalog::edits::voters::is_persons;
+use crate::catalog::edits::voters::is_forced_by_operator;
 use crate::catalog::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, voter_nodes};
-use crate::catalog::placement::Loads;
+use crate::catalog::placement::PlacementCounts;
 use crate::catalog::records::Record;
 use crate::catalog::zones::others;
 
 /// Maximum number of concurrent actions: each may copy a whole shard.
 pub(super) const ACTIONS_MAX: usize = 4;
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Starts repair actions. They share one catalog change, since each allocates an id from the same counter.
     pub(super) fn begin(&self) -> Option<Step> {
         let mut cluster = self.records.cluster.clone()?;
         let mut free = ACTIONS_MAX
-            .saturating_sub(self.records.actions.values().filter(|action| self.takes_a_place(action)).count());
-        let mut loads = Loads::of(self.records)
-            .only(|node| self.takes(node) || self.is_back_soon(node))
+            .saturating_sub(self.records.actions.values().filter(|action| self.counts_towards_limit(action)).count());
+        let mut loads = PlacementCounts::of(self.records)
+            .only(|node| self.accepts_replicas(node) || self.is_back_soon(node))
             .without(|node| self.is_back_soon(node));
         let gone = self.gone();
         let mut change = Change::default();
@@ -55,7 +55,13 @@ impl Picture<'_> {
     }
 
     /// Returns the repair action that a shard needs, if any.
-    fn repair(&self, shard: &Shard, gone: &BTreeSet<u64>, loads: &mut Loads, action_id: u64) -> Option<Action> {
+    fn repair(
+        &self,
+        shard: &Shard,
+        gone: &BTreeSet<u64>,
+        loads: &mut PlacementCounts,
+        action_id: u64,
+    ) -> Option<Action> {
         let leaves = |node: &u64| matches!(self.state(*node), NodeState::Draining | NodeState::Lost);
         let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
         // Replacing a dead voter has priority over a drain when both need the same free node.
@@ -80,7 +86,8 @@ impl Picture<'_> {
             let reason = format!("the content of its replica on node {} differs from the others", wrong.node_id);
             return self.replace(shard, wrong, loads, action_id, &caller).map(|action| Action { reason, ..action });
         }
-        let (wanted, mut nodes) = (self.voters_wanted(shard), voter_nodes(shard));
+        let wanted = self.voters_wanted(shard);
+        let mut nodes = voter_nodes(shard);
         let had = nodes.len();
         if had >= wanted {
             return None;
@@ -113,7 +120,7 @@ impl Picture<'_> {
 
     /// Returns a dead node with a voter of the shard, and the node to replace it. The dead node stays a member: if it
     /// returns, it destroys the replaced replicas and accepts new ones.
-    fn replace_gone(&self, shard: &Shard, gone: &BTreeSet<u64>, loads: &mut Loads) -> Option<(u64, u64)> {
+    fn replace_gone(&self, shard: &Shard, gone: &BTreeSet<u64>, loads: &mut PlacementCounts) -> Option<(u64, u64)> {
         let voters = voter_nodes(shard);
         let from = *voters.intersection(gone).next()?;
         let answering = voters.intersection(&self.observed.alive).count();
@@ -129,7 +136,7 @@ impl Picture<'_> {
         &self,
         shard: &Shard,
         wrong: &Replica,
-        loads: &mut Loads,
+        loads: &mut PlacementCounts,
         action_id: u64,
         caller: &Caller<'_>,
     ) -> Option<Action> {
@@ -159,10 +166,11 @@ impl Picture<'_> {
         }
         // Before feature level SPLITS, an operator's override was recorded only in the action.
         let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
-        if last.is_some_and(|action| action.state() == ActionState::Done && is_persons(action)) {
+        if last.is_some_and(|action| action.state() == ActionState::Done && is_forced_by_operator(action)) {
             return 0;
         }
-        let (asked, nodes) = (size(asked), self.usable_nodes());
+        let asked = size(asked);
+        let nodes = self.usable_nodes();
         if nodes >= asked { asked } else { nodes.saturating_sub(1) / 2 * 2 + 1 }
     }
 
@@ -174,7 +182,7 @@ impl Picture<'_> {
 }
 
 /// Chooses the target node for a replica that leaves `from`, and counts the replica there.
-fn elsewhere(shard: &Shard, from: u64, mut excluded: BTreeSet<u64>, loads: &mut Loads) -> Option<u64> {
+fn elsewhere(shard: &Shard, from: u64, mut excluded: BTreeSet<u64>, loads: &mut PlacementCounts) -> Option<u64> {
     excluded.insert(from);
     let to = loads.least(&others(shard, from), &excluded)?;
     loads.add_replica(to);

@@ -29,11 +29,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::merge::{self, Border};
-use super::observed::{Observed, Sight, Sizes};
+use super::downtime::DowntimeTracker;
+use super::merge::{self, MergeBoundary};
+use super::observed::{Observed, SharedObservation, Sizes};
 use super::plan::plan;
-use super::silence::Silences;
-use super::step::{Cut, GroupCheck, GroupStep, GroupStepKind, Merge, Side, Step};
+use super::step::{AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use super::transfers::Transfers;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::edits::splits;
@@ -45,34 +45,34 @@ use crate::config::{Config, live};
 use crate::time::now_ms;
 
 /// Minimum interval between idle rounds, and so the delay in noticing an imbalance or the end of an outage.
-const IDLE: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// The idle interval is this multiple of a round's duration, up to [`IDLE_MAX`]. Each round fetches the status of all
-/// replicas, which is the main cost of a thousand idle shards.
-const IDLE_REST: u32 = 100;
-const IDLE_MAX: Duration = Duration::from_secs(5);
+/// The idle interval is this multiple of a round's duration, up to [`IDLE_INTERVAL_MAX`]. Each round fetches the status
+/// of all replicas, which is the main cost of a thousand idle shards.
+const IDLE_INTERVAL_FACTOR: u32 = 100;
+const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between rounds while work is in progress.
-const BUSY: Duration = Duration::from_millis(150);
+const BUSY_INTERVAL: Duration = Duration::from_millis(150);
 
-/// A catalog change triggers the next round after this multiple of the last round's duration, at most [`BUSY`]. A
-/// thousand new shards elect their leaders one by one, and every round reads all of them.
-const REST: u32 = 4;
+/// A catalog change triggers the next round after this multiple of the last round's duration, at most
+/// [`BUSY_INTERVAL`]. A thousand new shards elect their leaders one by one, and every round reads all of them.
+const DEBOUNCE_FACTOR: u32 = 4;
 
 /// Interval between checks whether this node leads shard 1.
-const LOOK: Duration = Duration::from_millis(100);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Balancing waits until the cluster has been stable for this long, so leaders return gradually after a restart.
 const CALM_AFTER: Duration = Duration::from_secs(5);
 
 /// How long the balancer skips a shard after a failed leader transfer.
-const STUCK: Duration = Duration::from_secs(30);
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Interval between refreshes of the shard sizes.
-const SIZES: Duration = Duration::from_secs(30);
+const SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a shard is not split after no split key was found.
-const UNCUT: Duration = Duration::from_secs(600);
+const SPLIT_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Maximum number of concurrent steps on Raft groups.
 const STEPS_AT_ONCE: usize = 8;
@@ -94,11 +94,11 @@ pub struct Controller {
     disturbed: Instant,
     alive: BTreeSet<u64>,
     /// The downtime of unreachable nodes.
-    silences: Silences,
+    downtime: DowntimeTracker,
     /// The node's configuration at startup.
     config: Arc<Config>,
     /// When the nodes were last polled.
-    looked: Instant,
+    last_poll: Instant,
     /// Shards whose leader could not be moved, and when.
     stuck: BTreeMap<u64, Instant>,
     /// Tracks the time since a leader last moved.
@@ -106,9 +106,9 @@ pub struct Controller {
     /// The last measured shard sizes, and when they were measured.
     sizes: Option<(Instant, Sizes)>,
     /// The latest observation, shared with the admin service; empty while this controller is inactive.
-    sight: Sight,
+    observation: SharedObservation,
     /// Shards in which no split key was found, and when.
-    uncut: BTreeMap<u64, Instant>,
+    unsplittable: BTreeMap<u64, Instant>,
     /// The cached catalog records, and the log entry of shard 1 at which they were read.
     read: Option<(Option<LogId>, Arc<Records>)>,
 }
@@ -123,34 +123,31 @@ impl Controller {
         peers: Peers,
         changed: Arc<Notify>,
     ) -> Self {
-        let (disturbed, alive, stuck) = (Instant::now(), BTreeSet::new(), BTreeMap::new());
-        let (silences, looked) = (Silences::default(), disturbed);
-        let (transfers, sizes, sight, read) = (Transfers::default(), None, Sight::default(), None);
-        let (uncut, config) = (BTreeMap::new(), Arc::default());
+        let now = Instant::now();
         Self {
             cluster_id,
             host,
             current,
             peers,
             changed,
-            disturbed,
-            alive,
-            silences,
-            config,
-            looked,
-            stuck,
-            transfers,
-            sizes,
-            sight,
-            uncut,
-            read,
+            disturbed: now,
+            alive: BTreeSet::new(),
+            downtime: DowntimeTracker::default(),
+            config: Arc::default(),
+            last_poll: now,
+            stuck: BTreeMap::new(),
+            transfers: Transfers::default(),
+            sizes: None,
+            observation: SharedObservation::default(),
+            unsplittable: BTreeMap::new(),
+            read: None,
         }
     }
 
     /// Makes the controller publish each observation in this slot.
     #[must_use]
-    pub fn showing(self, sight: &Sight) -> Self {
-        Self { sight: Arc::clone(sight), ..self }
+    pub fn publishing_to(self, observation: &SharedObservation) -> Self {
+        Self { observation: Arc::clone(observation), ..self }
     }
 
     /// Sets the node's configuration. Cluster settings override it.
@@ -168,22 +165,22 @@ impl Controller {
             let replica = self.host.replica(SYSTEM_SHARD).filter(|replica| replica.is_leader());
             if leads != replica.is_some() {
                 leads = !leads;
-                (self.disturbed, self.looked) = (Instant::now(), Instant::now());
-                self.silences.forget();
+                (self.disturbed, self.last_poll) = (Instant::now(), Instant::now());
+                self.downtime.forget();
                 (self.transfers, self.sizes) = (Transfers::default(), None);
-                self.sight.store(None);
+                self.observation.store(None);
                 tracing::info!(leads, "placement controller");
             }
             let begun = Instant::now();
             let pause = match replica {
-                None => LOOK,
+                None => LEADERSHIP_POLL_INTERVAL,
                 Some(replica) => match cancel.run_until_cancelled(self.round(&replica)).await {
-                    Some(true) => BUSY,
-                    Some(false) => (begun.elapsed() * IDLE_REST).clamp(IDLE, IDLE_MAX),
+                    Some(true) => BUSY_INTERVAL,
+                    Some(false) => (begun.elapsed() * IDLE_INTERVAL_FACTOR).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
                     None => return,
                 },
             };
-            let rest = (begun.elapsed() * REST).min(BUSY);
+            let rest = (begun.elapsed() * DEBOUNCE_FACTOR).min(BUSY_INTERVAL);
             let changed = async {
                 tokio::time::sleep(rest).await;
                 version.changed().await
@@ -206,17 +203,17 @@ impl Controller {
         let mut observed = self.observe(&records).await;
         observed.calm = self.is_calm(&observed);
         let config = live::apply(&self.config, records.cluster.as_ref().map_or(&[], |cluster| &cluster.settings));
-        self.silences.set_max(config.node_silence_max);
+        self.downtime.set_max(config.node_silence_max);
         observed.merge_after_ms = u64::try_from(config.merge_after.as_millis()).unwrap_or(u64::MAX);
-        let passed = std::mem::replace(&mut self.looked, Instant::now()).elapsed();
-        observed.silent = self.silences.note(&records, &observed.heard, passed);
+        let passed = std::mem::replace(&mut self.last_poll, Instant::now()).elapsed();
+        observed.silent = self.downtime.note(&records, &observed.heard, passed);
         observed.measured = self.transfers.note(&observed.groups, passed);
-        self.stuck.retain(|_, since| since.elapsed() < STUCK);
+        self.stuck.retain(|_, since| since.elapsed() < TRANSFER_BACKOFF);
         observed.stuck = self.stuck.keys().copied().collect();
-        self.uncut.retain(|_, since| since.elapsed() < UNCUT);
-        observed.uncut = self.uncut.keys().copied().collect();
+        self.unsplittable.retain(|_, since| since.elapsed() < SPLIT_BACKOFF);
+        observed.unsplittable = self.unsplittable.keys().copied().collect();
         let observed = Arc::new(observed);
-        self.sight.store(Some(Arc::clone(&observed)));
+        self.observation.store(Some(Arc::clone(&observed)));
         if plan(&records, &observed).is_empty() {
             return records.actions.values().any(crate::catalog::records::runs);
         }
@@ -235,7 +232,7 @@ impl Controller {
             steps.into_iter().partition(|step| matches!(step, Step::Group(_)));
         for step in catalog {
             let step = match step {
-                Step::Cut(cut) => self.cut(&records, &cut).await,
+                Step::AutoSplit(split) => self.split(&records, &split).await,
                 Step::Merge(merge) => self.merge(&records, &merge).await,
                 Step::Catalog { .. } | Step::Group(_) => Some(step),
             };
@@ -283,20 +280,20 @@ impl Controller {
         let members = records.nodes.values().filter(|node| view::is_member(node)).map(|node| node.node_id);
         // Sizes are costly to measure and change slowly, but must be fresh before an unreachable node's replicas are
         // replaced.
-        let known = self.sizes.take().filter(|(asked, _)| asked.elapsed() < SIZES);
+        let known = self.sizes.take().filter(|(asked, _)| asked.elapsed() < SIZE_REFRESH_INTERVAL);
         let without_sizes = known.is_some() && records.nodes.values().all(|node| node.silence.is_none());
         let asked = GetNodeStatusRequest { without_sizes, ..Default::default() };
         let peers = &self.peers;
         let ask = |node: u64| async move { (node, peers.status(NodeId(node), asked).await) };
-        let answers = stream::iter(members.collect::<Vec<_>>()).map(ask).buffer_unordered(NODES_AT_ONCE);
+        let statuses = stream::iter(members.collect::<Vec<_>>()).map(ask).buffer_unordered(NODES_AT_ONCE);
         let answered = |(node, answer): (u64, Result<NodeStatus, ServiceError>)| async move {
             answer
                 .inspect_err(|error| tracing::debug!(node, %error, "status request failed"))
                 .ok()
                 .map(|status| (node, status))
         };
-        let answers: BTreeMap<u64, NodeStatus> = answers.filter_map(answered).collect().await;
-        let observed = Observed::new(now_ms(), &answers);
+        let statuses: BTreeMap<u64, NodeStatus> = statuses.filter_map(answered).collect().await;
+        let observed = Observed::new(now_ms(), &statuses);
         let (asked, sizes) = known.filter(|_| without_sizes).unwrap_or_else(|| (Instant::now(), observed.sizes()));
         let observed = observed.with_sizes(&sizes);
         self.sizes = Some((asked, sizes));
@@ -334,22 +331,22 @@ impl Controller {
     }
 
     /// Gets a split key from the shard's leader and returns the step that starts the split. Backs off if that fails.
-    async fn cut(&mut self, records: &Records, cut: &Cut) -> Option<Step> {
-        let step = WireStep::FindSplitKey(FindSplitKeyStep { by_load: cut.by_load });
-        let request = self.request(cut.shard, cut.epoch, step);
-        let found = self.peers.replica_step(NodeId(cut.leader_node), request, STEP_TIMEOUT).await;
-        let begun = found.and_then(|found| splits::at(records, cut.shard, &found.split_key)).and_then(|at| {
-            let request = SplitShardRequest { shard_id: cut.shard, at, epoch: cut.epoch };
-            splits::split(records, &request, &cut.why, now_ms())
+    async fn split(&mut self, records: &Records, split: &AutoSplit) -> Option<Step> {
+        let step = WireStep::FindSplitKey(FindSplitKeyStep { by_load: split.by_load });
+        let request = self.request(split.shard, split.epoch, step);
+        let found = self.peers.replica_step(NodeId(split.leader_node), request, STEP_TIMEOUT).await;
+        let begun = found.and_then(|found| splits::at(records, split.shard, &found.split_key)).and_then(|at| {
+            let request = SplitShardRequest { shard_id: split.shard, at, epoch: split.epoch };
+            splits::split(records, &request, &split.why, now_ms())
         });
         match begun {
             Ok((change, action)) => {
-                let why = format!("action {} splits shard {}: {}", action.action_id, cut.shard, cut.why);
+                let why = format!("action {} splits shard {}: {}", action.action_id, split.shard, split.why);
                 Some(Step::Catalog { change, why, check: None })
             }
             Err(error) => {
-                tracing::info!(shard = cut.shard, %error, "cannot split the shard now");
-                self.uncut.insert(cut.shard, Instant::now());
+                tracing::info!(shard = split.shard, %error, "cannot split the shard now");
+                self.unsplittable.insert(split.shard, Instant::now());
                 None
             }
         }
@@ -359,48 +356,51 @@ impl Controller {
     /// finds the source frozen.
     async fn merge(&self, records: &Records, step: &Merge) -> Option<Step> {
         let action = records.actions.get(&step.action)?;
-        let [taker, giver] = [&step.taker, &step.giver].map(|side| records.shards.get(&side.shard));
-        let (taker, giver) = (taker?, giver?);
-        match self.border(step, giver).await {
-            Ok(border) => Some(merge::follow(action, [taker, giver], &border, now_ms())),
+        let [target, source] = [&step.target, &step.source].map(|side| records.shards.get(&side.shard));
+        let target = target?;
+        let source = source?;
+        match self.boundary(step, source).await {
+            Ok(boundary) => Some(merge::follow(action, [target, source], &boundary, now_ms())),
             // The source resumed with all its keys, or was never frozen.
             Err(ServiceError::Refused { why, .. }) => Some(merge::refused(action, &why, now_ms())),
             Err(error) => {
-                tracing::info!(shard = taker.shard_id, giver = giver.shard_id, %error, "merge step failed; the next round retries");
+                tracing::info!(shard = target.shard_id, giver = source.shard_id, %error, "merge step failed; the next round retries");
                 None
             }
         }
     }
 
-    async fn border(&self, step: &Merge, giver: &Shard) -> Result<Border, ServiceError> {
-        let ask = |side: &Side, wire: WireStep| {
+    async fn boundary(&self, step: &Merge, source: &Shard) -> Result<MergeBoundary, ServiceError> {
+        let ask = |side: &MergeParticipant, wire: WireStep| {
             self.peers.replica_step(NodeId(side.leader_node), self.request(side.shard, side.epoch, wire), STEP_TIMEOUT)
         };
         let together_bytes = if step.is_hashed { u32::try_from(SLOT_PREFIX_BYTES).unwrap_or(0) } else { 0 };
-        let (takers_range_epoch, mut refusal) = (step.taker.range_epoch, None);
+        let takers_range_epoch = step.target.range_epoch;
+        let mut refusal = None;
         let (frozen_since, taken) = if step.is_frozen {
             let fence = WireStep::Fence(FenceStep {});
-            (step.giver.range_epoch, ask(&step.taker, fence).await?)
+            (step.source.range_epoch, ask(&step.target, fence).await?)
         } else {
             let cede =
-                WireStep::Cede(CedeStep { range_epoch: step.giver.range_epoch, takers_range_epoch, together_bytes });
-            let ceded = ask(&step.giver, cede).await?;
+                WireStep::Cede(CedeStep { range_epoch: step.source.range_epoch, takers_range_epoch, together_bytes });
+            let ceded = ask(&step.source, cede).await?;
             failpoint!("merge.ceded");
-            let taken = ask(&step.taker, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
-            if taken.range_end == giver.start {
+            let taken = ask(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
+            if taken.range_end == source.start {
                 refusal =
                     Some("a client reads a snapshot that only one of the shards still has: try again later".to_owned());
             }
             (ceded.range_epoch, taken)
         };
         failpoint!("merge.taken");
-        let (end, takers_epoch) = (taken.range_end, taken.range_epoch);
-        if end == giver.end {
-            return Ok(Border { end, takers_epoch, givers_epoch: frozen_since, refusal });
+        let end = taken.range_end;
+        let target_epoch = taken.range_epoch;
+        if end == source.end {
+            return Ok(MergeBoundary { end, target_epoch, source_epoch: frozen_since, refusal });
         }
         let thaw = WireStep::Thaw(ThawStep { range_epoch: frozen_since, start: end.clone() });
-        let givers_epoch = ask(&step.giver, thaw).await?.range_epoch;
-        Ok(Border { end, takers_epoch, givers_epoch, refusal })
+        let source_epoch = ask(&step.source, thaw).await?.range_epoch;
+        Ok(MergeBoundary { end, target_epoch, source_epoch, refusal })
     }
 
     /// Verifies that the group has committed the removal of the replicas that are about to leave the catalog.

@@ -30,22 +30,23 @@ use kv_proto::pb::admin::v1::{
 };
 
 use super::costs::Load;
+use super::downtime::DowntimeTracker;
 use super::observed::Levels;
 use super::plan::plan;
-use super::silence::Silences;
-use super::world::{Done, LOOK_SECONDS, SILENCE_MAX, World};
+use super::world::{POLL_INTERVAL_SECONDS, SILENCE_MAX, ScriptResult, World};
 use crate::catalog::Change;
 use crate::catalog::edits::{actions, balance, keyspaces, levels, merges, nodes, splits};
 use crate::catalog::records::{Record, runs};
 
 impl World {
-    fn act(&mut self, name: &str, shard_id: u64, arguments: &mut ArgumentConsumer<'_>) -> Done {
+    fn act(&mut self, name: &str, shard_id: u64, arguments: &mut ArgumentConsumer<'_>) -> ScriptResult {
         let epoch = number(arguments, "epoch")?;
         let force: Vec<String> = arguments.take_key("force").map(str::to_owned).into_iter().collect();
         let records = self.records.clone();
         let action = match name {
             "move" => {
-                let (from_node_id, to_node_id) = (number(arguments, "from")?, number(arguments, "to")?);
+                let from_node_id = number(arguments, "from")?;
+                let to_node_id = number(arguments, "to")?;
                 let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch };
                 actions::move_replica(&records, &request, 5)
             }
@@ -71,7 +72,7 @@ impl World {
         Ok(format!("action {}\n", action.action_id))
     }
 
-    fn node_command(&mut self, name: &str, id: u64, arguments: &mut ArgumentConsumer<'_>) -> Done {
+    fn node_command(&mut self, name: &str, id: u64, arguments: &mut ArgumentConsumer<'_>) -> ScriptResult {
         let force: Vec<String> = arguments.take_key("force").map(str::to_owned).into_iter().collect();
         let records = self.records.clone();
         match name {
@@ -101,7 +102,7 @@ fn number(arguments: &mut ArgumentConsumer<'_>, key: &str) -> Result<u64, Box<dy
 impl goldenscript::Runner for World {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Done {
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult {
         let mut arguments = command.consume_args();
         let name = command.name.as_str();
         let mut id = || -> Result<u64, Box<dyn Error>> { Ok(arguments.next_pos().unwrap_or("1").parse()?) };
@@ -149,8 +150,8 @@ impl goldenscript::Runner for World {
             "actions" => Ok(self.actions()),
             "running" => Ok(format!("{}\n", self.records.actions.values().filter(|action| runs(action)).count())),
             "pass" => {
-                for _ in 0..id()?.div_ceil(LOOK_SECONDS) {
-                    self.pass(LOOK_SECONDS);
+                for _ in 0..id()?.div_ceil(POLL_INTERVAL_SECONDS) {
+                    self.pass(POLL_INTERVAL_SECONDS);
                 }
                 Ok(String::new())
             }
@@ -212,7 +213,8 @@ impl goldenscript::Runner for World {
             }
             "outlook" => Ok(self.outlook()),
             "knows" => {
-                let (node, known) = (id()?, u32::try_from(number(&mut arguments, "level")?)?);
+                let node = id()?;
+                let known = u32::try_from(number(&mut arguments, "level")?)?;
                 if known < self.levels_of(node).noted {
                     return Err("its build refuses the data directory".into());
                 }
@@ -272,7 +274,8 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             "cancel" => {
-                let (records, action) = (self.records.clone(), id()?);
+                let records = self.records.clone();
+                let action = id()?;
                 self.edit(actions::cancel(&records, action, 5))?;
                 Ok(String::new())
             }
@@ -282,7 +285,8 @@ impl goldenscript::Runner for World {
                 self.node_command(name, node, &mut arguments)
             }
             "damage" => {
-                let (shard, node) = (id()?, number(&mut arguments, "node")?);
+                let shard = id()?;
+                let node = number(&mut arguments, "node")?;
                 let replicas = self.records.shards.get(&shard).map(|shard| shard.replicas.clone()).unwrap_or_default();
                 let on = replicas.iter().filter(|replica| replica.node_id == node);
                 self.damaged.extend(on.map(|replica| (shard, replica.replica_id)));
@@ -300,6 +304,6 @@ impl goldenscript::Runner for World {
 /// Runs a script, and fails if the output differs from the recorded output.
 pub(super) fn run(script: &str) {
     let path = format!("{}/src/cluster/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
-    let mut world = World { silences: Silences::new(SILENCE_MAX), ..World::default() };
+    let mut world = World { silences: DowntimeTracker::new(SILENCE_MAX), ..World::default() };
     goldenscript::run(&mut world, path).unwrap();
 }

@@ -18,7 +18,7 @@ use crate::catalog::edits::nodes::ended;
 use crate::catalog::records::{Record, RecordKey};
 
 /// A split is aborted after this time. It takes milliseconds once the shard has a leader and no pending transactions.
-const GIVE_UP_MS: u64 = 60_000;
+const TIMEOUT_MS: u64 = 60_000;
 
 /// Returns the split's next step.
 #[must_use]
@@ -29,15 +29,15 @@ pub fn next(observed: &Observed, action: &Action, shard: &Shard) -> Option<Step>
     if group.range_epoch > shard.range_epoch {
         return Some(settle(observed, action, shard, group));
     }
-    let (key, range_epoch) = (action.split_key.clone(), shard.range_epoch);
-    let is_late = observed.now_ms.saturating_sub(action.started_ms) > GIVE_UP_MS;
+    let key = action.split_key.clone();
+    let range_epoch = shard.range_epoch;
+    let is_late = observed.now_ms.saturating_sub(action.started_ms) > TIMEOUT_MS;
     let kind = if is_late {
         GroupStepKind::GiveUpSplit { key, range_epoch }
     } else {
         GroupStepKind::Split { key, child: action.new_shard_id, range_epoch }
     };
-    let (shard, epoch) = (shard.shard_id, shard.epoch);
-    Some(Step::Group(GroupStep { shard, epoch, leader_node: group.leader_node, kind }))
+    Some(Step::Group(GroupStep { shard: shard.shard_id, epoch: shard.epoch, leader_node: group.leader_node, kind }))
 }
 
 /// Returns the step that records the split's result in the catalog.
@@ -46,8 +46,12 @@ fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) ->
     let mut parent = reshaped(shard, group.range_epoch, observed.now_ms);
     let (state, progress) = if group.range_end == action.split_key {
         parent.end = action.split_key.clone();
-        let (shard_id, start, end) = (action.new_shard_id, action.split_key.clone(), shard.end.clone());
-        let (first_start, first_end, joinable) = (None, None, !action.reason.is_empty());
+        let shard_id = action.new_shard_id;
+        let start = action.split_key.clone();
+        let end = shard.end.clone();
+        let first_start = None;
+        let first_end = None;
+        let joinable = !action.reason.is_empty();
         // The parent's last load-based move does not apply to the child, which may be moved at once.
         let child = Shard { shard_id, start, end, first_start, first_end, joinable, shift: None, ..parent.clone() };
         change.put(Record::Shard(child));

@@ -24,7 +24,7 @@ pub enum Step {
     /// A step on a group's membership.
     Group(GroupStep),
     /// Finds a split key and starts a split.
-    Cut(Cut),
+    AutoSplit(AutoSplit),
     /// Moves the next chunk of keys from a shard to its left neighbour.
     Merge(Merge),
 }
@@ -35,9 +35,9 @@ pub struct Merge {
     /// The id of the merge action.
     pub action: u64,
     /// The shard that receives the keys.
-    pub taker: Side,
+    pub target: MergeParticipant,
     /// The shard that gives up the keys.
-    pub giver: Side,
+    pub source: MergeParticipant,
     /// Whether keys of one hash slot must move together.
     pub is_hashed: bool,
     /// Whether an interrupted step left the source frozen. This step then determines that step's outcome.
@@ -46,7 +46,7 @@ pub struct Merge {
 
 /// One of the shards of a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Side {
+pub struct MergeParticipant {
     /// The shard.
     pub shard: u64,
     /// The shard's epoch.
@@ -59,7 +59,7 @@ pub struct Side {
 
 /// An automatic split whose split key is still to be chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct AutoSplit {
     /// The shard.
     pub shard: u64,
     /// The epoch this was planned from.
@@ -151,13 +151,15 @@ impl fmt::Display for Step {
         match self {
             Self::Catalog { why, .. } => f.write_str(why),
             Self::Group(step) => step.fmt(f),
-            Self::Cut(Cut { shard, epoch, why, .. }) => write!(f, "shard {shard} epoch {epoch} is split: {why}"),
-            Self::Merge(Merge { taker, giver, is_frozen, .. }) => {
+            Self::AutoSplit(AutoSplit { shard, epoch, why, .. }) => {
+                write!(f, "shard {shard} epoch {epoch} is split: {why}")
+            }
+            Self::Merge(Merge { target, source, is_frozen, .. }) => {
                 let does = if *is_frozen { "checks which keys it took from" } else { "takes keys from" };
                 write!(
                     f,
                     "shard {} at node {} {does} shard {} at node {}",
-                    taker.shard, taker.leader_node, giver.shard, giver.leader_node
+                    target.shard, target.leader_node, source.shard, source.leader_node
                 )
             }
         }

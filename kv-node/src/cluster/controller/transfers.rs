@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::observed::Group;
 
 /// How long after a transfer a shard's measured load still reflects its old leader.
-const SETTLING: Duration = Duration::from_secs(30);
+const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 /// The last observed leader of each shard, and the time since one changed.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Adds the time since the last poll. Returns whether no leader has moved for [`SETTLING`].
+    /// Adds the time since the last poll. Returns whether no leader has moved for [`SETTLING_TIME`].
     pub(super) fn note(&mut self, groups: &BTreeMap<u64, Group>, passed: Duration) -> bool {
         let has_moved = |(shard, group): (&u64, &Group)| {
             self.leaders.get(shard).is_some_and(|leader_node| *leader_node != group.leader_node)
@@ -27,6 +27,6 @@ impl Transfers {
         // A shard in an election keeps its entry, since the same node may win.
         self.leaders.extend(groups.iter().map(|(shard, group)| (*shard, group.leader_node)));
         self.quiet = quiet;
-        quiet >= SETTLING
+        quiet >= SETTLING_TIME
     }
 }

@@ -15,18 +15,18 @@ use kv_proto::pb::admin::v1::{Action, Node, NodeState, ReplicaRole, Shard, Split
 use kv_proto::timestamp::Timestamp;
 
 use super::costs::Costs;
-use super::merge::{Border, follow};
+use super::downtime::DowntimeTracker;
+use super::merge::{MergeBoundary, follow};
 use super::observed::{Group, Levels, Observed};
 use super::outlook::outlook;
 use super::plan::plan;
-use super::silence::Silences;
-use super::step::{Cut, GroupStep, GroupStepKind, Merge, Side, Step};
+use super::step::{AutoSplit, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use crate::catalog::Change;
 use crate::catalog::edits::{bootstrap, levels, nodes, splits};
 use crate::catalog::records::{Record, Records};
 
 const LAST_INDEX: u64 = 1000;
-pub(super) const LOOK_SECONDS: u64 = 10;
+pub(super) const POLL_INTERVAL_SECONDS: u64 = 10;
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(600);
 const ROUNDS_MAX: usize = 60;
 
@@ -44,7 +44,7 @@ pub(super) struct World {
     pub(super) room: BTreeMap<u64, u64>,
     pub(super) deaf: BTreeSet<u64>,
     pub(super) levels: BTreeMap<u64, Levels>,
-    pub(super) silences: Silences,
+    pub(super) silences: DowntimeTracker,
     pub(super) calm: bool,
     pub(super) kept: Option<(Records, Vec<Step>)>,
     pub(super) costs: Costs,
@@ -54,7 +54,7 @@ pub(super) struct World {
     pub(super) piece: Option<String>,
 }
 
-pub(super) type Done = Result<String, Box<dyn Error>>;
+pub(super) type ScriptResult = Result<String, Box<dyn Error>>;
 
 impl World {
     pub(super) fn apply(&mut self, base: &Records, change: &Change) -> Result<(), String> {
@@ -111,8 +111,10 @@ impl World {
             }
             self.groups.entry(shard.shard_id).or_insert_with(|| {
                 let voters = shard.replicas.iter().map(|replica| replica.replica_id).collect();
-                let (leader, last) = (shard.preferred_leader_replica_id, LAST_INDEX);
-                let (range_epoch, range_end) = (shard.range_epoch, shard.end.clone());
+                let leader = shard.preferred_leader_replica_id;
+                let last = LAST_INDEX;
+                let range_epoch = shard.range_epoch;
+                let range_end = shard.end.clone();
                 Group { leader, term: 1, voters, last, range_epoch, range_end, ..Group::default() }
             });
         }
@@ -171,7 +173,7 @@ impl World {
             damaged: self.damaged.intersection(&self.held).copied().collect(),
             groups: led.map(|(shard, group)| (*shard, group.clone())).collect(),
             stuck: self.stuck.clone(),
-            uncut: self.whole.clone(),
+            unsplittable: self.whole.clone(),
             merge_after_ms: 2 * 3600 * 1000,
             calm: self.calm,
         }
@@ -193,7 +195,7 @@ impl World {
                     }
                 }
                 Step::Group(step) => self.group(step),
-                Step::Cut(cut) => self.cut(base, cut),
+                Step::AutoSplit(split) => self.split(base, split),
                 Step::Merge(step) => self.merge(base, step),
             };
             let _ = match result {
@@ -206,20 +208,20 @@ impl World {
     }
 
     /// Finds a key as the leader would: the next number, in a hash keyspace one of the shard.
-    fn cut(&mut self, base: &Records, cut: &Cut) -> Result<(), String> {
+    fn split(&mut self, base: &Records, split: &AutoSplit) -> Result<(), String> {
         let next = base.cluster.as_ref().map_or(0, |cluster| cluster.next_shard_id);
         let numbers = (0..100).rev().map(|number| format!("{number:02}"));
         let keys =
             std::iter::once(format!("{next}")).chain(numbers).chain((0..1000).map(|more| format!("{next}.{more}")));
         let now_ms = self.observe().now_ms;
         let mut begun = keys.filter_map(|at| {
-            let request = SplitShardRequest { shard_id: cut.shard, at: at.into(), epoch: cut.epoch };
-            splits::split(base, &request, &cut.why, now_ms).ok()
+            let request = SplitShardRequest { shard_id: split.shard, at: at.into(), epoch: split.epoch };
+            splits::split(base, &request, &split.why, now_ms).ok()
         });
         let (change, _) = begun.next().ok_or("no key of it is found")?;
         self.apply(base, &change)?;
-        if cut.by_load {
-            self.costs.halve(cut.shard, next);
+        if split.by_load {
+            self.costs.halve(split.shard, next);
         }
         Ok(())
     }
@@ -227,20 +229,23 @@ impl World {
     /// Simulates a merge step. A source that is already frozen resumes with the keys that the target has not taken.
     fn merge(&mut self, base: &Records, step: &Merge) -> Result<(), String> {
         let action = base.actions.get(&step.action).ok_or("no action")?;
-        let shard = |side: &Side| base.shards.get(&side.shard).ok_or("no shard");
-        let (taker, giver) = (shard(&step.taker)?, shard(&step.giver)?);
-        let mut taking = self.groups.remove(&taker.shard_id).ok_or("no group")?;
+        let shard = |side: &MergeParticipant| base.shards.get(&side.shard).ok_or("no shard");
+        let target = shard(&step.target)?;
+        let source = shard(&step.source)?;
+        let mut target_group = self.groups.remove(&target.shard_id).ok_or("no group")?;
         if !step.is_frozen {
-            let encoded = |key: String| [&giver.start[..4], key.as_bytes()].concat().into();
-            taking.range_end = self.piece.take().map_or_else(|| giver.end.clone(), encoded);
+            let encoded = |key: String| [&source.start[..4], key.as_bytes()].concat().into();
+            target_group.range_end = self.piece.take().map_or_else(|| source.end.clone(), encoded);
         }
-        taking.range_epoch += 1;
-        let giving = self.groups.get_mut(&giver.shard_id).ok_or("no group")?;
-        (giving.frozen, giving.range_epoch) = (false, giving.range_epoch + 2);
-        let (end, takers_epoch, givers_epoch) = (taking.range_end.clone(), taking.range_epoch, giving.range_epoch);
-        self.groups.insert(taker.shard_id, taking);
-        let border = Border { end, takers_epoch, givers_epoch, refusal: None };
-        let Step::Catalog { change, .. } = follow(action, [taker, giver], &border, 5) else { return Ok(()) };
+        target_group.range_epoch += 1;
+        let source_group = self.groups.get_mut(&source.shard_id).ok_or("no group")?;
+        (source_group.frozen, source_group.range_epoch) = (false, source_group.range_epoch + 2);
+        let end = target_group.range_end.clone();
+        let target_epoch = target_group.range_epoch;
+        let source_epoch = source_group.range_epoch;
+        self.groups.insert(target.shard_id, target_group);
+        let boundary = MergeBoundary { end, target_epoch, source_epoch, refusal: None };
+        let Step::Catalog { change, .. } = follow(action, [target, source], &boundary, 5) else { return Ok(()) };
         self.apply(base, &change)
     }
 
@@ -280,7 +285,7 @@ impl World {
         self.execute(&base, steps)
     }
 
-    pub(super) fn settle(&mut self) -> Done {
+    pub(super) fn settle(&mut self) -> ScriptResult {
         let mut lines = String::new();
         for _ in 0..ROUNDS_MAX {
             let done = self.round();
@@ -311,7 +316,9 @@ impl World {
             .map(|replica| format!("{}{}@{}", role(replica.role()), replica.replica_id, replica.node_id));
         let replicas: Vec<String> = replicas.collect();
         let leader = self.groups.get(&shard.shard_id).map_or(0, |group| group.leader);
-        let (id, epoch, preferred) = (shard.shard_id, shard.epoch, shard.preferred_leader_replica_id);
+        let id = shard.shard_id;
+        let epoch = shard.epoch;
+        let preferred = shard.preferred_leader_replica_id;
         format!("shard {id} epoch {epoch}: {} leader {leader} preferred {preferred}", replicas.join(" "))
     }
 
@@ -323,14 +330,14 @@ impl World {
     }
 
     /// Advances time, and returns the balancing steps taken.
-    pub(super) fn watch(&mut self, minutes: u64) -> Done {
+    pub(super) fn watch(&mut self, minutes: u64) -> ScriptResult {
         let mut lines = String::new();
-        for look in 1..=minutes * 60 / LOOK_SECONDS {
-            self.pass(LOOK_SECONDS);
-            let minute = look * LOOK_SECONDS / 60;
-            let is_told =
+        for look in 1..=minutes * 60 / POLL_INTERVAL_SECONDS {
+            self.pass(POLL_INTERVAL_SECONDS);
+            let minute = look * POLL_INTERVAL_SECONDS / 60;
+            let is_balancing =
                 |line: &&str| line.starts_with("balances") || line.contains(" is split: ") || line.contains(" merges ");
-            for line in self.settle()?.lines().filter(is_told) {
+            for line in self.settle()?.lines().filter(is_balancing) {
                 let _ = writeln!(lines, "minute {minute}: {line}");
             }
         }
@@ -342,7 +349,10 @@ impl World {
         let answer = outlook(&self.records, Some(&observed));
         let mut lines = String::new();
         for node in answer.nodes {
-            let (id, used, replicas, leaders) = (node.node_id, node.r#use * 100.0, node.replicas, node.leaders);
+            let id = node.node_id;
+            let used = node.r#use * 100.0;
+            let replicas = node.replicas;
+            let leaders = node.leaders;
             let _ = writeln!(lines, "node {id}: {used:.0} %, {replicas} replicas, {leaders} leaders");
         }
         for step in answer.steps {
@@ -369,7 +379,7 @@ impl World {
         self.records.actions.values().map(line).collect()
     }
 
-    pub(super) fn nodes(&mut self, count: u64) -> Done {
+    pub(super) fn nodes(&mut self, count: u64) -> ScriptResult {
         if self.records.cluster.is_none() {
             let node = Node { node_id: 1, address: "n1".into(), state: NodeState::Active.into(), ..Default::default() };
             let change = bootstrap::first_records("c", node, (0, 6), FIRST, SecurityMode::Open);
@@ -392,7 +402,7 @@ impl World {
         Ok(String::new())
     }
 
-    pub(super) fn set_node(&mut self, id: u64, state: NodeState) -> Done {
+    pub(super) fn set_node(&mut self, id: u64, state: NodeState) -> ScriptResult {
         let mut node = self.records.nodes.get(&id).ok_or("no such node")?.clone();
         node.set_state(state);
         let mut change = Change::default();

@@ -7,8 +7,9 @@
 //! 3. any other time confirmed earlier, this node's first;
 //! 4. after a timeout, the earlier of two wall clocks that disagree, or this node's if no peer is reachable.
 //!
-//! Until then the node has no time: a machine that has just booted may be off by years, and a commit timestamp cannot be
-//! taken back. A confirmed time runs on the monotonic clock, so it survives a step of the wall clock and the loss of all peers.
+//! Until then the node has no time: a machine that has just booted may be off by years, and a commit timestamp cannot
+//! be taken back. A confirmed time runs on the monotonic clock, so it survives a step of the wall clock and the loss of
+//! all peers.
 //!
 //! Not here: measuring clocks (kv-raft, transport); using the time (kv-raft, clock); the polling loop (`node/clock`).
 
@@ -22,7 +23,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How long a node waits for a third clock when two disagree.
 const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a node without a time waits for any peer. It then uses its wall clock for the shards whose only voter it is.
+/// How long a node without a time waits for any peer. It then uses its wall clock for the shards whose only voter it
+/// is.
 const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replaces [`FIRST_PEER_TIMEOUT`] if the wall clock is far from the newest commit. A machine that boots without a
@@ -34,7 +36,7 @@ const SUSPECT_DISTANCE_MS: u64 = 3_600_000;
 
 /// Whether the node's clock permits it to lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ClockVerdict {
     /// Not decided yet.
     #[default]
     Open,
@@ -89,15 +91,15 @@ impl Comparison<'_> {
 
     /// Whether the node may lead from now on.
     #[must_use]
-    pub fn verdict(&self, before: Verdict) -> Verdict {
+    pub fn verdict(&self, before: ClockVerdict) -> ClockVerdict {
         if self.has_majority(self.own.wall) {
-            return Verdict::Trusted;
+            return ClockVerdict::Trusted;
         }
         match self.peers.len() {
-            0 if before == Verdict::Trusted => before,
-            0 => Verdict::Open,
+            0 if before == ClockVerdict::Trusted => before,
+            0 => ClockVerdict::Open,
             // With one peer this node may be the only one that can lead. It then does so with the time from `basis`.
-            1 if self.undisturbed(&self.own).is_some() || self.has_waited_for_third_clock() => Verdict::Trusted,
+            1 if self.undisturbed(&self.own).is_some() || self.has_waited_for_third_clock() => ClockVerdict::Trusted,
             1 if self.unchanged_for >= REPORT_AFTER => self.off("the only reachable node"),
             1 => before,
             answering => self.off(&format!("{} of {answering} nodes", answering - self.peers_near(self.own.wall))),
@@ -141,18 +143,18 @@ impl Comparison<'_> {
         self.has_waited_for_third_clock().then_some(if is_earlier_refuted { later } else { earlier })
     }
 
-    fn off(&self, peers: &str) -> Verdict {
+    fn off(&self, peers: &str) -> ClockVerdict {
         let offsets = self.peers.iter().map(|peer| peer.wall.saturating_sub(self.own.wall));
         let furthest = offsets.max_by_key(|offset| offset.unsigned_abs()).unwrap_or(0);
         let max = self.max_offset.as_millis();
-        Verdict::Off(format!("its clock differs from {peers} by more than {max} ms (up to {furthest} ms)"))
+        ClockVerdict::Off(format!("its clock differs from {peers} by more than {max} ms (up to {furthest} ms)"))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ClockVerdict::{Off, Open, Trusted};
     use super::TimeBasis::{Assumed, Monotonic, SingleNode, Unknown, Wall};
-    use super::Verdict::{Off, Open, Trusted};
     use super::*;
 
     const DAY: i64 = 86_400_000;
@@ -179,7 +181,7 @@ mod tests {
         }
     }
 
-    fn judged(before: Verdict, offsets: &[i64], members: usize, seconds: u64) -> Verdict {
+    fn judged(before: ClockVerdict, offsets: &[i64], members: usize, seconds: u64) -> ClockVerdict {
         let own = if before == Trusted { confirmed(0) } else { booted(0) };
         let peers: Vec<_> = offsets.iter().copied().map(booted).collect();
         compare(own, &peers, members, seconds).verdict(before)

@@ -19,7 +19,8 @@ const STEP_MS: u128 = 100;
 /// Returns the problem and the recommended timeouts if the round-trip time is too long for this configuration.
 #[must_use]
 pub fn too_far(config: &Config, round_trip: Duration) -> Option<String> {
-    let (min, max) = (config.election_timeout_min, config.election_timeout_max);
+    let min = config.election_timeout_min;
+    let max = config.election_timeout_max;
     let problem = if round_trip >= min {
         format!(
             "no leader can be elected over this link, since votes must arrive within election_timeout_min ({min:?})"

@@ -8,33 +8,33 @@
 //!
 //! Not here: leader transfer (kv-raft), checking the clock and the disk (`clocks`, `node::disk`).
 
-use super::clocks::Verdict;
+use super::clocks::ClockVerdict;
 
 /// Why this node should not lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Refusals {
+pub struct LeadershipBlockers {
     /// The result of the last clock comparison.
-    pub clock: Verdict,
+    pub clock: ClockVerdict,
     /// Set, with a description, while the disk is nearly full.
     pub disk: Option<String>,
 }
 
-impl Refusals {
+impl LeadershipBlockers {
     /// Returns the reason for operators, if there is one.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match &self.clock {
-            Verdict::Off(why) => Some(why.clone()),
-            Verdict::Open | Verdict::Trusted => self.disk.clone(),
+            ClockVerdict::Off(why) => Some(why.clone()),
+            ClockVerdict::Open | ClockVerdict::Trusted => self.disk.clone(),
         }
     }
 
-    /// Whether a replica may lead. `is_alone` returns whether it is its shard's only voter, and `has_heir` whether
+    /// Whether a replica may lead. `is_alone` returns whether it is its shard's only voter, and `has_successor` whether
     /// another voter has free disk space.
     #[must_use]
-    pub fn allow(&self, is_alone: impl FnOnce() -> bool, has_heir: impl FnOnce() -> bool) -> bool {
-        let is_trusted = self.clock == Verdict::Trusted || (self.clock == Verdict::Open && is_alone());
-        is_trusted && (self.disk.is_none() || !has_heir())
+    pub fn allow(&self, is_alone: impl FnOnce() -> bool, has_successor: impl FnOnce() -> bool) -> bool {
+        let is_trusted = self.clock == ClockVerdict::Trusted || (self.clock == ClockVerdict::Open && is_alone());
+        is_trusted && (self.disk.is_none() || !has_successor())
     }
 }
 
@@ -45,20 +45,20 @@ mod tests {
     #[test]
     fn a_full_disk_gives_leadership_up_only_to_a_node_with_room_and_a_wrong_clock_to_anybody() {
         let why = || Some("why".to_owned());
-        let allows = |refusals: &Refusals, has_heir| refusals.allow(|| false, || has_heir);
-        let full = Refusals { disk: why(), clock: Verdict::Trusted };
+        let allows = |refusals: &LeadershipBlockers, has_successor| refusals.allow(|| false, || has_successor);
+        let full = LeadershipBlockers { disk: why(), clock: ClockVerdict::Trusted };
         assert!(!allows(&full, true));
         assert!(allows(&full, false), "all are full: somebody has to serve the reads");
-        let off = Refusals { disk: None, clock: Verdict::Off("why".to_owned()) };
+        let off = LeadershipBlockers { disk: None, clock: ClockVerdict::Off("why".to_owned()) };
         assert!(!allows(&off, true) && !allows(&off, false));
-        let fit = Refusals { disk: None, clock: Verdict::Trusted };
+        let fit = LeadershipBlockers { disk: None, clock: ClockVerdict::Trusted };
         assert!(allows(&fit, true) && allows(&fit, false));
         assert_eq!((full.reason(), off.reason(), fit.reason()), (why(), why(), None));
     }
 
     #[test]
     fn a_clock_that_is_not_judged_yet_leads_only_shards_without_other_voters() {
-        let begun = Refusals::default();
+        let begun = LeadershipBlockers::default();
         assert!(begun.allow(|| true, || false) && !begun.allow(|| false, || false));
         assert_eq!(begun.reason(), None);
     }

@@ -31,7 +31,7 @@ pub const FIRST_NODE: NodeId = NodeId(1);
 const FIRST_REPLICA: ReplicaId = ReplicaId(1);
 
 /// Delay between attempts to write the initial records.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Why a cluster could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub async fn bootstrap(host: &Arc<Host>, identity: &Identity, config: &Config) -
         match write(&replica, identity, config).await {
             Ok(()) => return Ok(()),
             Err(BootstrapError::Store(StoreError::NotLeader(_) | StoreError::Changed | StoreError::OutcomeUnknown)) => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
             Err(error) => return Err(error),
         }
@@ -88,7 +88,8 @@ pub fn first_replica() -> ReplicaSpec {
 async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Result<(), BootstrapError> {
     let records = store::read(replica).await?;
     if let Some(cluster) = &records.cluster {
-        let (found, ours) = (cluster.cluster_id.clone(), identity.cluster_id.clone());
+        let found = cluster.cluster_id.clone();
+        let ours = identity.cluster_id.clone();
         return if found == ours { Ok(()) } else { Err(BootstrapError::Foreign { found, ours }) };
     }
     let node = Node {

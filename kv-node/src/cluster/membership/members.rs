@@ -27,13 +27,13 @@ use crate::config::Config;
 use crate::identity::Identity;
 
 /// Default advice for a process that its peers reject.
-const EMPTY: &str = "start it with an empty data directory, and it joins as a new node";
+const EMPTY_DIRECTORY_HELP: &str = "start it with an empty data directory, and it joins as a new node";
 
 /// Advice for two processes with the same node id that only reject each other.
-const RIVAL: &str = "stop one of the two";
+const DUPLICATE_PROCESS_HELP: &str = "stop one of the two";
 
 /// Retry interval of a rejected node. Its peers forget it after a few missed intervals.
-const REFUSED: Duration = Duration::from_secs(1);
+const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Retry interval while peers may merely not have noticed that the previous process has exited.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,7 +42,7 @@ const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const FAST_RETRIES_MAX: u32 = 40;
 
 /// Interval between searches for disconnected members.
-const LOOK: Duration = Duration::from_secs(1);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Finds the other members and introduces this process to them.
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ pub struct Members<'a> {
 }
 
 /// The result of one round of introductions.
-pub struct Asked {
+pub struct Introductions {
     /// A node that rejects this process, and its reason.
     refusal: Option<(NodeId, Refusal)>,
     /// The nodes that responded.
@@ -71,17 +71,17 @@ pub struct Asked {
     is_complete: bool,
 }
 
-impl Asked {
+impl Introductions {
     /// Whether no request timed out and no node rejects this process.
     #[must_use]
-    pub fn is_welcome(&self) -> bool {
+    pub fn is_accepted(&self) -> bool {
         self.is_complete && self.refusal.is_none()
     }
 }
 
 impl Members<'_> {
     /// Introduces this process to all members, at all their known addresses.
-    pub async fn ask_all(&self, cancel: &CancellationToken) -> Result<Asked, JoinError> {
+    pub async fn ask_all(&self, cancel: &CancellationToken) -> Result<Introductions, JoinError> {
         cancel.run_until_cancelled(self.ask(self.addresses(|_| true).await)).await.ok_or(JoinError::Stopped)
     }
 
@@ -89,12 +89,15 @@ impl Members<'_> {
     /// until the same node withdraws it, since others may not know. `waits` receives the rejecting node and the reason.
     pub async fn confirm(
         &self,
-        mut asked: Asked,
+        mut asked: Introductions,
         waits: impl Fn(NodeId, &str),
         cancel: &CancellationToken,
     ) -> Result<(), JoinError> {
         let own = self.identity.node();
-        let (mut said, mut taken, mut round, mut outdated) = (String::new(), 0, 0, None);
+        let mut said = String::new();
+        let mut taken = 0;
+        let mut round = 0;
+        let mut outdated = None;
         loop {
             match &asked.refusal {
                 Some((by, refusal)) if refusal.outdated && *by != own => outdated.clone_from(&asked.refusal),
@@ -104,8 +107,8 @@ impl Members<'_> {
             if let Some((by, refusal)) = outdated.as_ref().or(asked.refusal.as_ref()) {
                 let why = format!("refused by node {by}: {}", refusal.why);
                 let help = match refusal.help.as_str() {
-                    _ if *by == own => RIVAL,
-                    "" => EMPTY,
+                    _ if *by == own => DUPLICATE_PROCESS_HELP,
+                    "" => EMPTY_DIRECTORY_HELP,
                     help => help,
                 };
                 waits(*by, &format!("{why}; {help}"));
@@ -115,7 +118,7 @@ impl Members<'_> {
                     tracing::error!(node = %own, why, help, "this process is excluded from the cluster");
                     said = why;
                 }
-                let pause = if is_brief { FAST_RETRY_INTERVAL } else { REFUSED };
+                let pause = if is_brief { FAST_RETRY_INTERVAL } else { REJECTED_RETRY_INTERVAL };
                 cancel.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or(JoinError::Stopped)?;
             } else if round > 0 {
                 return Ok(());
@@ -129,8 +132,9 @@ impl Members<'_> {
     pub async fn follow(&self, cancel: &CancellationToken) {
         // Members that advertise DNS names also respond at the `join` addresses. Remember those addresses, or every
         // node would call all others each second while one is down.
-        let (mut taken, mut were_connected) = (BTreeSet::new(), BTreeSet::new());
-        while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+        let mut taken = BTreeSet::new();
+        let mut were_connected = BTreeSet::new();
+        while cancel.run_until_cancelled(tokio::time::sleep(DISCOVERY_INTERVAL)).await.is_some() {
             let connected: BTreeSet<NodeId> =
                 self.transport.peers().into_iter().filter(|peer| peer.connected).map(|peer| peer.node).collect();
             let is_missing = |node: NodeId| node != self.identity.node() && !connected.contains(&node);
@@ -155,7 +159,7 @@ impl Members<'_> {
     }
 
     /// Introduces this process at each address, and records which member responds there.
-    async fn ask(&self, addresses: BTreeSet<String>) -> Asked {
+    async fn ask(&self, addresses: BTreeSet<String>) -> Introductions {
         let within = self.config.election_timeout_max;
         let ask = |address: String| async move {
             let asked = self.peers.introduce(&address, Some(self.transport.introduction()), within);
@@ -165,7 +169,7 @@ impl Members<'_> {
         let in_time = join_all(addresses.into_iter().map(ask)).await;
         let is_complete = in_time.iter().all(Option::is_some);
         let answers: Vec<_> = in_time.into_iter().flatten().flatten().collect();
-        for (node, address) in whereabouts(&self.current.load(), self.identity, &answers) {
+        for (node, address) in locate_members(&self.current.load(), self.identity, &answers) {
             self.current.found(node, &address);
         }
         let by = |(address, answer): &(String, IntroduceResponse)| {
@@ -177,7 +181,7 @@ impl Members<'_> {
         let refusals = hellos.into_iter().filter_map(|hello| Some((NodeId(hello.from_node_id), hello.refusal?)));
         // Prefer a peer's rejection to that of a duplicate of this node, and then a permanent reason.
         let refusal = refusals.max_by_key(|(by, refusal)| (*by != self.identity.node(), refusal.outdated));
-        Asked { refusal, answered, taken, is_complete }
+        Introductions { refusal, answered, taken, is_complete }
     }
 }
 
@@ -193,7 +197,8 @@ pub fn answer(identity: &Identity, transport: &Transport, request: &IntroduceReq
 }
 
 fn addresses(view: &CatalogView, list: &[String], own: &str, looked_for: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
-    let (mut missing, mut reached) = (BTreeSet::from_iter(list.iter().map(String::as_str)), BTreeSet::from([own]));
+    let mut missing = BTreeSet::from_iter(list.iter().map(String::as_str));
+    let mut reached = BTreeSet::from([own]);
     for node in view.members() {
         let id = NodeId(node.node_id);
         let now = view.address(id).unwrap_or(&node.address);
@@ -208,7 +213,7 @@ fn addresses(view: &CatalogView, list: &[String], own: &str, looked_for: impl Fn
 
 /// Returns the other members' addresses. A member's advertised address wins. An older build that reports none is
 /// located where it responded, unless it also responded at its known address.
-fn whereabouts(
+fn locate_members(
     view: &CatalogView,
     own: &Identity,
     answers: &[(String, IntroduceResponse)],
@@ -269,7 +274,7 @@ mod tests {
     fn a_member_is_where_it_says_whoever_was_there_before() {
         let (view, own) = cluster();
         let found = |answers: &[_]| {
-            let found = whereabouts(&view, &own, answers);
+            let found = locate_members(&view, &own, answers);
             found.into_iter().map(|(node, address)| format!("{node} {address}")).collect::<Vec<_>>().join(", ")
         };
         assert_eq!(

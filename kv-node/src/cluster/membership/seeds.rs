@@ -18,17 +18,17 @@ use kv_proto::pb::raft::v1::IntroduceResponse;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{JoinError, PAUSE};
+use super::{JoinError, RETRY_BACKOFF};
 use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
 
 /// Timeout of one request to a seed.
-const ASK: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a new node gets into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum JoinMode {
     /// The node creates the cluster.
     Begin,
     /// The node joins an existing cluster.
@@ -37,7 +37,7 @@ pub enum Way {
 
 /// This node's identity and seed list.
 #[derive(Clone, Copy, Debug)]
-struct Own<'a> {
+struct LocalNode<'a> {
     instance_id: &'a [u8],
     address: &'a str,
     seeds: &'a [String],
@@ -46,7 +46,7 @@ struct Own<'a> {
 }
 
 /// Each seed's response, in list order.
-type Answers = [Result<IntroduceResponse, String>];
+type SeedResponses = [Result<IntroduceResponse, String>];
 
 /// Polls all seeds until it is clear whether to create or join a cluster. `waits` receives the reason for waiting.
 /// `list` is the seed list that this node reports to the others.
@@ -56,13 +56,14 @@ pub async fn meet(
     (config, list): (&Config, &Mutex<Vec<String>>),
     waits: impl Fn(&str),
     cancel: &CancellationToken,
-) -> Result<Way, JoinError> {
+) -> Result<JoinMode, JoinError> {
     let instance_id = identity.instance_bytes();
     let name = match config.join.as_slice() {
         [only] if config.bootstrap_nodes > 1 && *only != config.advertise => Some(only),
         _ => None,
     };
-    let (mut said, mut found) = (String::new(), BTreeSet::new());
+    let mut said = String::new();
+    let mut found = BTreeSet::new();
     loop {
         if let Some(name) = name {
             found.extend(kv_net::names::resolve(name).await);
@@ -72,8 +73,9 @@ pub async fn meet(
         }
         let seeds = list.lock().clone();
         let expected = name.map(|_| config.bootstrap_nodes as usize);
-        let own = Own { instance_id: &instance_id, address: &config.advertise, seeds: &seeds, expected };
-        let ask = |seed| async move { peers.introduce(seed, None, ASK).await.map_err(|error| error.to_string()) };
+        let own = LocalNode { instance_id: &instance_id, address: &config.advertise, seeds: &seeds, expected };
+        let ask =
+            |seed| async move { peers.introduce(seed, None, REQUEST_TIMEOUT).await.map_err(|error| error.to_string()) };
         let asked = join_all(seeds.iter().map(|seed| ask(seed)));
         let answers = cancel.run_until_cancelled(asked).await.ok_or(JoinError::Stopped)?;
         match decide(own, &answers) {
@@ -85,17 +87,17 @@ pub async fn meet(
             }
             Err(_) => {}
         }
-        cancel.run_until_cancelled(tokio::time::sleep(PAUSE)).await.ok_or(JoinError::Stopped)?;
+        cancel.run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF)).await.ok_or(JoinError::Stopped)?;
     }
 }
 
 /// Returns whether to create or join a cluster, or why that is still undecided.
-fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
+fn decide(own: LocalNode<'_>, answers: &SeedResponses) -> Result<JoinMode, String> {
     let clusters: BTreeSet<&str> = answers.iter().flatten().map(|answer| answer.cluster_id.as_str()).collect();
     let clusters: Vec<&str> = clusters.into_iter().filter(|cluster| !cluster.is_empty()).collect();
     match clusters.as_slice() {
         [] => {}
-        [_] => return Ok(Way::Join),
+        [_] => return Ok(JoinMode::Join),
         [one, other, ..] => return Err(format!("the list names nodes of two clusters, {one} and {other}")),
     }
     let nodes: BTreeSet<_> = answers.iter().flatten().map(|answer| &answer.instance_id).collect();
@@ -122,11 +124,11 @@ fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
             Ok(_) => {}
         }
     }
-    Ok(Way::Begin)
+    Ok(JoinMode::Begin)
 }
 
 /// Whether a seed is this node: by instance id, or by address if the node cannot reach itself.
-fn is_own(own: Own<'_>, seed: &str, answer: &Result<IntroduceResponse, String>) -> bool {
+fn is_own(own: LocalNode<'_>, seed: &str, answer: &Result<IntroduceResponse, String>) -> bool {
     match answer {
         Ok(answer) => answer.instance_id == own.instance_id,
         Err(_) => seed == own.address,
@@ -144,7 +146,7 @@ mod tests {
     }
 
     /// `way(node, answers)`: an answer is "-" for silence, "instance", "instance cluster" or "instance /list".
-    fn way(node: &str, answers: [&str; 3]) -> Result<Way, String> {
+    fn way(node: &str, answers: [&str; 3]) -> Result<JoinMode, String> {
         let answer = |text: &str| {
             let mut words = text.split(' ');
             let instance_id = words.next().filter(|word| *word != "-").ok_or("no route")?;
@@ -159,15 +161,15 @@ mod tests {
         };
         let seeds = list(LIST);
         let address = format!("{node}:1");
-        let own = Own { instance_id: node.as_bytes(), address: &address, seeds: &seeds, expected: None };
+        let own = LocalNode { instance_id: node.as_bytes(), address: &address, seeds: &seeds, expected: None };
         decide(own, &answers.map(answer))
     }
 
     #[test]
     fn only_the_first_of_the_list_begins_and_only_once_all_others_are_known_to_be_empty() {
-        assert_eq!(way("a", ["a", "b", "c"]), Ok(Way::Begin));
-        assert_eq!(way("a", ["-", "b", "c"]), Ok(Way::Begin), "a node that cannot reach itself knows its address");
-        assert_eq!(way("a", ["a", "b", "c /"]), Ok(Way::Begin), "one that only joins may have any list");
+        assert_eq!(way("a", ["a", "b", "c"]), Ok(JoinMode::Begin));
+        assert_eq!(way("a", ["-", "b", "c"]), Ok(JoinMode::Begin), "a node that cannot reach itself knows its address");
+        assert_eq!(way("a", ["a", "b", "c /"]), Ok(JoinMode::Begin), "one that only joins may have any list");
         for node in ["b", "c"] {
             assert!(way(node, ["a", "b", "c"]).unwrap_err().contains("a:1, the first in the list"));
             assert!(way(node, ["-", "b", "c"]).unwrap_err().contains("a:1, the first in the list"));
@@ -178,9 +180,9 @@ mod tests {
 
     #[test]
     fn nobody_begins_beside_a_node_that_holds_the_data_of_a_cluster() {
-        assert_eq!(way("a", ["a", "b x", "-"]), Ok(Way::Join));
-        assert_eq!(way("a", ["a", "b", "c x"]), Ok(Way::Join));
-        assert_eq!(way("b", ["a x", "b", "c"]), Ok(Way::Join));
+        assert_eq!(way("a", ["a", "b x", "-"]), Ok(JoinMode::Join));
+        assert_eq!(way("a", ["a", "b", "c x"]), Ok(JoinMode::Join));
+        assert_eq!(way("b", ["a x", "b", "c"]), Ok(JoinMode::Join));
         assert!(way("a", ["a", "b x", "c y"]).unwrap_err().contains("two clusters, x and y"));
     }
 

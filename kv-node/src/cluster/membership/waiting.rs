@@ -1,7 +1,7 @@
 //! A temporary gRPC server for a node that has not joined its cluster yet. It identifies the node to its peers, and
 //! fails all other calls with `NOT_READY` and the reason.
 //!
-//! Invariants: it changes no state; its port is free for the real services once [`Waiting::end`] returns.
+//! Invariants: it changes no state; its port is free for the real services once [`StartupServer::end`] returns.
 //!
 //! Not here: the services of a member (`services`), evaluating introductions (`members`).
 
@@ -25,24 +25,24 @@ use crate::connections::{incoming, places};
 use crate::observe::readiness::Readiness;
 
 /// Retry hint for clients: the node may be admitted at any time.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Shutdown timeout. Responses are immediate, so only a client that does not read them causes a delay.
-const END: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Builds the node's response to an introduction.
 pub type Introduce = dyn Fn(&IntroduceRequest) -> IntroduceResponse + Send + Sync;
 
 /// The server that runs until the node has joined.
-pub struct Waiting(Serving);
+pub struct StartupServer(Serving);
 
-impl Waiting {
+impl StartupServer {
     /// Starts serving on the port that the node's real services use later.
     #[must_use]
     pub fn start(port: Port, introduce: Box<Introduce>, config: &Config) -> Self {
         let readiness = Arc::clone(&port.readiness);
         let serving = Serving::default();
-        let waits = Waits { introduce, readiness: Arc::clone(&readiness) };
+        let waits = StartupPeerService { introduce, readiness: Arc::clone(&readiness) };
         let routes = Routes::new(PeerServiceServer::new(waits))
             .into_axum_router()
             .fallback(async move || Status::from(not_ready(&readiness)).into_http::<axum::body::Body>())
@@ -54,7 +54,7 @@ impl Waiting {
             .http2_keepalive_timeout(Some(config.keepalive_timeout))
             .add_routes(Routes::from(routes))
             .serve_with_incoming_shutdown(incoming(port, config, &serving).0, stop.cancelled_owned());
-        serving.run("the listener of a waiting node", END, server);
+        serving.run("the listener of a waiting node", SHUTDOWN_TIMEOUT, server);
         Self(serving)
     }
 
@@ -66,17 +66,17 @@ impl Waiting {
 
 fn not_ready(readiness: &Readiness) -> ServiceError {
     let why = readiness.why_not().unwrap_or_else(|| "it is starting".to_owned());
-    ServiceError::NotReady { why, retry_after: RETRY }
+    ServiceError::NotReady { why, retry_after: RETRY_AFTER }
 }
 
 /// A peer service that supports only introductions.
-struct Waits {
+struct StartupPeerService {
     introduce: Box<Introduce>,
     readiness: Arc<Readiness>,
 }
 
 #[tonic::async_trait]
-impl PeerService for Waits {
+impl PeerService for StartupPeerService {
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         Err(not_ready(&self.readiness).into())
     }

@@ -13,9 +13,9 @@ use super::record::{Detailed, Record, Stages};
 /// The only stage of a record that stands for several attempts.
 pub const STAGE: &str = "attempts";
 /// The assumed maximum offset between synchronized clocks.
-pub(super) const CLOCKS_US: u64 = 10_000;
+pub(super) const CLOCK_SKEW_US: u64 = 10_000;
 /// The longest backoff of a client between two attempts.
-const PAUSE_MAX_US: u64 = 10_000_000;
+const CLIENT_BACKOFF_MAX_US: u64 = 10_000_000;
 /// Limits on open requests, on ended ones, and on the attempts of each: a few MiB in total.
 const REQUESTS_MAX: usize = 256;
 const ATTEMPTS_MAX: usize = 64;
@@ -36,17 +36,18 @@ pub(super) fn awaited(failure: &str) -> Option<&'static str> {
 
 /// The attempts of the requests that clients retried at this node.
 #[derive(Default)]
-pub(super) struct Retried {
-    going_on: BTreeMap<(u128, &'static str), Vec<Detailed>>,
+pub(super) struct RetriedRequests {
+    open: BTreeMap<(u128, &'static str), Vec<Detailed>>,
     /// Completed requests; only slow ones are kept.
     ended: VecDeque<Vec<Detailed>>,
 }
 
-impl Retried {
+impl RetriedRequests {
     /// Records an attempt with this trace id.
     pub(super) fn note(&mut self, id: u128, attempt: Detailed, slow_us: u64) {
-        let (name, goes_on) = ((id, attempt.record.call), awaited(attempt.record.failure).is_some());
-        let mut attempts = self.going_on.remove(&name).unwrap_or_default();
+        let name = (id, attempt.record.call);
+        let goes_on = awaited(attempt.record.failure).is_some();
+        let mut attempts = self.open.remove(&name).unwrap_or_default();
         if is_given_up(&attempts, attempt.began_us) {
             self.end(std::mem::take(&mut attempts), slow_us);
         }
@@ -55,8 +56,8 @@ impl Retried {
         }
         attempts.truncate(ATTEMPTS_MAX - 1);
         attempts.push(attempt);
-        if goes_on && self.going_on.len() < REQUESTS_MAX {
-            self.going_on.insert(name, attempts);
+        if goes_on && self.open.len() < REQUESTS_MAX {
+            self.open.insert(name, attempts);
         } else {
             self.end(attempts, slow_us);
         }
@@ -64,11 +65,11 @@ impl Retried {
 
     /// Ends the requests that their clients have stopped retrying.
     pub(super) fn sweep(&mut self, now_us: u64, slow_us: u64) {
-        for (name, attempts) in std::mem::take(&mut self.going_on) {
+        for (name, attempts) in std::mem::take(&mut self.open) {
             if is_given_up(&attempts, now_us) {
                 self.end(attempts, slow_us);
             } else {
-                self.going_on.insert(name, attempts);
+                self.open.insert(name, attempts);
             }
         }
     }
@@ -80,17 +81,17 @@ impl Retried {
     }
 
     pub(super) fn attempts(&self) -> impl Iterator<Item = &Detailed> {
-        self.ended.iter().chain(self.going_on.values()).flatten()
+        self.ended.iter().chain(self.open.values()).flatten()
     }
 
     /// Returns one record per request, from the start of its first attempt to the end of its last.
     pub(super) fn requests(&self) -> impl Iterator<Item = Detailed> {
-        self.ended.iter().chain(self.going_on.values()).filter_map(|attempts| as_one(attempts))
+        self.ended.iter().chain(self.open.values()).filter_map(|attempts| as_one(attempts))
     }
 }
 
 fn is_given_up(attempts: &[Detailed], now_us: u64) -> bool {
-    attempts.last().is_some_and(|last| now_us.saturating_sub(last.ended_us()) > PAUSE_MAX_US)
+    attempts.last().is_some_and(|last| now_us.saturating_sub(last.ended_us()) > CLIENT_BACKOFF_MAX_US)
 }
 
 fn as_one(attempts: &[Detailed]) -> Option<Detailed> {
@@ -111,7 +112,7 @@ pub(super) fn is_forward(record: &RequestRecord) -> bool {
 /// Whether `copy` is the record of `attempt` on the node that it was forwarded to.
 pub(super) fn is_copy(copy: &RequestRecord, attempt: &RequestRecord) -> bool {
     // Failures follow each other closely, so clock skew is tolerated only for a success.
-    let leeway = if is_forward(attempt) && copy.failure.is_empty() && !is_forward(copy) { CLOCKS_US } else { 0 };
+    let leeway = if is_forward(attempt) && copy.failure.is_empty() && !is_forward(copy) { CLOCK_SKEW_US } else { 0 };
     let meanwhile = attempt.began_us.saturating_sub(leeway)..=ended_us(attempt).saturating_add(leeway);
     (is_forward(attempt) || !attempt.failure.is_empty())
         && (copy.node_id != attempt.node_id && copy.call == attempt.call && copy.took_us < attempt.took_us)
@@ -145,7 +146,7 @@ impl<'a> Request<'a> {
 
     fn goes_on_with(&self, next: &RequestRecord) -> bool {
         let pause_us = next.began_us.saturating_sub(ended_us(self.last));
-        self.last.call == next.call && awaited(&self.last.failure).is_some() && pause_us <= PAUSE_MAX_US
+        self.last.call == next.call && awaited(&self.last.failure).is_some() && pause_us <= CLIENT_BACKOFF_MAX_US
     }
 
     pub(super) fn attempts(&self) -> impl Iterator<Item = &'a RequestRecord> {
@@ -172,7 +173,8 @@ impl<'a> Request<'a> {
     /// Returns one record for the whole request, with the outcome of its last attempt.
     #[must_use]
     pub fn to_pb(&self) -> RequestRecord {
-        let (began_us, took_us) = (self.began_us(), self.took_us());
+        let began_us = self.began_us();
+        let took_us = self.took_us();
         let stages = vec![RequestStage { name: STAGE.to_owned(), took_us }];
         RequestRecord { began_us, took_us, stages, ..self.last.clone() }
     }

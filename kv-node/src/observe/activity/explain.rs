@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{Cause, Event, EventKind, ExplainResponse, RequestRecord};
 
-use super::attempts::{CLOCKS_US, Request, ended_us, is_copy, is_forward};
+use super::attempts::{CLOCK_SKEW_US, Request, ended_us, is_copy, is_forward};
 
 /// How far before a request to search for elections. A client that waits for a dead leader leaves no record until it
 /// reaches the new one, at most one attempt timeout later.
 const ELECTION_BEFORE_US: u64 = 2_000_000;
 /// A stall counts if it lasts at least the slowest attempt's duration divided by this.
-const PART: u64 = 5;
+const STALL_DIVISOR: u64 = 5;
 /// Limits on the attempts and causes shown; more would add no information.
 const ATTEMPTS_SHOWN: usize = 20;
 const CAUSES_MAX: usize = 8;
@@ -38,7 +38,7 @@ fn span(records: &[RequestRecord]) -> (u64, u64) {
 #[must_use]
 pub fn window(records: &[RequestRecord]) -> (u64, u64) {
     let (began, ended) = span(records);
-    (began.saturating_sub(ELECTION_BEFORE_US), ended.saturating_add(CLOCKS_US))
+    (began.saturating_sub(ELECTION_BEFORE_US), ended.saturating_add(CLOCK_SKEW_US))
 }
 
 fn time(micros: u64) -> String {
@@ -60,7 +60,8 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Dur
     let slowest = request.attempts().max_by_key(|attempt| attempt.took_us).unwrap_or(request.last);
     causes.extend(stalls(served(slowest, &records), witnesses));
     causes.truncate(CAUSES_MAX);
-    let (mut summary, (began, ended)) = (summary(request, &records), span(&records));
+    let mut summary = summary(request, &records);
+    let (began, ended) = span(&records);
     summary = match requests.len() {
         1 => format!("This {summary}"),
         count => format!("{count} calls have this id, over {}. The slowest {summary}", time(ended - began)),
@@ -83,10 +84,12 @@ fn served<'a>(attempt: &'a RequestRecord, records: &'a [RequestRecord]) -> &'a R
 
 /// Summarizes the request as the client saw it, and then as the node that finally served it did.
 fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
-    let (last, served) = (request.last, served(request.last, records));
+    let last = request.last;
+    let served = served(request.last, records);
     let mut text = format!("{} took {}", last.call, time(request.took_us()));
     if let Some((awaited, waited_us)) = request.longest_wait() {
-        let (count, waited) = (request.attempts().count(), time(waited_us));
+        let count = request.attempts().count();
+        let waited = time(waited_us);
         text += &format!(" in {count} attempts, {waited} of it waiting for {awaited}.");
         text += &format!(" The last attempt took {}", time(last.took_us));
     }
@@ -137,7 +140,8 @@ fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
         } else {
             "after the request first reached a node"
         };
-        let (shard, apart) = (event.subject, time(event.ended_us.abs_diff(began)));
+        let shard = event.subject;
+        let apart = time(event.ended_us.abs_diff(began));
         let what = format!("shard {shard} held an election, which node {node_id} won {apart} {when}");
         Cause { kind: "election".to_owned(), node_id, what }
     };
@@ -147,18 +151,20 @@ fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
 fn stalls(request: &RequestRecord, witnesses: &[Witness]) -> Vec<Cause> {
     let matters = |event: &Event| {
         let is_meanwhile =
-            event.ended_us.saturating_add(CLOCKS_US) >= request.began_us && event.began_us <= ended_us(request);
-        is_meanwhile && event.longest_us >= request.took_us / PART && request.took_us >= CLOCKS_US
+            event.ended_us.saturating_add(CLOCK_SKEW_US) >= request.began_us && event.began_us <= ended_us(request);
+        is_meanwhile && event.longest_us >= request.took_us / STALL_DIVISOR && request.took_us >= CLOCK_SKEW_US
     };
     let mut found: Vec<_> = seen(witnesses).filter(|(_, event)| matters(event)).collect();
     // Rank each node's root cause first: applying and acknowledging both wait for the disk.
     found.sort_by_key(|(_, event)| {
-        let weight = if event.kind() == EventKind::SlowDisk { PART } else { 1 };
+        let weight = if event.kind() == EventKind::SlowDisk { STALL_DIVISOR } else { 1 };
         std::cmp::Reverse(event.longest_us.saturating_mul(weight))
     });
     let is_written_here = request.stages.len() > 1;
     let cause = |(node, event): (u64, &Event)| {
-        let (long, is_here, other) = (time(event.longest_us), node == request.node_id, event.subject);
+        let long = time(event.longest_us);
+        let is_here = node == request.node_id;
+        let other = event.subject;
         let role = if !is_written_here {
             ""
         } else if is_here {
@@ -195,7 +201,8 @@ mod tests {
 
     use super::*;
 
-    /// Of a request for shard 7 that took node 1 from 5,000 to 5,100 ms; an event is its node, kind, subject, begin and length.
+    /// Of a request for shard 7 that took node 1 from 5,000 to 5,100 ms; an event is its node, kind, subject, begin and
+    /// length.
     fn causes(events: &[(u64, EventKind, u64, u64, u64)]) -> Vec<String> {
         let record =
             RequestRecord { node_id: 1, shard_id: 7, began_us: 5_000_000, took_us: 100_000, ..Default::default() };

@@ -114,7 +114,9 @@ pub fn export(requests: &[Detailed], node: NodeId, view: &CatalogView) -> Export
 }
 
 fn write_spans(request: &Detailed, view: &CatalogView, out: &mut Vec<u8>) {
-    let (trace, record, id) = (request.trace.unwrap_or_default(), &request.record, rand::random_range(1..u64::MAX / 2));
+    let trace = request.trace.unwrap_or_default();
+    let record = &request.record;
+    let id = rand::random_range(1..u64::MAX / 2);
     let began = request.began_us.saturating_mul(1000);
     let span = Span {
         trace_id: trace.id().to_be_bytes().into(),

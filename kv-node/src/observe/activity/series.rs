@@ -66,7 +66,8 @@ impl Tally {
     }
 
     fn p99_us(&self) -> u64 {
-        let (above, mut seen) = (self.buckets.iter().sum::<u64>() / 100, 0);
+        let above = self.buckets.iter().sum::<u64>() / 100;
+        let mut seen = 0;
         let bucket = self.buckets.iter().rposition(|count| {
             seen += count;
             seen > above
@@ -102,14 +103,14 @@ impl Part {
     }
 }
 
-type Place = (KeyspaceId, Part);
+type HeatKey = (KeyspaceId, Part);
 
 /// The ticks that had requests, numbered from the Unix epoch.
 #[derive(Default)]
 pub struct Series {
     points: VecDeque<(u64, ActivityPoint)>,
-    heat: VecDeque<(u64, Vec<(Place, u64)>)>,
-    sampled: BTreeMap<Place, u64>,
+    heat: VecDeque<(u64, Vec<(HeatKey, u64)>)>,
+    sampled: BTreeMap<HeatKey, u64>,
 }
 
 impl Series {
@@ -136,7 +137,8 @@ impl Series {
         let step = |tick: u64| {
             (STEPS - 1).checked_sub(usize::try_from((until_ms / TICK_MS).checked_sub(tick + 1)? / ticks).ok()?)
         };
-        let (mut points, mut rows) = (vec![ActivityPoint::default(); STEPS], BTreeMap::new());
+        let mut points = vec![ActivityPoint::default(); STEPS];
+        let mut rows = BTreeMap::new();
         for (tick, point) in &self.points {
             if let Some(sum) = step(*tick).and_then(|step| points.get_mut(step)) {
                 add(sum, point);
@@ -176,8 +178,8 @@ fn busiest(mut rows: Vec<HeatRow>) -> Vec<HeatRow> {
 /// Merges the series that several nodes return for the same time range.
 #[must_use]
 pub fn sum(answers: impl Iterator<Item = GetActivityResponse>) -> GetActivityResponse {
-    let (mut all, mut rows) =
-        (GetActivityResponse { points: vec![ActivityPoint::default(); STEPS], ..Default::default() }, BTreeMap::new());
+    let mut all = GetActivityResponse { points: vec![ActivityPoint::default(); STEPS], ..Default::default() };
+    let mut rows = BTreeMap::new();
     for answer in answers {
         (all.until_ms, all.step_seconds) = (answer.until_ms, answer.step_seconds);
         all.points.iter_mut().zip(&answer.points).for_each(|(sum, point)| add(sum, point));

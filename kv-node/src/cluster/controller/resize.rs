@@ -14,9 +14,9 @@ use kv_proto::levels::SPLITS;
 use kv_proto::limits::SPLIT_BYTES;
 use kv_proto::pb::admin::v1::{MergeShardsRequest, Shard, SplitMode};
 
+use super::cluster_state::ClusterState;
 use super::observed::Observed;
-use super::picture::Picture;
-use super::step::{Cut, Step};
+use super::step::{AutoSplit, Step};
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::edits::merges;
 
@@ -24,7 +24,7 @@ use crate::catalog::edits::merges;
 const MEBIBYTE: u64 = 1 << 20;
 
 /// Adjacent shards are merged if their total size is at most the split threshold divided by this.
-const SMALL: u64 = 4;
+const MERGE_SIZE_DIVISOR: u64 = 4;
 
 /// The most data that an automatic merge may copy.
 const COPIED_BYTES: u64 = 64 * MEBIBYTE;
@@ -32,26 +32,26 @@ const COPIED_BYTES: u64 = 64 * MEBIBYTE;
 /// Maximum ten-minute CPU use of both shards together, so that a load-based split is not undone.
 const IDLE_CORES: f64 = 0.1;
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Whether the shard may be split or merged automatically.
-    pub(super) fn may_cut(&self, shard: &Shard) -> bool {
+    pub(super) fn may_resize(&self, shard: &Shard) -> bool {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id);
         let is_automatic = keyspace.is_some_and(|keyspace| keyspace.split() != SplitMode::Off);
         let cluster = self.records.cluster.as_ref().filter(|cluster| !cluster.balance_paused);
         is_automatic
             && shard.keyspace_id != SYSTEM_KEYSPACE.0
             && cluster.is_some_and(|cluster| of_cluster(cluster).0 >= SPLITS)
-            && !self.observed.uncut.contains(&shard.shard_id)
+            && !self.observed.unsplittable.contains(&shard.shard_id)
     }
 
     /// Returns the size above which the shard is split.
-    fn most_bytes(&self, shard: &Shard) -> Option<u64> {
+    fn split_threshold(&self, shard: &Shard) -> Option<u64> {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id)?;
         Some(if keyspace.split_bytes == 0 { SPLIT_BYTES } else { keyspace.split_bytes })
     }
 
     /// Starts merging the smallest eligible pair of adjacent shards.
-    pub(super) fn join_smallest(&self) -> Option<Step> {
+    pub(super) fn merge_smallest(&self) -> Option<Step> {
         let Observed { now_ms, merge_after_ms, .. } = *self.observed;
         if merge_after_ms == 0 {
             return None;
@@ -59,47 +59,48 @@ impl Picture<'_> {
         // Both ranges must have been unchanged for that long, so that splits for an hourly load survive until it
         // returns.
         let is_quiet =
-            |shard: &&Shard| now_ms.saturating_sub(shard.range_changed_ms) >= merge_after_ms && self.may_cut(shard);
+            |shard: &&Shard| now_ms.saturating_sub(shard.range_changed_ms) >= merge_after_ms && self.may_resize(shard);
         let quiet: Vec<&Shard> = self.idle_shards().filter(is_quiet).collect();
         let ends: BTreeMap<_, _> = quiet.iter().map(|shard| ((shard.keyspace_id, &shard.end), *shard)).collect();
         let cores = |shard: &Shard| -> f64 {
             let replicas = shard.replicas.iter().map(|replica| (shard.shard_id, replica.replica_id));
             replicas.filter_map(|replica| self.observed.costs.get(&replica)).map(|[_, ten]| ten).sum()
         };
-        let joined = |giver: &&Shard| {
-            let taker = *ends.get(&(giver.keyspace_id, &giver.start))?;
-            let [left, right] = [taker, *giver].map(|shard| self.observed.bytes.get(&shard.shard_id).copied());
-            let (bytes, copied) = (left? + right?, right?);
-            let is_small = bytes <= self.most_bytes(taker)? / SMALL && copied <= COPIED_BYTES;
-            (is_small && cores(taker) + cores(giver) <= IDLE_CORES).then_some((bytes, taker))
+        let joined = |source: &&Shard| {
+            let target = *ends.get(&(source.keyspace_id, &source.start))?;
+            let [left, right] = [target, *source].map(|shard| self.observed.bytes.get(&shard.shard_id).copied());
+            let bytes = left? + right?;
+            let copied = right?;
+            let is_small = bytes <= self.split_threshold(target)? / MERGE_SIZE_DIVISOR && copied <= COPIED_BYTES;
+            (is_small && cores(target) + cores(source) <= IDLE_CORES).then_some((bytes, target))
         };
         // A merge carries only the newest changes over, and a watcher of such a keyspace may be further behind.
         let has_past = |shard: &Shard| {
             self.records.keyspaces.get(&shard.keyspace_id).is_some_and(|keyspace| keyspace.retention_seconds > 0)
         };
-        let pairs = quiet.iter().filter(|giver| giver.joinable && !has_past(giver)).filter_map(joined);
-        let (bytes, taker) = pairs.min_by_key(|(bytes, _)| *bytes)?;
-        let request = MergeShardsRequest { shard_id: taker.shard_id, epoch: taker.epoch };
+        let pairs = quiet.iter().filter(|source| source.joinable && !has_past(source)).filter_map(joined);
+        let (bytes, target) = pairs.min_by_key(|(bytes, _)| *bytes)?;
+        let request = MergeShardsRequest { shard_id: target.shard_id, epoch: target.epoch };
         let why = format!("it and the next shard hold {} MiB together", bytes.div_ceil(MEBIBYTE));
         let (change, action) = merges::merge(self.records, &request, &why, self.observed.now_ms).ok()?;
         let why = format!(
             "action {} merges shards {} and {}: {why}",
-            action.action_id, taker.shard_id, action.merged_shard_id
+            action.action_id, target.shard_id, action.merged_shard_id
         );
         Some(Step::Catalog { change, why, check: None })
     }
 
     /// Starts splitting the largest shard that exceeds its split threshold.
-    pub(super) fn cut_largest(&self) -> Option<Step> {
+    pub(super) fn split_largest(&self) -> Option<Step> {
         let excess = |shard: &Shard| {
-            let most = self.most_bytes(shard)?;
+            let most = self.split_threshold(shard)?;
             let bytes = *self.observed.bytes.get(&shard.shard_id)?;
-            (bytes > most && self.may_cut(shard)).then_some((bytes, most))
+            (bytes > most && self.may_resize(shard)).then_some((bytes, most))
         };
         let large = self.idle_shards().filter_map(|shard| Some((excess(shard)?, shard)));
         let ((bytes, most), shard) = large.max_by_key(|((bytes, _), _)| *bytes)?;
         let leader_node = self.observed.groups.get(&shard.shard_id)?.leader_node;
         let why = format!("it holds {} MiB, above the split threshold of {} MiB", bytes / MEBIBYTE, most / MEBIBYTE);
-        Some(Step::Cut(Cut { shard: shard.shard_id, epoch: shard.epoch, leader_node, by_load: false, why }))
+        Some(Step::AutoSplit(AutoSplit { shard: shard.shard_id, epoch: shard.epoch, leader_node, by_load: false, why }))
     }
 }

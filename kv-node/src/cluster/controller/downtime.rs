@@ -21,21 +21,21 @@ use crate::catalog::Records;
 use crate::catalog::view::is_member;
 
 /// A longer gap between two polls is not counted: the controller itself may have been paused.
-const UNWATCHED: Duration = Duration::from_secs(60);
+const POLL_GAP_MAX: Duration = Duration::from_secs(60);
 
 /// How often a node's downtime is written to the catalog before the node is declared dead.
-const WRITES: u32 = 10;
+const WRITES_PER_OUTAGE: u32 = 10;
 
 /// Accumulates the downtime of unreachable nodes.
 #[derive(Clone, Debug, Default)]
-pub struct Silences {
+pub struct DowntimeTracker {
     max: Duration,
     /// `None` before the first poll, which resumes from the totals in the catalog.
-    counts: Option<BTreeMap<u64, Count>>,
+    counts: Option<BTreeMap<u64, NodeDowntime>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Count {
+struct NodeDowntime {
     silent: Duration,
     /// Time since the node became reachable again.
     heard: Duration,
@@ -43,14 +43,14 @@ struct Count {
 
 /// The downtime of the nodes that are or recently were unreachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Silent {
+pub struct Downtimes {
     /// The downtime at which a node is declared dead; zero for never.
     pub max: Duration,
     /// Accumulated downtime by node.
     pub nodes: BTreeMap<u64, Duration>,
 }
 
-impl Silences {
+impl DowntimeTracker {
     /// Creates a tracker that declares a node dead after `max`, or never if `max` is zero.
     #[must_use]
     pub fn new(max: Duration) -> Self {
@@ -68,35 +68,35 @@ impl Silences {
     }
 
     /// Adds the time since the last poll, and returns the totals.
-    pub fn note(&mut self, records: &Records, heard: &BTreeSet<u64>, passed: Duration) -> Silent {
-        let passed = if passed > UNWATCHED { Duration::ZERO } else { passed };
+    pub fn note(&mut self, records: &Records, heard: &BTreeSet<u64>, passed: Duration) -> Downtimes {
+        let passed = if passed > POLL_GAP_MAX { Duration::ZERO } else { passed };
         let before = self.counts.take().unwrap_or_else(|| recorded(records));
         let mut counts = BTreeMap::new();
         for node in records.nodes.values().filter(|node| is_member(node)).map(|node| node.node_id) {
             let before = before.get(&node).copied();
             let count = if heard.contains(&node) {
-                before.map(|count| Count { heard: count.heard + passed, ..count })
+                before.map(|count| NodeDowntime { heard: count.heard + passed, ..count })
             } else {
                 // A node that was reachable at the last poll may have failed only just now.
                 let silent = before.map_or(Duration::ZERO, |count| count.silent + passed);
-                Some(Count { silent, heard: Duration::ZERO })
+                Some(NodeDowntime { silent, heard: Duration::ZERO })
             };
             counts.extend(count.filter(|count| count.heard < step(self.max)).map(|count| (node, count)));
         }
         let nodes = counts.iter().map(|(node, count)| (*node, count.silent)).collect();
         self.counts = Some(counts);
-        Silent { max: self.max, nodes }
+        Downtimes { max: self.max, nodes }
     }
 }
 
 /// Returns the totals that earlier controllers stored.
-fn recorded(records: &Records) -> BTreeMap<u64, Count> {
+fn recorded(records: &Records) -> BTreeMap<u64, NodeDowntime> {
     let silent = records.nodes.values().filter_map(|node| Some((node.node_id, node.silence?.counted_ms)));
-    let count = |counted_ms| Count { silent: Duration::from_millis(counted_ms), heard: Duration::ZERO };
+    let count = |counted_ms| NodeDowntime { silent: Duration::from_millis(counted_ms), heard: Duration::ZERO };
     silent.map(|(node, counted_ms)| (node, count(counted_ms))).collect()
 }
 
-impl Silent {
+impl Downtimes {
     /// Whether the node has been unreachable for long enough to be declared dead.
     #[must_use]
     pub fn is_gone(&self, node: u64) -> bool {
@@ -105,7 +105,7 @@ impl Silent {
 
     /// Whether the node's recent downtime is too long to give it new replicas.
     #[must_use]
-    pub fn is_doubtful(&self, node: u64) -> bool {
+    pub fn is_suspect(&self, node: u64) -> bool {
         self.nodes.get(&node).is_some_and(|silent| *silent >= step(self.max))
     }
 
@@ -113,7 +113,8 @@ impl Silent {
     #[must_use]
     pub fn record(&self, node: &Node, now_ms: u64) -> Option<Option<NodeSilence>> {
         let Some(silent) = self.nodes.get(&node.node_id) else { return node.silence.map(|_| None) };
-        let (counted_ms, max_ms) = (millis(*silent), millis(self.max));
+        let counted_ms = millis(*silent);
+        let max_ms = millis(self.max);
         let Some(before) = node.silence else {
             let since_ms = now_ms.saturating_sub(counted_ms);
             return (*silent >= step(self.max)).then_some(Some(NodeSilence { since_ms, counted_ms, max_ms }));
@@ -128,7 +129,7 @@ impl Silent {
 
 /// Returns the downtime between two catalog writes, which is also how long a node must stay up to reset its total.
 fn step(max: Duration) -> Duration {
-    if max.is_zero() { Duration::from_secs(60) } else { max / WRITES }
+    if max.is_zero() { Duration::from_secs(60) } else { max / WRITES_PER_OUTAGE }
 }
 
 fn millis(duration: Duration) -> u64 {

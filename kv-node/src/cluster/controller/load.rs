@@ -12,24 +12,24 @@ use std::collections::BTreeMap;
 
 use kv_proto::pb::admin::v1::{LoadShift, Node, Shard};
 
+use super::cluster_state::ClusterState;
 use super::observed::{Cores, Machine};
-use super::picture::Picture;
 use crate::catalog::edits::replica_on;
 use crate::catalog::placement::weight;
 use crate::catalog::records::runs;
 
 /// The fraction of its capacity by which a step must relieve the busier of its two nodes.
-pub(super) const RELIEF: f64 = 0.1;
+pub(super) const RELIEF_MIN: f64 = 0.1;
 
 /// Utilization below which no step can bring enough relief, so only replica and leader counts matter.
-pub(super) const BUSY: f64 = 2.0 * RELIEF;
+pub(super) const BUSY_THRESHOLD: f64 = 2.0 * RELIEF_MIN;
 
 /// Time constants of the two exponential moving averages.
 const TIME_CONSTANTS_MS: [f64; 2] = [60_000.0, 600_000.0];
 
 /// A node's CPU and disk use, and its capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Burden {
+pub(super) struct ResourceUsage {
     cores: Cores,
     /// The node's CPU cores, scaled by its weight.
     capacity: f64,
@@ -51,20 +51,20 @@ impl Cost {
     }
 }
 
-impl Burden {
+impl ResourceUsage {
     /// Returns the utilization as a fraction of capacity, over one minute and over ten.
     pub(super) fn uses(&self) -> Cores {
-        self.processors().map(|used| used.max(self.disk()))
+        self.cpu().map(|used| used.max(self.disk()))
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.processors().into_iter().any(|used| used >= BUSY)
+        self.cpu().into_iter().any(|used| used >= BUSY_THRESHOLD)
     }
 
     /// Whether the node can accept a count-based move without becoming busy, or its disk fuller than the source's.
     pub(super) fn takes_quietly(self, cost: &Cost, from: &Self) -> bool {
         let after = self.plus(cost);
-        !after.is_busy() && after.disk() <= from.disk().max(BUSY)
+        !after.is_busy() && after.disk() <= from.disk().max(BUSY_THRESHOLD)
     }
 
     pub(super) fn plus(self, cost: &Cost) -> Self {
@@ -75,7 +75,7 @@ impl Burden {
         Self { cores: add(self.cores, cost.cores, -1.0), bytes: self.bytes - cost.bytes, ..self }
     }
 
-    fn processors(&self) -> Cores {
+    fn cpu(&self) -> Cores {
         self.cores.map(|cores| cores.max(0.0) / self.capacity)
     }
 
@@ -85,51 +85,55 @@ impl Burden {
 }
 
 fn add(cores: Cores, more: Cores, sign: f64) -> Cores {
-    let ([minute, ten], [more_minute, more_ten]) = (cores, more);
+    let [minute, ten] = cores;
+    let [more_minute, more_ten] = more;
     [minute + sign * more_minute, ten + sign * more_ten]
 }
 
 /// Describes the imbalance in load between two nodes.
-pub(super) fn words((busy, from): (u64, &Burden), (idle, to): (u64, &Burden)) -> String {
-    let ([from_cores, _], [to_cores, _]) = (from.processors(), to.processors());
+pub(super) fn describe_imbalance((busy, from): (u64, &ResourceUsage), (idle, to): (u64, &ResourceUsage)) -> String {
+    let [from_cores, _] = from.cpu();
+    let [to_cores, _] = to.cpu();
     let (of, from, to) =
         if from.disk() > from_cores { ("disk", from.disk(), to.disk()) } else { ("CPU", from_cores, to_cores) };
     format!("node {busy} uses {:.0} % of its {of}, node {idle} {:.0} %", from * 100.0, to * 100.0)
 }
 
 /// Returns the drop in the higher utilization of two nodes, in the average that improves less.
-pub(super) fn relief(before: (&Burden, &Burden), after: (&Burden, &Burden)) -> f64 {
-    let busier = |(one, other): (&Burden, &Burden)| {
-        let ([minute, ten], [other_minute, other_ten]) = (one.uses(), other.uses());
+pub(super) fn relief(before: (&ResourceUsage, &ResourceUsage), after: (&ResourceUsage, &ResourceUsage)) -> f64 {
+    let busier = |(one, other): (&ResourceUsage, &ResourceUsage)| {
+        let [minute, ten] = one.uses();
+        let [other_minute, other_ten] = other.uses();
         [minute.max(other_minute), ten.max(other_ten)]
     };
-    let ([minute, ten], [after_minute, after_ten]) = (busier(before), busier(after));
+    let [minute, ten] = busier(before);
+    let [after_minute, after_ten] = busier(after);
     (minute - after_minute).min(ten - after_ten)
 }
 
-impl Picture<'_> {
+impl ClusterState<'_> {
     /// Returns the load of each node that reports its resources.
-    pub(super) fn burdens(&self) -> BTreeMap<u64, Burden> {
+    pub(super) fn usages(&self) -> BTreeMap<u64, ResourceUsage> {
         let tells = |node: &Node| {
             let machine = self.observed.machines.get(&node.node_id).filter(|machine| machine.cores > 0)?;
-            Some((node.node_id, unburdened(node, machine)))
+            Some((node.node_id, base_usage(node, machine)))
         };
-        let mut burdens: BTreeMap<u64, Burden> = self.records.nodes.values().filter_map(tells).collect();
+        let mut usages: BTreeMap<u64, ResourceUsage> = self.records.nodes.values().filter_map(tells).collect();
         for shard in self.records.shards.values() {
             let bytes = self.observed.bytes.get(&shard.shard_id).copied().unwrap_or(0) as f64;
             for replica in &shard.replicas {
-                let Some(burden) = burdens.get_mut(&replica.node_id) else { continue };
+                let Some(usage) = usages.get_mut(&replica.node_id) else { continue };
                 let [minute, ten] = self.cores(shard, replica.replica_id);
                 // A node reports only a one-minute average. Its ten-minute average is estimated from its replicas'.
-                burden.cores = add(burden.cores, [0.0, ten - minute], 1.0);
-                burden.bytes += bytes;
-                burden.space += bytes;
+                usage.cores = add(usage.cores, [0.0, ten - minute], 1.0);
+                usage.bytes += bytes;
+                usage.space += bytes;
             }
             if let Some(shift) = &shard.shift {
-                self.correct(shard, shift, &mut burdens);
+                self.correct(shard, shift, &mut usages);
             }
         }
-        burdens
+        usages
     }
 
     /// Returns a replica's CPU use.
@@ -146,22 +150,23 @@ impl Picture<'_> {
         if ended_ms > shift.at_ms { since.min(self.observed.now_ms.saturating_sub(ended_ms)) } else { since }
     }
 
-    fn correct(&self, shard: &Shard, shift: &LoadShift, burdens: &mut BTreeMap<u64, Burden>) {
-        let (cores, since_ms) = (f64::from(shift.millicores) / 1000.0, self.since_shift(shard, shift) as f64);
+    fn correct(&self, shard: &Shard, shift: &LoadShift, usages: &mut BTreeMap<u64, ResourceUsage>) {
+        let cores = f64::from(shift.millicores) / 1000.0;
+        let since_ms = self.since_shift(shard, shift) as f64;
         let [minute, ten] = TIME_CONSTANTS_MS.map(|constant| cores * (-since_ms / constant).exp());
-        if let Some(burden) = burdens.get_mut(&shift.to_node_id) {
-            burden.cores = add(burden.cores, [minute, ten], 1.0);
+        if let Some(usage) = usages.get_mut(&shift.to_node_id) {
+            usage.cores = add(usage.cores, [minute, ten], 1.0);
         }
-        if let Some(burden) = burdens.get_mut(&shift.from_node_id) {
+        if let Some(usage) = usages.get_mut(&shift.from_node_id) {
             // A removed replica no longer contributes its ten-minute average.
             let left = if replica_on(shard, shift.from_node_id).is_some() { ten } else { minute };
-            burden.cores = add(burden.cores, [minute, left], -1.0);
+            usage.cores = add(usage.cores, [minute, left], -1.0);
         }
     }
 }
 
-fn unburdened(node: &Node, machine: &Machine) -> Burden {
+fn base_usage(node: &Node, machine: &Machine) -> ResourceUsage {
     let capacity = f64::from(machine.cores) * f64::from(weight(node)) / 100.0;
     let cores = [machine.cores_used; 2];
-    Burden { cores, capacity, bytes: 0.0, space: machine.disk_free as f64 }
+    ResourceUsage { cores, capacity, bytes: 0.0, space: machine.disk_free as f64 }
 }

@@ -12,13 +12,13 @@ use crate::catalog::zones::Zones;
 
 /// The desired and observed state from which a plan is made.
 #[derive(Clone, Copy)]
-pub(super) struct Picture<'a> {
+pub(super) struct ClusterState<'a> {
     pub(super) records: &'a Records,
     pub(super) observed: &'a Observed,
     pub(super) zones: &'a Zones,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> ClusterState<'a> {
     /// Returns the shards that are neither being created nor deleted, and have no running action.
     pub(super) fn idle_shards(&self) -> impl Iterator<Item = &'a Shard> + use<'a> {
         let records = self.records;
@@ -40,7 +40,7 @@ impl<'a> Picture<'a> {
 
     /// Whether an action counts towards the concurrency limit. An action that waits for an unreachable node or leader
     /// copies nothing, and must not block others. Splits and merges are exempt too, because a shard may be frozen.
-    pub(super) fn takes_a_place(&self, action: &Action) -> bool {
+    pub(super) fn counts_towards_limit(&self, action: &Action) -> bool {
         let answers = |node: &u64| *node == 0 || self.observed.alive.contains(node);
         let copies_little = matches!(action.kind(), ActionKind::Split | ActionKind::Merge);
         runs(action)
@@ -66,7 +66,7 @@ impl<'a> Picture<'a> {
     /// Whether an unreachable node is worth waiting for, because it may just be restarting.
     pub(super) fn is_back_soon(&self, node: u64) -> bool {
         let Observed { alive, silent, .. } = self.observed;
-        !alive.contains(&node) && !silent.is_doubtful(node)
+        !alive.contains(&node) && !silent.is_suspect(node)
     }
 
     /// Returns the nodes whose disk a replica of the shard might fill. A shard serves with two of three replicas, but
@@ -77,13 +77,13 @@ impl<'a> Picture<'a> {
     }
 
     /// Whether a node can receive replicas: it is reachable, has disk space, and had no long outage recently.
-    pub(super) fn takes(&self, node: u64) -> bool {
+    pub(super) fn accepts_replicas(&self, node: u64) -> bool {
         let Observed { alive, full, silent, .. } = self.observed;
-        alive.contains(&node) && !full.contains(&node) && !silent.is_doubtful(node)
+        alive.contains(&node) && !full.contains(&node) && !silent.is_suspect(node)
     }
 
     /// Whether every node that hosts a replica is reachable.
-    pub(super) fn holders_answer(&self) -> bool {
+    pub(super) fn all_hosts_reachable(&self) -> bool {
         let mut replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
         replicas.all(|replica| self.observed.alive.contains(&replica.node_id))
     }

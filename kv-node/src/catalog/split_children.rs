@@ -17,7 +17,7 @@ use super::view::ShardInfo;
 
 /// A shard that was created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Newborn {
+pub struct SplitChild {
     /// The new shard.
     pub shard: ShardId,
     /// The shard that was split.
@@ -28,7 +28,7 @@ pub struct Newborn {
     pub range_epoch: u64,
 }
 
-impl Newborn {
+impl SplitChild {
     /// Returns the parent and the child after the split; `None` if the catalog has this or a later range change.
     fn halves(&self, shards: &BTreeMap<ShardId, Arc<ShardInfo>>) -> Option<[ShardInfo; 2]> {
         let parent = shards.get(&self.parent).filter(|parent| parent.descriptor.range_epoch < self.range_epoch)?;
@@ -38,9 +38,11 @@ impl Newborn {
         let left = KeyRange::new(parent.range.start().clone(), self.start.clone())?;
         let right = KeyRange::new(self.start.clone(), parent.range.end().clone())?;
         let half = |id: ShardId, range: KeyRange| {
-            let (start, end) = (range.start().clone(), range.end().clone());
+            let start = range.start().clone();
+            let end = range.end().clone();
             // The epochs that the catalog will record.
-            let (epoch, range_epoch) = (parent.descriptor.epoch + 1, self.range_epoch);
+            let epoch = parent.descriptor.epoch + 1;
+            let range_epoch = self.range_epoch;
             let descriptor = Shard { shard_id: id.0, start, end, epoch, range_epoch, ..parent.descriptor.clone() };
             ShardInfo { descriptor, range }
         };
@@ -49,9 +51,9 @@ impl Newborn {
 }
 
 /// Applies the splits to `shards`, and drops from the list those that the catalog has recorded.
-pub(super) fn show(newborn: &mut Vec<Newborn>, shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>) {
-    newborn.retain(|newborn| {
-        let Some(halves) = newborn.halves(shards) else { return false };
+pub(super) fn show(split_children: &mut Vec<SplitChild>, shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>) {
+    split_children.retain(|child| {
+        let Some(halves) = child.halves(shards) else { return false };
         shards.extend(halves.map(|half| (half.id(), Arc::new(half))));
         true
     });
