@@ -118,7 +118,7 @@ class Rest(unittest.TestCase):
             (put, b"x", {"Host": "other.test:7101"}, 403, "http_hosts"),
             ("GET /console/keys?prefix=", None, {"Host": "other.test"}, 403, "http_hosts"),
             (put, b"x", {"Content-Type": "text/plain"}, 415, "octet-stream"),
-            (put, None, {}, 400, "value: is needed"),
+            (put, None, {}, 400, "value: is required"),
             (put, {"value": "x", "tll": "1s"}, {}, 400, "unknown field `tll`"),
             (put, '{"value": "x"}'.encode("utf-16"), as_json, 400, "UTF-16"),
             (put, b'{"value": [' + b"0," * 200_000 + b"0]}", as_json, 413, "items"),

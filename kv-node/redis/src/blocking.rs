@@ -33,15 +33,19 @@ impl Drop for Blocked<'_> {
 
 /// Runs a blocking command. `group` is its command group, such as `list`.
 pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes>) -> Result<Reply> {
-    let (client, waits) = (&session.client, &session.shared.waits);
-    let (database, began, ticket) = (client.settings().database, Instant::now(), waits.ticket());
+    let client = &session.client;
+    let waits = &session.shared.waits;
+    let database = client.settings().database;
+    let began = Instant::now();
+    let ticket = waits.ticket();
     let JobResponse { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
     let Some(wait) = wait else { return Ok(nothing) };
     let mut waiter =
         waits.join(ticket, (database, &wait.keys), wait.consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = wait.retry.map_or(words, |retry| retry.words);
     let deadline = began + Duration::from_millis(wait.timeout_ms).min(TIMEOUT_MAX);
-    let ((unblock, mut unblocked), _blocked) = (oneshot::channel(), Blocked(client));
+    let (unblock, mut unblocked) = oneshot::channel();
+    let _blocked = Blocked(client);
     client.state.lock().unblock = Some(unblock);
     loop {
         tokio::select! {

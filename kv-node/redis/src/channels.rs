@@ -55,7 +55,8 @@ impl Channels {
         if names.iter().any(|name| name.len() > longest) {
             return Err(error("ERR name too long: the limit is 8 KiB for a channel and 1 KiB for a pattern"));
         }
-        let (mut all, mut state) = (self.0.write(), client.state.lock());
+        let mut all = self.0.write();
+        let mut state = client.state.lock();
         if state.subscription_bytes + names.iter().map(weight).sum::<usize>() > SUBSCRIPTION_BYTES_MAX {
             return Err(error("ERR this connection has too many subscriptions"));
         }
@@ -82,7 +83,8 @@ impl Channels {
         (kind, word): (SubscriptionKind, Option<&'static str>),
         names: &[Bytes],
     ) {
-        let (mut all, mut state) = (self.0.write(), client.state.lock());
+        let mut all = self.0.write();
+        let mut state = client.state.lock();
         let names =
             if names.is_empty() { state.subscriptions.of(kind).iter().cloned().collect() } else { names.to_vec() };
         if let Some(word) = word.filter(|_| names.is_empty()) {
@@ -116,7 +118,8 @@ impl Channels {
 
     /// Delivers a message to local subscribers, and returns the number of deliveries.
     pub(crate) fn deliver(&self, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
-        let (all, about) = (self.0.read(), notified_database(channel));
+        let all = self.0.read();
+        let about = notified_database(channel);
         let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
         let mut count = named.get(channel).map_or(0, |subscribers| {
             subscribers.send(about, &[word.into(), channel.clone().into(), payload.clone().into()])
@@ -133,7 +136,8 @@ impl Channels {
     }
 
     pub(crate) fn subscriptions(&self) -> Vec<Subscription> {
-        let (all, mut bytes) = (self.0.read(), 0);
+        let all = self.0.read();
+        let mut bytes = 0;
         let kinds = [(&all.patterns, true, false), (&all.channels, false, false), (&all.shards, false, true)];
         let entries = kinds.into_iter().flat_map(|(names, is_pattern, is_sharded)| {
             names.iter().map(move |(name, subscribers)| Subscription {
@@ -196,7 +200,8 @@ fn weight(name: &Bytes) -> usize {
 
 fn confirm(client: &Client, state: &mut State, (kind, word): (SubscriptionKind, &'static str), name: Option<Bytes>) {
     let ByKind { channels, patterns, shards } = &state.subscriptions;
-    let (ordinary, sharded) = (channels.len() + patterns.len(), shards.len());
+    let ordinary = channels.len() + patterns.len();
+    let sharded = shards.len();
     state.settings.is_subscribed = ordinary + sharded > 0;
     client.push(
         state,

@@ -92,7 +92,8 @@ enum RequestState {
 
 pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     let gone = session.client.gone.clone();
-    let (mut gone, mut connection) = (pin!(gone.cancelled().fuse()), Connection::new(stream, session));
+    let mut gone = pin!(gone.cancelled().fuse());
+    let mut connection = Connection::new(stream, session);
     let mut poll_timer = None;
     poll_fn(|context| {
         if gone.poll_unpin(context).is_ready() {

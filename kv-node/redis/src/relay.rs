@@ -79,7 +79,8 @@ impl Relay {
     /// unreachable.
     pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<ReceiverCount>>) {
         let counted = tally.map(|_| self.node.reachable_nodes()).unwrap_or_default();
-        let (mut queues, bytes) = (self.queues.lock(), weight(message));
+        let mut queues = self.queues.lock();
+        let bytes = weight(message);
         for &other in others {
             let queue = queues.entry(other).or_insert_with(|| {
                 let relay = Arc::clone(self);
@@ -113,7 +114,8 @@ impl Relay {
     /// Takes the messages for one relay request. If there are none, removes the queue and returns `None`.
     fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<SharedReceiverCount>)> {
         let mut queues = self.queues.lock();
-        let (queue, mut bytes) = (queues.get_mut(&other)?, 0);
+        let queue = queues.get_mut(&other)?;
+        let mut bytes = 0;
         let fitting = queue.messages.iter().take_while(|(message, _)| {
             let fits = bytes + weight(message) <= RELAY_BYTES_MAX;
             bytes += if fits { weight(message) } else { 0 };

@@ -88,7 +88,8 @@ pub(crate) fn words_of(frame: &[u8]) -> Vec<Bytes> {
 impl Decoder {
     /// Returns the buffer, with spare capacity for the next read.
     pub(crate) fn read_buffer(&mut self) -> &mut BytesMut {
-        let (length, spare) = (self.buffer.len(), self.buffer.capacity() - self.buffer.len());
+        let length = self.buffer.len();
+        let spare = self.buffer.capacity() - self.buffer.len();
         if self.is_large && length < READ_BYTES.start {
             (self.buffer, self.is_large) = (self.buffer.as_ref().into(), false);
             self.buffer.reserve(READ_BYTES.start);
@@ -205,7 +206,8 @@ impl Decoder {
 
     /// Consumes the next line, and returns its range without the terminator.
     fn line(&mut self, too_long: &str) -> Step<Range<usize>> {
-        let (start, from) = (self.at, self.searched.max(self.at));
+        let start = self.at;
+        let from = self.searched.max(self.at);
         let found = memchr::memchr(b'\n', self.buffer.get(from..).unwrap_or_default());
         self.searched = found.map_or(self.buffer.len(), |offset| from + offset);
         if self.searched - start > LINE_BYTES_MAX {

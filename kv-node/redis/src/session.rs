@@ -52,7 +52,8 @@ impl FrontendState {
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
         let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
         let waits = Arc::new(BlockedClients::new(Arc::clone(&node), tasks.clone(), stop.clone()));
-        let ((clients, channels, sizes, last_id), stats) = (Default::default(), Statistics::new(commands));
+        let (clients, channels, sizes, last_id) = Default::default();
+        let stats = Statistics::new(commands);
         Self { node, tasks, stop, clients, channels, relay, waits, stats, sizes, run: rand::random(), last_id }
     }
 

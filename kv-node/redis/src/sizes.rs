@@ -83,7 +83,8 @@ async fn count(node: &dyn Node, database: u32) -> Option<DatabaseSize> {
     let asked =
         sample.iter().map(|key| ask(node, node.queue_id(database, Slot::of(key)), vec!["PTTL".into(), key.clone()]));
     let ttls: Vec<u64> = join_all(asked).await.into_iter().filter_map(number).collect();
-    let (expiring, sum) = (ttls.len() as u64, ttls.iter().copied().fold(0, u64::saturating_add));
+    let expiring = ttls.len() as u64;
+    let sum = ttls.iter().copied().fold(0, u64::saturating_add);
     let share = keys.saturating_mul(expiring) / sample.len().max(1) as u64;
     Some(DatabaseSize { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
 }

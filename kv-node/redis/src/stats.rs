@@ -130,7 +130,8 @@ pub(crate) fn unix_time() -> Duration {
 
 impl Statistics {
     pub(crate) fn new(commands: usize) -> Self {
-        let (since, calls) = (Instant::now(), (0..commands).map(|_| OnceLock::new()).collect());
+        let since = Instant::now();
+        let calls = (0..commands).map(|_| OnceLock::new()).collect();
         let (connections, bytes_in, bytes_out, errors, delays, memory_peak, slow) = Default::default();
         Self {
             since,
@@ -158,7 +159,8 @@ impl Statistics {
 
     /// Returns the total number of commands, and the rate per second since the previous sample.
     pub(crate) fn total_and_rate(&self) -> (u64, u64) {
-        let (total, mut rate) = (self.called().map(|(_, calls)| calls.count()).sum::<u64>(), self.rate.lock());
+        let total = self.called().map(|(_, calls)| calls.count()).sum::<u64>();
+        let mut rate = self.rate.lock();
         let seconds = rate.0.elapsed().as_secs_f64();
         if seconds >= 0.5 {
             *rate = (Instant::now(), total, (total.saturating_sub(rate.1) as f64 / seconds) as u64);
@@ -176,7 +178,8 @@ impl Statistics {
 
     /// Returns whether a command was slow. The threshold can change at runtime, so it is reread once per second.
     pub(crate) fn is_slow(&self, node: &dyn Node, now: Instant, took: Duration) -> bool {
-        let ((micros, until), second) = (&self.slow, now.duration_since(self.since).as_secs());
+        let (micros, until) = &self.slow;
+        let second = now.duration_since(self.since).as_secs();
         if second >= until.load(Relaxed) {
             micros.store(u64::try_from(node.node_info().slow.as_micros()).unwrap_or(u64::MAX), Relaxed);
             until.store(second + 1, Relaxed);
@@ -185,8 +188,11 @@ impl Statistics {
     }
 
     pub(crate) fn note_slow(&self, client: &Client, words: &[Bytes], took: Duration) {
-        let (at, ms) = (unix_time().as_secs(), u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
-        let (words, address, name) = (shortened(words), client.address.to_string(), client.state.lock().name.clone());
+        let at = unix_time().as_secs();
+        let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let words = shortened(words);
+        let address = client.address.to_string();
+        let name = client.state.lock().name.clone();
         let delays = &mut *self.delays.lock();
         delays.slow.push_front(SlowLogEntry { id: delays.next_id, at, took, words, address, name });
         delays.slow.truncate(SLOW_MAX);

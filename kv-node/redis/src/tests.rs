@@ -1,4 +1,4 @@
-//! Clients at the doors of two nodes. Key `b` is of shard 1, key `a` of shard 2.
+//! Clients at the frontends of two nodes. Key `b` is of shard 1, key `a` of shard 2.
 
 mod connections;
 mod waiting;
@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 struct Cluster {
     world: Arc<World>,
-    doors: [Arc<Frontend>; 2],
+    frontends: [Arc<Frontend>; 2],
 }
 
 struct Client {
@@ -33,12 +33,12 @@ struct Client {
 impl Cluster {
     fn new() -> Self {
         let world = Arc::new(World::default());
-        Self { doors: [world.frontend(1), world.frontend(2)], world }
+        Self { frontends: [world.frontend(1), world.frontend(2)], world }
     }
 
     fn connect(&self, node: usize, port: Port) -> Client {
         let ((stream, theirs), address) = (duplex(1 << 16), ([127, 0, 0, 1], 1).into());
-        let frontend = Arc::clone(&self.doors[node - 1]);
+        let frontend = Arc::clone(&self.frontends[node - 1]);
         self.world.tasks.spawn(frontend.serve(
             Box::new(theirs),
             (port, (address, address)),
@@ -94,7 +94,7 @@ impl Client {
     async fn send(&mut self, commands: &str) {
         let mut bytes = BytesMut::new();
         commands.split("; ").for_each(|one| kv_resp::encode_command(&one.split(' ').collect::<Vec<_>>(), &mut bytes));
-        timeout(DEADLINE, self.stream.write_all(&bytes)).await.expect("the door reads").expect("it is open");
+        timeout(DEADLINE, self.stream.write_all(&bytes)).await.expect("the frontend reads").expect("it is open");
     }
 
     async fn next(&mut self) -> String {

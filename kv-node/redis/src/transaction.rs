@@ -137,7 +137,8 @@ impl Transaction {
 
     /// Executes a transaction that is not a plain job.
     pub(crate) async fn run(self, session: &Session) -> Result<Reply> {
-        let (queued, database) = (self.queued.clone().unwrap_or_default(), session.client.settings().database);
+        let queued = self.queued.clone().unwrap_or_default();
+        let database = session.client.settings().database;
         let job = self.into_job();
         let answer = if job.commands.is_empty() && job.watched.is_empty() {
             Reply::Array(Vec::new()).into()
@@ -148,7 +149,8 @@ impl Transaction {
             answer.publications.into_iter().map(|message| (session.shared.publish_counted(&message), message));
         let mut counted = counted.collect::<Vec<_>>().into_iter();
         let Reply::Array(evaluated) = answer.reply else { return Ok(answer.reply) };
-        let (mut evaluated, mut replies) = (evaluated.into_iter(), Vec::with_capacity(queued.len()));
+        let mut evaluated = evaluated.into_iter();
+        let mut replies = Vec::with_capacity(queued.len());
         for (command, words) in queued {
             let reply = if command.is_evaluated {
                 evaluated.next().ok_or(Failure::Close)

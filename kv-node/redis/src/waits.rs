@@ -111,7 +111,8 @@ impl BlockedClients {
         if all.len() >= NODE_KEYS_MAX && !keys.iter().all(|key| all.contains_key(key)) {
             return Err(error("ERR clients are blocked on too many keys on this node"));
         }
-        let (queue, (waker, wakeup)) = (queue.unwrap_or_else(|| ticket.to_string().into()), watch::channel(()));
+        let queue = queue.unwrap_or_else(|| ticket.to_string().into());
+        let (waker, wakeup) = watch::channel(());
         for key in &keys {
             let waited = all.entry(key.clone()).or_insert_with(|| {
                 self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow(key.clone())));
@@ -134,7 +135,8 @@ impl BlockedClients {
     async fn follow(self: Arc<Self>, key: Key) {
         let listen = async {
             loop {
-                let (waits, watched) = (Arc::clone(&self), key.clone());
+                let waits = Arc::clone(&self);
+                let watched = key.clone();
                 let watch = async move {
                     let mut changes = waits.node.changes(watched.0, &watched.1);
                     while changes.next().await.is_some() {
@@ -163,7 +165,8 @@ impl BlockedClients {
 
     /// Returns how long to keep watching a key. If that time has passed, removes the key and returns `None`.
     fn kept_until(&self, key: &Key) -> Option<Instant> {
-        let (mut all, now) = (self.keys.lock(), Instant::now());
+        let mut all = self.keys.lock();
+        let now = Instant::now();
         let until = all.get(key).map(|waited| if waited.queues.is_empty() { waited.left } else { now })? + WATCH_LINGER;
         if until <= now {
             all.remove(key);

@@ -45,7 +45,8 @@ impl RedisPorts {
     /// Creates the frontend without listening yet.
     #[must_use]
     pub fn new(server: Server) -> Self {
-        let (redis, serving) = (Redis::new(server), Serving::default());
+        let redis = Redis::new(server);
+        let serving = Serving::default();
         Self { frontend: redis.frontend(serving.tasks().clone(), serving.stop().clone()), redis, serving }
     }
 
@@ -77,12 +78,15 @@ impl RedisPorts {
                 (FIRST_REQUEST_TIMEOUT, &self.redis.shared().config),
                 &self.serving,
             );
-            let (redis, frontend, routes) = (Arc::clone(&self.redis), Arc::clone(&self.frontend), grpc.routes.clone());
+            let redis = Arc::clone(&self.redis);
+            let frontend = Arc::clone(&self.frontend);
+            let routes = grpc.routes.clone();
             let tasks = self.serving.tasks().clone();
             self.serving.tasks().spawn(async move {
                 while let Some(Ok(connection)) = connections.next().await {
                     let peer = connection.connect_info();
-                    let (shared, addresses) = (redis.shared(), (peer.address, address));
+                    let shared = redis.shared();
+                    let addresses = (peer.address, address);
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
                         tasks.spawn(refuse(connection, REMOTE_DENIED));
                     } else if peer.place.is_late() {

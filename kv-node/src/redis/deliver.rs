@@ -42,7 +42,8 @@ impl Redis {
         mut job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        let (mut tried, mut is_unknown) = (Vec::new(), false);
+        let mut tried = Vec::new();
+        let mut is_unknown = false;
         loop {
             let shard = queue_id.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {

@@ -14,7 +14,8 @@ use super::Redis;
 
 impl Redis {
     pub(super) async fn notify_expired(self: Arc<Self>, frontend: Arc<Frontend>) {
-        let (mut catalog, mut removed) = (self.shared().current.watch(), None);
+        let mut catalog = self.shared().current.watch();
+        let mut removed = None;
         loop {
             let flags = self.notifications();
             // Subscribe only while needed, because leaders do extra work to report the keys that they remove.

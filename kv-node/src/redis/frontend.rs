@@ -130,13 +130,15 @@ impl Node for NodeAdapter {
     }
 
     fn reachable_nodes(&self) -> Vec<u64> {
-        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let shared = self.redis.shared();
+        let view = self.redis.shared().view.load();
         let is_heard = |node: &u64| *node != shared.node().0 && shared.host.context().transport().alive(NodeId(*node));
         view.members().map(|node| node.node_id).filter(is_heard).collect()
     }
 
     fn recently_reachable(&self) -> Vec<u64> {
-        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let shared = self.redis.shared();
+        let view = self.redis.shared().view.load();
         let transport = shared.host.context().transport();
         let was_heard =
             |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= RELAY_GRACE_PERIOD);
@@ -161,7 +163,8 @@ impl Node for NodeAdapter {
         let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
         let others = self.reachable_nodes();
         let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
-            let (leader, own) = (self.redis.leader(shard.id()), self.redis.shared().node());
+            let leader = self.redis.leader(shard.id());
+            let own = self.redis.shared().node();
             let mut nodes: Vec<_> = shard.nodes().collect();
             // List live replicas first: during an election they accept commands and hold them until there is a leader.
             nodes.sort_by_key(|node| (*node != own && !others.contains(&node.0), Some(*node) != leader));
@@ -180,7 +183,8 @@ impl Node for NodeAdapter {
     }
 
     fn node_info(&self) -> NodeInfo {
-        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let shared = self.redis.shared();
+        let view = self.redis.shared().view.load();
         let config = live::apply(&shared.config, &view.catalog().settings);
         let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
         NodeInfo {

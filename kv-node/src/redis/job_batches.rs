@@ -44,7 +44,8 @@ pub(super) fn bytes(job: &Job) -> usize {
 
 impl Redis {
     pub(super) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
-        let ((answer, pending), bytes) = (oneshot::channel(), bytes(&job));
+        let (answer, pending) = oneshot::channel();
+        let bytes = bytes(&job);
         let caller = match self.budget.admit(bytes as u64) {
             Ok(_permit) => Submitter { answer, deadline: Instant::now() + COMMAND_TIMEOUT, _permit },
             Err(full) => {
@@ -67,7 +68,8 @@ impl Redis {
         loop {
             // Yield, so that connections with commands ready join this batch instead of the next.
             tokio::task::yield_now().await;
-            let (mut jobs, mut bytes) = (0, 0);
+            let mut jobs = 0;
+            let mut bytes = 0;
             let fits = |next: &QueuedJob| {
                 (jobs, bytes) = (jobs + 1, bytes + next.bytes);
                 jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
@@ -79,8 +81,9 @@ impl Redis {
 
     /// Sends one batch and passes the responses to the callers. Returns the jobs that were not evaluated.
     async fn send(self: &Arc<Self>, queue_id: ShardQueueId, taken: Vec<QueuedJob>) -> Vec<QueuedJob> {
-        let (now, mut jobs, mut callers) =
-            (Instant::now(), Vec::with_capacity(taken.len()), Vec::with_capacity(taken.len()));
+        let now = Instant::now();
+        let mut jobs = Vec::with_capacity(taken.len());
+        let mut callers = Vec::with_capacity(taken.len());
         for QueuedJob { job, caller, .. } in taken {
             if caller.deadline <= now + ROUND_TIMEOUT_MIN {
                 let _ = caller.answer.send(Err(self.unapplied(queue_id, deadline("queue", Outcome::NotApplied))));

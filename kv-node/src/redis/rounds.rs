@@ -161,7 +161,8 @@ impl Redis {
     /// Returns the local replica of the queue's shard if rows can be read from it directly. Fails if this node is not
     /// the leader.
     fn local(&self, queue_id: ShardQueueId, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
-        let (shared, view) = (self.shared(), self.shared().view.load());
+        let shared = self.shared();
+        let view = self.shared().view.load();
         let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.situation(&view).not_leader(shard, self.leader(shard.id())));
@@ -195,9 +196,11 @@ impl Redis {
         context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
         let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
         let is_scan = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).all(round::only_scans);
-        let (permit, job_batches) = (Arc::clone(threads).acquire_owned().await, Arc::clone(job_batches));
+        let permit = Arc::clone(threads).acquire_owned().await;
+        let job_batches = Arc::clone(job_batches);
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
-            let (_permit, reader) = (permit, Rc::new(reader));
+            let _permit = permit;
+            let reader = Rc::new(reader);
             let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.is_all_local()))
         });

@@ -64,7 +64,8 @@ impl RowReader {
     }
 
     fn local_view(&self, key: &Bytes) -> Option<(&ReadView, Bytes)> {
-        let (LocalReplica { replica, view }, encoded) = (self.local.as_ref()?, self.database.space.encode(key));
+        let LocalReplica { replica, view } = self.local.as_ref()?;
+        let encoded = self.database.space.encode(key);
         // Script reads are not validated, so nothing would detect that an acknowledged transaction has yet to write the
         // script here.
         let is_settled = || replica.is_unlocked() && replica.last_commit() == view.last_commit();
@@ -77,7 +78,8 @@ impl RowReader {
     }
 
     fn ask(&self, key: &Bytes) -> impl Future<Output = Result<Option<Row>>> + use<> {
-        let (database, key) = (self.briefly(), key.clone());
+        let database = self.briefly();
+        let key = key.clone();
         async move {
             if database.conflicts > 1 && user_key(&key).is_some() {
                 // The first read reserves the key. Then wait for writes that were already in flight.
@@ -108,7 +110,8 @@ impl Rows for RowReader {
         if self.local.as_ref().is_some_and(|local| local.view.range().covers(&whole)) {
             return;
         }
-        let (mut fetched, mut seen) = (self.fetched.borrow_mut(), HashSet::new());
+        let mut fetched = self.fetched.borrow_mut();
+        let mut seen = HashSet::new();
         let is_new =
             |key: &Bytes| key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !fetched.contains_key(key);
         let keys: Vec<_> = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone())).collect();

@@ -80,14 +80,17 @@ impl Api {
         request: ExecuteRequest,
         grpc: GrpcTimeout,
     ) -> Result<Vec<Reply>, ServiceError> {
-        let (redis, shared) = (&self.redis, self.redis.shared());
+        let redis = &self.redis;
+        let shared = self.redis.shared();
         let timeout = check(&request, shared.cluster_id(), grpc)?;
-        let (until, ExecuteRequest { header, database, commands }) = (Instant::now() + timeout, request);
+        let until = Instant::now() + timeout;
+        let ExecuteRequest { header, database, commands } = request;
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
         let _permit = redis.budget.admit(bytes(&job) as u64)?;
-        let (writes, is_scan) = (may_write(&job), only_scans(&job));
+        let writes = may_write(&job);
+        let is_scan = only_scans(&job);
         let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
         let slot = slot_of(&job_batch);
         if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
@@ -154,8 +157,8 @@ impl RedisPeerService for Api {
         }
         let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
-        let (queue_id, job_batch) =
-            (ShardQueueId { database, shard: Some(shard_id) }, JobBatch { jobs, name: Some(name), is_repeat });
+        let queue_id = ShardQueueId { database, shard: Some(shard_id) };
+        let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
         let answers = timeout_at(until, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
         Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(JobResponse::to_pb).collect() }))

@@ -39,7 +39,8 @@ impl Redis {
     }
 
     async fn sweep_one(&self, database: Database, finds_orphans: bool) {
-        let (reader, now) = (RowReader::new(database.clone(), None), self.shared().clock.millis().unwrap_or(0));
+        let reader = RowReader::new(database.clone(), None);
+        let now = self.shared().clock.millis().unwrap_or(0);
         let swept = kv_raft::blocking::spawn_blocking(move || {
             let reader = Rc::new(reader);
             let commit = |batch: Batch| {

@@ -76,7 +76,8 @@ fn shards(nodes: u16) -> Vec<pb::ShardListing> {
                     ..Default::default()
                 }
             };
-            let (start, end) = (range.start().clone(), range.end().clone());
+            let start = range.start().clone();
+            let end = range.end().clone();
             let shard = pb::Shard {
                 shard_id,
                 keyspace_id: 2,
@@ -117,7 +118,8 @@ fn node(node_id: u64, nodes: u64, shards: &[pb::ShardListing]) -> pb::NodeListin
             .collect(),
         ..Default::default()
     };
-    let (address, zone) = (format!("kv-{node_id}.example.org:7001"), format!("zone-{}", node_id % 3 + 1));
+    let address = format!("kv-{node_id}.example.org:7001");
+    let zone = format!("zone-{}", node_id % 3 + 1);
     let node = pb::Node { node_id, address, zone, state: pb::NodeState::Active.into(), ..Default::default() };
     pb::NodeListing {
         node: Some(node),
@@ -155,7 +157,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let count: u16 = count.parse()?;
     let shards = shards(count);
     let nodes: Vec<_> = (1..=count.into()).map(|id| node(id, count.into(), &shards)).collect();
-    let (kind, state) = (pb::KeyspaceKind::Hash.into(), pb::KeyspaceState::Ready.into());
+    let kind = pb::KeyspaceKind::Hash.into();
+    let state = pb::KeyspaceState::Ready.into();
     let catalog = pb::Catalog {
         cluster_id: "made-up".to_owned(),
         keyspaces: vec![pb::Keyspace {

@@ -56,7 +56,8 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
         "/console/console.js" => file("text/javascript; charset=utf-8", include_str!("../assets/console.js")),
         "/console/icon.svg" => file("image/svg+xml", include_str!("../assets/icon.svg")),
         path => {
-            let (name, context) = (path.trim_start_matches("/console/"), PageContext::new(call, summaries).await);
+            let name = path.trim_start_matches("/console/");
+            let context = PageContext::new(call, summaries).await;
             let (status, shown) = match name.strip_prefix("forms/") {
                 Some(name) => (StatusCode::OK, form(name, &context).await?),
                 None => {

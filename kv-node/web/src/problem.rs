@@ -88,7 +88,8 @@ pub(crate) fn invalid(field: impl Into<String>, description: impl Into<String>) 
 
 impl Problem {
     fn new(status: StatusCode, reason: &'static str, detail: String, outcome: Outcome) -> Self {
-        let (title, outcome) = (status.canonical_reason().unwrap_or_default(), outcome.to_string());
+        let title = status.canonical_reason().unwrap_or_default();
+        let outcome = outcome.to_string();
         Self(Box::new(Details { status: status.as_u16(), title, detail, reason, outcome, ..Details::default() }))
     }
 

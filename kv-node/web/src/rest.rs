@@ -50,8 +50,8 @@ fn routes() -> impl Iterator<Item = &'static Route> {
 }
 
 pub(crate) async fn answer(mut call: Call, body: Body) -> Result<Response, Problem> {
-    let (path, method) =
-        (call.head.uri.path(), if call.head.method == Method::HEAD { "GET" } else { call.head.method.as_str() });
+    let path = call.head.uri.path();
+    let method = if call.head.method == Method::HEAD { "GET" } else { call.head.method.as_str() };
     let Some((route, named)) =
         routes().filter(|route| route.method == method).find_map(|route| Some((route, route.matches(path)?)))
     else {

@@ -70,7 +70,8 @@ impl Summary {
                 before.and_then(|before| before.since_ms(finding)).unwrap_or(facts.now_ms),
             )
         };
-        let (since_ms, kinds) = (findings.iter().map(since).collect(), kinds(&facts.keyspaces));
+        let since_ms = findings.iter().map(since).collect();
+        let kinds = kinds(&facts.keyspaces);
         Ok(Self { cluster_id: catalog.cluster_id, facts, kinds, findings, since_ms, taken: Instant::now(), changes })
     }
 

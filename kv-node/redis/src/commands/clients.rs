@@ -58,7 +58,8 @@ fn get_name(session: &Session, _: Args<'_>) -> Result<Reply> {
 }
 
 fn set_info(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (option, mut state) = (quoted(args.take()?), session.client.state.lock());
+    let option = quoted(args.take()?);
+    let mut state = session.client.state.lock();
     let field = match option.to_lowercase().as_str() {
         "lib-name" => &mut state.library,
         "lib-ver" => &mut state.library_version,
@@ -88,7 +89,8 @@ fn escape_field(text: &str) -> String {
 fn describe(client: &Client) -> String {
     let user = escape_field(&user(client).unwrap_or_default());
     let state = client.state.lock();
-    let (settings, ByKind { channels, patterns, shards }) = (state.settings, &state.subscriptions);
+    let settings = state.settings;
+    let ByKind { channels, patterns, shards } = &state.subscriptions;
     let flags = [
         (settings.is_subscribed, 'P'),
         (state.queued.is_some(), 'x'),
@@ -121,7 +123,8 @@ fn describe(client: &Client) -> String {
 /// Returns all clients if `may` is true, and otherwise only those of the caller's user.
 fn reachable(session: &Session, may: bool) -> Vec<Arc<Client>> {
     let user_id = |client: &Client| client.caller().identity().ok().map(|identity| identity.user_id);
-    let (mut clients, own) = (session.shared.clients(), user_id(&session.client));
+    let mut clients = session.shared.clients();
+    let own = user_id(&session.client);
     clients.retain(|client| may || user_id(client) == own);
     clients
 }
@@ -154,7 +157,8 @@ fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 
 fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let mut clients = reachable(session, session.identity()?.may_operate);
-    let (is_by_address, mut skips_own) = (args.rest().len() == 1, args.rest().len() > 1);
+    let is_by_address = args.rest().len() == 1;
+    let mut skips_own = args.rest().len() > 1;
     // Limit the number of filters, because each one scans all clients.
     if args.rest().len() > 32 {
         return Err(SYNTAX);

@@ -64,14 +64,16 @@ fn id(node: u64) -> String {
 /// nodes choose identically.
 async fn primaries(session: &Session) -> Result<Vec<Primary>> {
     enabled(session)?;
-    let (shared, node_info) = (&session.shared, session.shared.node.node_info());
+    let shared = &session.shared;
+    let node_info = session.shared.node.node_info();
     shared.relay.learn().await;
     let own = Some(node_info.cluster_address).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
     let others =
         shared.node.reachable_nodes().into_iter().filter_map(|other| Some((other, shared.relay.address(other)?)));
     let primary = |(node, address): (u64, String)| {
         let (host, port) = address.rsplit_once(':')?;
-        let (host, port) = (host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?);
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let port = port.parse().ok()?;
         Some((node, Primary { node, is_own: node == node_info.node, host, port, slots: Vec::new() }))
     };
     let mut all: BTreeMap<_, _> = others.chain([(node_info.node, own)]).filter_map(primary).collect();
@@ -95,7 +97,8 @@ async fn info(session: &Session, _: Args<'_>) -> Result<Reply> {
     let failed: usize = shards.iter().filter(|shard| lacks_majority(&shard.nodes)).map(|shard| shard.slots.len()).sum();
     let ok = assigned.saturating_sub(failed);
     let state = if ok == usize::from(SLOTS) { "ok" } else { "fail" };
-    let (known, size) = (all.len().max(1), all.iter().filter(|one| !one.slots.is_empty()).count());
+    let known = all.len().max(1);
+    let size = all.iter().filter(|one| !one.slots.is_empty()).count();
     Ok(Reply::Text(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{known}\r\ncluster_size:{size}\r\n\
@@ -143,8 +146,8 @@ async fn nodes(session: &Session, _: Args<'_>) -> Result<Reply> {
             (first, last) if first == last => format!(" {first}"),
             (first, last) => format!(" {first}-{last}"),
         };
-        let (flags, slots) =
-            (if is_own { "myself,master" } else { "master" }, slots.iter().map(range).collect::<String>());
+        let flags = if is_own { "myself,master" } else { "master" };
+        let slots = slots.iter().map(range).collect::<String>();
         format!("{} {host}:{port}@0 {flags} - 0 0 {node} connected{slots}\n", id(node))
     };
     Ok(Reply::Text(primaries(session).await?.into_iter().map(line).collect()))
@@ -199,8 +202,8 @@ pub(super) async fn scan(session: &Session, mut args: Args<'_>) -> Result<Reply>
 }
 
 pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (own, mut reply) =
-        (LocalSlots::of(session).await?, session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply);
+    let own = LocalSlots::of(session).await?;
+    let mut reply = session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply;
     if let Reply::Array(keys) = &mut reply {
         keys.retain(|key| matches!(key, Reply::Bulk(key) if own.holds(key)));
     }
@@ -214,7 +217,8 @@ pub(super) async fn count(session: &Session, _: Args<'_>) -> Result<Reply> {
         let share = own.0.iter().map(|slots| slots.len() as u64).sum();
         return Ok((all.saturating_mul(share) / u64::from(SLOTS)).into());
     }
-    let (mut cursor, mut count) = (0, 0);
+    let mut cursor = 0;
+    let mut count = 0;
     loop {
         let (next, keys) = own.page(session, &cursor.to_string().into(), &["COUNT".into(), "4096".into()]).await?;
         (cursor, count) = (next, count + keys.len());

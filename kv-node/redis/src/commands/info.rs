@@ -61,8 +61,8 @@ async fn info(session: &Session, args: Args<'_>) -> Result<Reply> {
     let is_asked = |name, is_usual| {
         has(name) || has("all") || has("everything") || (is_usual && (names.is_empty() || has("default")))
     };
-    let (node_info, asked) =
-        (session.shared.node.node_info(), SECTIONS.iter().filter(|(name, is_usual, _)| is_asked(*name, *is_usual)));
+    let node_info = session.shared.node.node_info();
+    let asked = SECTIONS.iter().filter(|(name, is_usual, _)| is_asked(*name, *is_usual));
     let mut sections: Vec<_> = asked.map(|(name, _, fields)| text(name, &fields(session, &node_info))).collect();
     if is_asked("Keyspace", true) {
         sections.push(text("Keyspace", &keyspace(session).await?));
@@ -144,7 +144,9 @@ fn persistence(_: &Session, _: &NodeInfo) -> Fields {
 }
 
 fn stats(Session { shared, .. }: &Session, _: &NodeInfo) -> Fields {
-    let (stats, names, (total, rate)) = (&shared.stats, shared.channels.counts(), shared.stats.total_and_rate());
+    let stats = &shared.stats;
+    let names = shared.channels.counts();
+    let (total, rate) = shared.stats.total_and_rate();
     fields![
         "total_connections_received": stats.connections.get(),
         "total_commands_processed": total,
@@ -172,8 +174,10 @@ fn followers(node_info: &NodeInfo) -> u64 {
 
 fn command_stats(session: &Session, _: &NodeInfo) -> Fields {
     let entries = session.shared.stats.called().filter_map(|(number, calls)| {
-        let (count, micros, rejected, failed) =
-            (calls.count(), calls.micros.get(), calls.rejected.get(), calls.failed.get());
+        let count = calls.count();
+        let micros = calls.micros.get();
+        let rejected = calls.rejected.get();
+        let failed = calls.failed.get();
         let mean = micros as f64 / count.max(1) as f64;
         let figures = format!(
             "calls={count},usec={micros},usec_per_call={mean:.2},rejected_calls={rejected},failed_calls={failed}"
@@ -189,7 +193,9 @@ fn error_stats(session: &Session, _: &NodeInfo) -> Fields {
 }
 
 async fn keyspace(session: &Session) -> Result<Fields> {
-    let (shared, may_observe, caller) = (&session.shared, session.identity()?.may_observe, session.client.caller());
+    let shared = &session.shared;
+    let may_observe = session.identity()?.may_observe;
+    let caller = session.client.caller();
     let mut sizes = shared.sizes.get(&shared.node, &shared.tasks, &shared.stop).await;
     sizes.retain(|database, size| size.keys > 0 && (may_observe || reads_all(&*caller, *database)));
     let entries = sizes.iter().map(|(database, size)| {

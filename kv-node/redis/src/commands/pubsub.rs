@@ -61,7 +61,8 @@ fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<R
 
 /// Publishes immediately, and returns a future of the number of receivers.
 pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture<'static, Result<Reply>>> {
-    let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
+    let channel = args.take()?.clone();
+    let payload = args.take()?.clone();
     let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
     let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
     if weight(&message) > RELAY_BYTES_MAX {
@@ -83,7 +84,8 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
 async fn gather(session: &Session, kind: SubscriptionKind) -> Result<BTreeMap<Bytes, u64>> {
     may_listen(&session.client.state.lock())?;
     let others = session.shared.relay.ask_all(true).await.into_iter().flat_map(|response| response.subscriptions);
-    let (mut sums, caller) = (BTreeMap::<Bytes, u64>::new(), session.client.caller());
+    let mut sums = BTreeMap::<Bytes, u64>::new();
+    let caller = session.client.caller();
     for one in others.chain(session.shared.channels.subscriptions()) {
         if (one.is_pattern, one.is_sharded) == (kind == SubscriptionKind::Pattern, kind == SubscriptionKind::Shard)
             && notified_database(&one.name).is_none_or(|database| reads_all(&*caller, database))

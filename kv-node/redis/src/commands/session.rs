@@ -57,7 +57,8 @@ async fn hello(session: &Session, mut args: Args<'_>) -> Result<Reply> {
         Some(Some(_)) => return Err(error("NOPROTO unsupported protocol version")),
         Some(None) => return Err(error("ERR Protocol version is not an integer or out of range")),
     };
-    let (mut login, mut name) = (None, None);
+    let mut login = None;
+    let mut name = None;
     while let [option, rest @ ..] = args.rest() {
         if rest.len() >= 2 && args.keyword("AUTH") {
             login = Some((args.take()?, args.take()?));

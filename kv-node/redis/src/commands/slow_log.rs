@@ -54,7 +54,8 @@ fn latest(session: &Session, _: Args<'_>) -> Result<Reply> {
 }
 
 fn history(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (is_known, delays) = (args.keyword(EVENT), session.shared.stats.delays.lock());
+    let is_known = args.keyword(EVENT);
+    let delays = session.shared.stats.delays.lock();
     Ok(Reply::array(delays.seconds.iter().filter(|_| is_known).map(|&(at, ms)| Reply::array([at, ms]))))
 }
 

@@ -48,7 +48,9 @@ fn parts(argument: Argument) -> Vec<Argument> {
 
 /// Parses alternatives up to the matching closing bracket.
 fn choice(pieces: &mut dyn Iterator<Item = &'static str>) -> Argument {
-    let (mut choices, mut row, mut is_repeated) = (Vec::new(), Vec::new(), false);
+    let mut choices = Vec::new();
+    let mut row = Vec::new();
+    let mut is_repeated = false;
     while let Some(piece) = pieces.next().filter(|piece| !matches!(*piece, "]" | ">")) {
         match piece {
             "|" => choices.push(joined(std::mem::take(&mut row))),

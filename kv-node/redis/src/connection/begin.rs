@@ -66,7 +66,8 @@ impl Connection {
         if !self.pipeline.allows(dependency, bytes) {
             return Some(request);
         }
-        let (Request { words, frame }, began) = (request, Instant::now());
+        let Request { words, frame } = request;
+        let began = Instant::now();
         let work = self
             .permit(command, is_queued)
             .and_then(|()| if is_queued { self.queue(command, words) } else { self.start(command, words, dependency) });

@@ -65,7 +65,10 @@ pub(super) struct Wire {
 impl Wire {
     pub(super) fn new(stream: Box<dyn Stream>, session: Session) -> Self {
         let (input, output, held, is_short, linger) = Default::default();
-        let (is_reading, is_flushed, is_large, is_broken) = (true, true, false, false);
+        let is_reading = true;
+        let is_flushed = true;
+        let is_large = false;
+        let is_broken = false;
         Self { stream, session, input, output, held, is_short, is_reading, is_flushed, is_large, is_broken, linger }
     }
 

@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 /// Returns the words, or `None` if a quote is not closed or not followed by a space.
 pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let mut word = Vec::new();
         while let Some(&byte) = rest.split_off_first().filter(|byte| !byte.is_ascii_whitespace()) {

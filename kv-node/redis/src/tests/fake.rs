@@ -34,7 +34,7 @@ pub(crate) struct World {
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
     pub(crate) held: Arc<AtomicUsize>,
-    doors: Mutex<BTreeMap<u64, Weak<Frontend>>>,
+    frontends: Mutex<BTreeMap<u64, Weak<Frontend>>>,
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl State {
 impl World {
     pub(crate) fn frontend(self: &Arc<Self>, node: u64) -> Arc<Frontend> {
         let frontend = Frontend::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
-        self.doors.lock().insert(node, Arc::downgrade(&frontend));
+        self.frontends.lock().insert(node, Arc::downgrade(&frontend));
         frontend
     }
 
@@ -135,7 +135,7 @@ impl Node for Fake {
 
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
         tokio::task::yield_now().await;
-        let frontend = self.1.doors.lock().get(&node)?.upgrade()?;
+        let frontend = self.1.frontends.lock().get(&node)?.upgrade()?;
         Some(frontend.handle_relay(request))
     }
 

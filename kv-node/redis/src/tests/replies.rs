@@ -1,4 +1,4 @@
-//! The commands that the door answers by itself.
+//! The commands that the frontend answers by itself.
 
 use super::*;
 

@@ -216,7 +216,8 @@ impl Db {
         if let Some(Value::Collection(collection)) = &head.value {
             collection.check_owner()?;
         }
-        let (value, expires) = (head.value.take(), head.expires);
+        let value = head.value.take();
+        let expires = head.expires;
         self.replace(from, None, None)?;
         self.replace(to, value, expires)?;
         self.head(to)?.is_renamed = true;
@@ -252,10 +253,12 @@ impl Db {
     pub(crate) fn settle(&mut self) -> Result<()> {
         for index in std::mem::take(&mut self.lent) {
             let (key, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
-            let (key, is_new) = (key.clone(), std::mem::take(&mut head.is_new));
+            let key = key.clone();
+            let is_new = std::mem::take(&mut head.is_new);
             head.is_lent = false;
             let Some(Value::Collection(collection)) = &mut head.value else { continue };
-            let (is_changed, is_empty) = (collection.take_changed(), collection.is_empty());
+            let is_changed = collection.take_changed();
+            let is_empty = collection.is_empty();
             if is_new && (is_empty || !is_changed) {
                 head.value = None;
             } else if is_empty {

@@ -238,8 +238,12 @@ fn attempt(
     guard: Guard<'_>,
 ) -> Result<Attempt> {
     let mut db = Db::new(Rc::clone(rows), context.clone());
-    let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
-    let (mut reply_bytes, began) = (0, Instant::now());
+    let mut answers = Vec::new();
+    let mut stored = Batch::default();
+    let mut taken = 0;
+    let mut is_full = false;
+    let mut reply_bytes = 0;
+    let began = Instant::now();
     for job_batch in job_batches {
         if let Some(name) = &job_batch.name {
             // Defer a duplicate within this round: it would miss the responses that the first copy is about to store.
@@ -357,7 +361,8 @@ fn is_as_watched(db: &mut Db, job: &Job) -> Result<bool> {
 }
 
 fn in_parts(edits: Vec<Edit>) -> Vec<Batch> {
-    let (mut parts, mut bytes) = (Vec::<Batch>::new(), 0);
+    let mut parts = Vec::<Batch>::new();
+    let mut bytes = 0;
     for edit in edits {
         bytes += edit.bytes();
         match parts.last_mut() {

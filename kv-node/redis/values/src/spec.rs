@@ -161,7 +161,8 @@ impl<T> Table<T> {
             })?,
             (Some(Some(found)), _) => found,
         };
-        let (arity, count) = (found.0.arity, i32::try_from(words.len()).unwrap_or(i32::MAX));
+        let arity = found.0.arity;
+        let count = i32::try_from(words.len()).unwrap_or(i32::MAX);
         if count == arity || (arity < 0 && count >= -arity) { Ok(found) } else { Err(wrong_number(found.0.name)) }
     }
 
@@ -169,7 +170,8 @@ impl<T> Table<T> {
         if parts.first()?.contains(&b'|') {
             return None;
         }
-        let (mut name, length) = ([0; NAME_BYTES_MAX], parts.iter().map(|part| part.len()).sum());
+        let mut name = [0; NAME_BYTES_MAX];
+        let length = parts.iter().map(|part| part.len()).sum();
         name.iter_mut().zip(parts.iter().copied().flatten()).for_each(|(to, from)| *to = from.to_ascii_lowercase());
         self.by_name.get(name.get(..length)?).map(Option::as_ref)
     }

@@ -155,7 +155,8 @@ fn has_recent_page(rows: &Rc<dyn Rows>, id: ValueId, now: u64) -> Result<bool> {
 }
 
 fn each(rows: &Rc<dyn Rows>, prefix: Bytes, take: &mut dyn FnMut(Vec<Bytes>) -> Result<()>) -> Result<()> {
-    let (among, mut from) = (below(prefix), None);
+    let among = below(prefix);
+    let mut from = None;
     loop {
         let (keys, next) = rows.keys(&among, from.as_ref(), ROWS_AT_ONCE)?;
         if !keys.is_empty() {

@@ -110,8 +110,10 @@ impl Value {
         }
         let slot = u16::try_from(reader.number()?).ok().and_then(Slot::new).ok_or_else(damaged)?;
         let pages = Pages::new(source, ValueId { slot, number: reader.number()? });
-        let (written, summary) = ((reader.number()?, reader.number()?), reader.bytes()?);
-        let (main, index) = (Tree::decode(&mut reader, &pages)?, Tree::decode(&mut reader, &pages)?);
+        let written = (reader.number()?, reader.number()?);
+        let summary = reader.bytes()?;
+        let main = Tree::decode(&mut reader, &pages)?;
+        let index = Tree::decode(&mut reader, &pages)?;
         Ok(Self::Collection(Box::new(Collection {
             main,
             index,
@@ -138,7 +140,8 @@ impl Value {
 impl Collection {
     pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<RowSource>) -> Self {
         let pages = Pages::new(source, new_value_id(key));
-        let (main, index) = (Tree::new(&pages), Tree::new(&pages));
+        let main = Tree::new(&pages);
+        let index = Tree::new(&pages);
         Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
     }
 
@@ -210,7 +213,8 @@ impl Collection {
     }
 
     fn encode(mut self, edits: &mut Vec<Edit>) -> Bytes {
-        let (id, (next, writes)) = (self.id(), self.written);
+        let id = self.id();
+        let (next, writes) = self.written;
         let mut writer = Writer { id, next, stamp: writes.wrapping_add(1), edits };
         let mut trees = Vec::new();
         self.main.encode(&mut trees, &mut writer);

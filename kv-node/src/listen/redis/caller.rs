@@ -91,7 +91,9 @@ impl node::Caller for ConnectionCaller {
             Ok(_) | Err(_) => self.by_password(user, secret).await?,
         };
         let _counted = self.redis.shared().count_connection(&caller)?;
-        let (redis, routes, peer) = (Arc::clone(&self.redis), self.routes.clone(), self.peer.clone());
+        let redis = Arc::clone(&self.redis);
+        let routes = self.routes.clone();
+        let peer = self.peer.clone();
         let logged_in = Self { redis, routes, peer, caller, _counted };
         logged_in.current_permissions()?;
         Ok(Arc::new(logged_in))

@@ -23,7 +23,9 @@ fn status(schedule: &ScheduleView) -> Markup {
 }
 
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let (all, may, now_ms) = (&context.summary()?.facts.schedules, context.may(Verb::Manage), human::now_ms());
+    let all = &context.summary()?.facts.schedules;
+    let may = context.may(Verb::Manage);
+    let now_ms = human::now_ms();
     let table = Table::new("schedules", all.iter().map(ScheduleView::of))
         .prose("Name and target", |one| html! { (one.name) p.dim { code { (one.target) } } })
         .prose("State", status)

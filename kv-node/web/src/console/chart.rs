@@ -30,7 +30,8 @@ pub(super) fn lines(
     show: fn(f64) -> String,
 ) -> Markup {
     let highest = series.iter().flat_map(|(_, values)| values).copied().fold(0.0, f64::max);
-    let (top, end) = (ceiling(highest), activity.points.len().saturating_sub(1));
+    let top = ceiling(highest);
+    let end = activity.points.len().saturating_sub(1);
     let points = |values: &[f64]| {
         values
             .iter()
@@ -60,8 +61,8 @@ pub(super) fn lines(
 /// Renders a heat map with one row per part of the keyspace. Darker cells had more requests.
 pub(super) fn heat(activity: &ActivityView) -> Markup {
     let counts = || activity.heat.iter().flat_map(|row| &row.requests);
-    let (highest, all) =
-        (counts().copied().max().unwrap_or(0).max(1), counts().map(|count| *count as f64).sum::<f64>());
+    let highest = counts().copied().max().unwrap_or(0).max(1);
+    let all = counts().map(|count| *count as f64).sum::<f64>();
     let cells = |requests: &[u64], shade| {
         let own =
             requests.iter().enumerate().filter(|(_, count)| count.saturating_mul(SHADES).div_ceil(highest) == shade);

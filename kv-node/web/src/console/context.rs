@@ -19,7 +19,8 @@ pub(super) struct PageContext {
 
 impl PageContext {
     pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
-        let (query, caller) = (url::query(&call.head.uri).into_iter().collect(), call.ask(GetCallerRequest {}).await);
+        let query = url::query(&call.head.uri).into_iter().collect();
+        let caller = call.ask(GetCallerRequest {}).await;
         let mut context = Self { call, query, caller, summary: None };
         // Without this check, every page view by a user who lacks the permission would add a denial to the audit log.
         if context.may(Verb::Observe) {
@@ -36,10 +37,8 @@ impl PageContext {
 
     pub(super) fn summary(&self) -> Result<&Summary, Problem> {
         let Some(summary) = &self.summary else {
-            let (who, what) = (
-                format!("user {:?}", self.caller()?.name),
-                "view this page: the observe permission is required".to_owned(),
-            );
+            let who = format!("user {:?}", self.caller()?.name);
+            let what = "view this page: the observe permission is required".to_owned();
             return Err(kv_proto::errors::ServiceError::PermissionDenied { who, what }.into());
         };
         summary.as_deref().map_err(Clone::clone)

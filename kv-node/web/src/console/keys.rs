@@ -82,10 +82,11 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 }
 
 async fn content(context: &PageContext) -> PageResult {
-    let (call, keyspace) = (&context.call, context.keyspace());
+    let call = &context.call;
+    let keyspace = context.keyspace();
     let id = call.read(keyspace, |header| ListRoutesRequest { header }).await?.keyspace_id;
-    let (here, may_write) =
-        (format!("?keyspace={}", url::encode(keyspace)), context.grants(Verb::Write, id).next().is_some());
+    let here = format!("?keyspace={}", url::encode(keyspace));
+    let may_write = context.grants(Verb::Write, id).next().is_some();
     let of = |entry: &KeyValue| format!("{here}&key={}", url::encode(&entry.key));
     let buttons = |entry: &KeyValue| {
         html! {

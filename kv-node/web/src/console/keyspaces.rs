@@ -18,7 +18,9 @@ use super::table::Table;
 use crate::url;
 
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let (summary, may, mut sums) = (context.summary()?, context.may(Verb::Manage), BTreeMap::<&str, (u64, u64)>::new());
+    let summary = context.summary()?;
+    let may = context.may(Verb::Manage);
+    let mut sums = BTreeMap::<&str, (u64, u64)>::new();
     for listing in &summary.facts.shards {
         let (shards, bytes) = sums.entry(&listing.keyspace).or_default();
         *shards += 1;

@@ -32,7 +32,8 @@ pub(super) fn page(context: &PageContext) -> PageResult {
 }
 
 fn column(row: &Row<'_>, summary: &Summary) -> Markup {
-    let (node, mut held) = (row.node, BTreeMap::<&str, Vec<(u64, &str)>>::new());
+    let node = row.node;
+    let mut held = BTreeMap::<&str, Vec<(u64, &str)>>::new();
     for (listing, shard) in summary.facts.shards.iter().filter_map(|listing| Some((listing, listing.shard.as_ref()?))) {
         if let Some(replica) = shard.replicas.iter().find(|replica| replica.node_id == node.node_id) {
             held.entry(&listing.keyspace).or_default().push((shard.shard_id, role(listing, replica)));

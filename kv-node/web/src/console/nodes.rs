@@ -32,7 +32,8 @@ fn findings(summary: &Summary, node: u64) -> impl Iterator<Item = &Finding> {
 /// Returns one row per member, least healthy first.
 pub(super) fn rows(summary: &Summary) -> Vec<Row<'_>> {
     let all = summary.members().filter_map(|listing| {
-        let (node, status) = (listing.node.as_ref()?, listing.status.as_ref());
+        let node = listing.node.as_ref()?;
+        let status = listing.status.as_ref();
         let (tone, word) = match findings(summary, node.node_id).next().map(|worst| (worst.severity, worst.problem)) {
             _ if status.is_none() => (Tone::Bad, "down"),
             Some((Severity::Critical, problem)) => (Tone::Bad, problem),
@@ -74,7 +75,8 @@ fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
 }
 
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let (summary, word) = (context.summary()?, context.text("q").trim());
+    let summary = context.summary()?;
+    let word = context.text("q").trim();
     let rows = rows(summary);
     if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == context.number("node")) {
         return Ok(one(row, summary, context));
@@ -102,7 +104,8 @@ pub(super) fn page(context: &PageContext) -> PageResult {
 }
 
 fn one(row: &Row<'_>, summary: &Summary, context: &PageContext) -> Markup {
-    let (node, from_status) = (row.node, |text: fn(&NodeStatus) -> String| known(row.status.map(text)));
+    let node = row.node;
+    let from_status = |text: fn(&NodeStatus) -> String| known(row.status.map(text));
     let about = facts(&[
         ("State", state(row.tone, row.word)),
         ("Address", html! { (node.address) }),

@@ -16,7 +16,8 @@ use crate::summary::Summary;
 const WINDOWS: [(u32, &str); 3] = [(600, "10 min"), (3600, "1 hour"), (86_400, "1 day")];
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
-    let (summary, window_seconds) = (context.summary()?, context.text("window").parse().unwrap_or(600));
+    let summary = context.summary()?;
+    let window_seconds = context.text("window").parse().unwrap_or(600);
     let activity =
         ActivityView::of(&context.call.ask(GetActivityRequest { window_seconds, ..Default::default() }).await?);
     let windows = html! { div.tabs { @for (seconds, name) in WINDOWS {
@@ -34,7 +35,8 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 }
 
 fn totals(summary: &Summary) -> Markup {
-    let (all, answering) = (&summary.facts.shards, || summary.members().filter_map(|listing| listing.status.as_ref()));
+    let all = &summary.facts.shards;
+    let answering = || summary.members().filter_map(|listing| listing.status.as_ref());
     let serving = all.iter().filter(|listing| shards::condition(listing).0 != Tone::Bad).count();
     let data = all.iter().filter_map(leader_of).map(|leader| leader.data_bytes).sum();
     let of =

@@ -39,7 +39,8 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 }
 
 pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {
-    let (listed, name) = (context.call.ask(ListSettingsRequest {}).await?, context.text("id"));
+    let listed = context.call.ask(ListSettingsRequest {}).await?;
+    let name = context.text("id");
     let form = |title, description| Form::new(format!("{title} {name}"), "PATCH /v1/settings", description).dry_run();
     Ok(listed.settings.iter().find(|one| one.name == name).map(|one| match verb {
         "reset" => form("Reset", "Each node will revert to the value that it was started with.").fixed("reset.0", name),

@@ -48,7 +48,8 @@ fn replicas(listing: &ShardListing, shard: &Shard) -> Markup {
 }
 
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let (summary, word) = (context.summary()?, context.text("q").trim());
+    let summary = context.summary()?;
+    let word = context.text("q").trim();
     let mut rows: Vec<_> =
         summary.facts.shards.iter().filter_map(|listing| Some((listing, listing.shard.as_ref()?))).collect();
     if let Some((listing, shard)) = rows.iter().find(|(_, shard)| Some(shard.shard_id) == context.number("shard")) {
@@ -79,7 +80,8 @@ pub(super) fn page(context: &PageContext) -> PageResult {
 }
 
 fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageContext) -> Markup {
-    let (view, (tone, word)) = (ShardView::of(listing, &summary.kinds), condition(listing));
+    let view = ShardView::of(listing, &summary.kinds);
+    let (tone, word) = condition(listing);
     let about = facts(&[
         ("State", state(tone, word)),
         ("Keyspace", html! { (view.keyspace) }),
@@ -133,7 +135,8 @@ fn actions(mut actions: Vec<&Action>, context: &PageContext) -> Markup {
 }
 
 pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {
-    let (summary, id) = (context.summary()?, context.number("id").unwrap_or(0));
+    let summary = context.summary()?;
+    let id = context.number("id").unwrap_or(0);
     if verb == "cancel" {
         return Ok(Some(
             Form::new(
@@ -146,8 +149,8 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Pr
     }
     let Some(listing @ ShardListing { shard: Some(shard), .. }) = summary.shard(id) else { return Ok(None) };
     let (leader, size) = leader_of(listing).map_or((0, 0), |leader| (leader.node_id, leader.data_bytes));
-    let (named, holders) =
-        (|node: u64| (node, format!("node {node}")), || shard.replicas.iter().map(|replica| replica.node_id));
+    let named = |node: u64| (node, format!("node {node}"));
+    let holders = || shard.replicas.iter().map(|replica| replica.node_id);
     let refused =
         |why: &str| Err(kv_proto::errors::ServiceError::Refused { why: why.to_owned(), force: String::new() }.into());
     let form = match verb {

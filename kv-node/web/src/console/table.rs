@@ -76,7 +76,8 @@ impl<'a, T> Table<'a, T> {
     /// Renders the table, or the message `none` if it has no rows.
     pub(super) fn render(mut self, context: &PageContext, none: &str) -> Markup {
         let Some(last) = self.rows.len().checked_sub(1) else { return empty(none) };
-        let (by, at) = (format!("{}_by", self.name), format!("{}_page", self.name));
+        let by = format!("{}_by", self.name);
+        let at = format!("{}_page", self.name);
         let sorted = context.text(&by);
         if let Some(order) =
             self.columns.iter().find(|column| column.name == sorted).and_then(|column| column.order.as_ref())
@@ -84,7 +85,8 @@ impl<'a, T> Table<'a, T> {
             self.rows.sort_by_key(|row| std::cmp::Reverse(order(row)));
         }
         let page = (context.number(&at).unwrap_or(0) as usize).min(last / self.rows_max);
-        let (first, end) = (page * self.rows_max, self.rows.len().min((page + 1) * self.rows_max));
+        let first = page * self.rows_max;
+        let end = self.rows.len().min((page + 1) * self.rows_max);
         let turn = |page: usize| context.with(&[(&at, &page.to_string())]);
         html! {
             div.scroll { table id=(self.name) {

@@ -25,11 +25,9 @@ fn quota(quota: &QuotaView, show: fn(u64) -> String) -> Markup {
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
     let call = &context.call;
-    let (users, roles, tenants) = (
-        call.ask(ListUsersRequest {}).await?,
-        call.ask(ListRolesRequest {}).await?,
-        call.ask(ListTenantsRequest {}).await?,
-    );
+    let users = call.ask(ListUsersRequest {}).await?;
+    let roles = call.ask(ListRolesRequest {}).await?;
+    let tenants = call.ask(ListTenantsRequest {}).await?;
     let keyspaces = context.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
     let names: Names = keyspaces.map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
     let users = Table::new("users", users.users.iter().map(UserView::of))

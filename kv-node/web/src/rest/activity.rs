@@ -114,7 +114,7 @@ async fn query_audit(call: Arc<Call>, input: Query) -> RestResult<AuditEvents> {
 
 async fn verify_audit(call: Arc<Call>, _: NoInput) -> RestResult<AuditVerdict> {
     let found = call.ask(VerifyAuditRequest::default()).await?;
-    let (intact, nodes) =
-        (found.nodes.iter().all(|node| node.wrong.is_empty()), found.nodes.iter().map(AuditView::of).collect());
+    let intact = found.nodes.iter().all(|node| node.wrong.is_empty());
+    let nodes = found.nodes.iter().map(AuditView::of).collect();
     Ok(AuditVerdict { intact, nodes, unreached_nodes: found.unreached_node_ids })
 }

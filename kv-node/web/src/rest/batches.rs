@@ -219,7 +219,9 @@ async fn one_by_one(
     read: Option<pb::ReadOptions>,
 ) -> RestResult<Vec<pb::KeyValue>> {
     let get = |key: Bytes| call.read(keyspace, move |header| pb::GetRequest { header, key: key.clone(), read });
-    let (mut answers, mut entries, mut bytes) = (stream::iter(keys).map(get).buffered(READS_AT_ONCE), Vec::new(), 0);
+    let mut answers = stream::iter(keys).map(get).buffered(READS_AT_ONCE);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     while let Some(answer) = answers.next().await {
         entries.extend(answer?.entry.inspect(|entry| bytes += entry.key.len() + entry.value.len()));
         if bytes > BATCH_GET_BYTES_MAX {

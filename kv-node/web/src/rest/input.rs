@@ -83,7 +83,9 @@ async fn read(call: &Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemap
     if body.size_hint().lower() > MESSAGE_BYTES_MAX as u64 {
         return Err(too_large());
     }
-    let (mut chunks, mut bytes, mut held) = (body.into_data_stream(), Vec::new(), None::<OwnedSemaphorePermit>);
+    let mut chunks = body.into_data_stream();
+    let mut bytes = Vec::new();
+    let mut held = None::<OwnedSemaphorePermit>;
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| invalid("body", format!("could not be read completely: {error}")))?;
         bytes.extend_from_slice(&chunk);
@@ -146,7 +148,9 @@ fn object(body: &[u8]) -> RestResult<Map<String, Value>> {
 
 /// Estimates the number of values in a JSON document without parsing it.
 fn items(json: &[u8]) -> usize {
-    let (mut bytes, mut is_string, mut items) = (json.iter(), false, 0);
+    let mut bytes = json.iter();
+    let mut is_string = false;
+    let mut items = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),

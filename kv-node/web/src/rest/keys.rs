@@ -171,7 +171,8 @@ pub(crate) async fn entry(
 }
 
 async fn get_key(call: Arc<Call>, input: Get) -> RestResult<Tagged<GetResult>> {
-    let (key, read) = (fields::required("key", input.key, input.key_base64)?, fields::consistency(input.consistency)?);
+    let key = fields::required("key", input.key, input.key_base64)?;
+    let read = fields::consistency(input.consistency)?;
     let entry = entry(&call, &input.keyspace, &key, read).await?;
     redis::check_read(&input.keyspace, &entry)?;
     let version = entry.commit_timestamp;
@@ -276,7 +277,8 @@ pub(crate) async fn page(
     cursor: &str,
 ) -> Result<(Vec<pb::KeyValue>, Option<String>), Problem> {
     scan.cursor = URL_SAFE_NO_PAD.decode(cursor).map_err(|_| ServiceError::CursorMismatch)?.into();
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     for _ in 0..SCANS_MAX {
         let page = call.read(keyspace, |header| pb::ScanRequest { header, ..scan.clone() }).await?;
         bytes += page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum::<usize>();

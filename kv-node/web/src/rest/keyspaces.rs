@@ -131,8 +131,9 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         Some(Split::Auto) => pb::SplitMode::Auto,
         Some(Split::Off) => pb::SplitMode::Off,
     };
-    let (audit, split, leader_zones) =
-        (level(audit).into(), split.into(), leader_zones.map(|zones| pb::LeaderZones { zones }));
+    let audit = level(audit).into();
+    let split = split.into();
+    let leader_zones = leader_zones.map(|zones| pb::LeaderZones { zones });
     let request = pb::UpdateKeyspaceRequest {
         name,
         retention_seconds,

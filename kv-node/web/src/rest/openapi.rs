@@ -45,7 +45,8 @@ fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
         .for_serialize()
         .with(|settings| settings.definitions_path = "/components/schemas".into());
-    let (mut schemas, mut paths) = (settings.into_generator(), BTreeMap::<_, Map<_, _>>::new());
+    let mut schemas = settings.into_generator();
+    let mut paths = BTreeMap::<_, Map<_, _>>::new();
     for (tag, route) in ROUTES.iter().flat_map(|(tag, routes)| routes.iter().map(move |route| (tag, route))) {
         paths.entry(route.path).or_default().insert(route.method.to_lowercase(), operation(tag, route, &mut schemas));
     }
@@ -94,7 +95,8 @@ fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
     let is_required = |name: &str| {
         route.input.get("required").and_then(Value::as_array).is_some_and(|names| names.contains(&json!(name)))
     };
-    let (mut parameters, mut body) = (Vec::new(), Map::new());
+    let mut parameters = Vec::new();
+    let mut body = Map::new();
     for (name, schema) in route.input.get("properties").and_then(Value::as_object).into_iter().flatten() {
         if is_in_path(name) {
             parameters.push(parameter(name, "path", true, schema));

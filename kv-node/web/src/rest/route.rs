@@ -146,7 +146,8 @@ where
 
 /// Converts a serde error to a validation error that does not mention Rust types.
 fn deserialization_problem(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
-    let (path, why) = (error.path().to_string(), kv_view::text::shorten(&error.inner().to_string(), 400));
+    let path = error.path().to_string();
+    let why = kv_view::text::shorten(&error.inner().to_string(), 400);
     if let Some(name) = why.strip_prefix("missing field `") {
         return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is required");
     }
@@ -185,7 +186,8 @@ impl Route {
     /// slashes.
     pub(super) fn matches(&self, path: &str) -> Option<Vec<(String, Vec<u8>)>> {
         let most = if self.path.ends_with("{key}") { self.path.split('/').count() } else { usize::MAX };
-        let (mut given, mut named) = (path.splitn(most, '/'), Vec::new());
+        let mut given = path.splitn(most, '/');
+        let mut named = Vec::new();
         for own in self.path.split('/') {
             match (own.strip_prefix('{'), given.next()?) {
                 (Some(name), part) if !part.is_empty() => {

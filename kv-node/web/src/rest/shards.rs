@@ -141,8 +141,8 @@ async fn listing(call: &Call, shard_id: u64) -> RestResult<pb::ShardListing> {
 }
 
 async fn list_shards(call: Arc<Call>, Filter { keyspace }: Filter) -> RestResult<Shards> {
-    let (mut shards, kinds) =
-        (call.ask(pb::ListShardsRequest { keyspace, shard_id: 0 }).await?.shards, kinds(&call).await);
+    let mut shards = call.ask(pb::ListShardsRequest { keyspace, shard_id: 0 }).await?.shards;
+    let kinds = kinds(&call).await;
     shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| shard.start.clone()));
     Ok(Shards { shards: shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect() })
 }
@@ -203,7 +203,8 @@ async fn cancel_action(call: Arc<Call>, ActionPath { action }: ActionPath) -> Re
 }
 
 async fn list_actions(call: Arc<Call>, ActionFilter { running }: ActionFilter) -> RestResult<Actions> {
-    let (actions, kinds) = (call.ask(pb::ListActionsRequest { running }).await?.actions, kinds(&call).await);
+    let actions = call.ask(pb::ListActionsRequest { running }).await?.actions;
+    let kinds = kinds(&call).await;
     Ok(Actions { actions: actions.iter().rev().map(|action| ActionView::of(action, &kinds)).collect() })
 }
 

@@ -148,7 +148,8 @@ async fn delete_user(call: Arc<Call>, Named { name }: Named) -> RestResult<Delet
 }
 
 async fn list_roles(call: Arc<Call>, _: NoInput) -> RestResult<Roles> {
-    let (roles, names) = (call.ask(pb::ListRolesRequest {}).await?.roles, names(&call).await);
+    let roles = call.ask(pb::ListRolesRequest {}).await?.roles;
+    let names = names(&call).await;
     Ok(Roles { roles: roles.iter().map(|role| RoleView::of(role, &names)).collect() })
 }
 
@@ -170,7 +171,8 @@ async fn create_role(call: Arc<Call>, input: NewRole) -> RestResult<OneRole> {
 }
 
 async fn update_role(call: Arc<Call>, input: RoleChange) -> RestResult<OneRole> {
-    let (add, remove) = (grants("grant", &input.grant)?, grants("revoke", &input.revoke)?);
+    let add = grants("grant", &input.grant)?;
+    let remove = grants("revoke", &input.revoke)?;
     save_role(&call, pb::SaveRoleRequest { name: input.name, create: false, add, remove }).await
 }
 

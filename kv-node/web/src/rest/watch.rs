@@ -191,7 +191,8 @@ impl Events {
     fn id(&mut self) -> String {
         let id = self.ids.next(&self.positions);
         if id.needs_barrier {
-            let (call, start) = (Arc::clone(&self.call), self.start.clone());
+            let call = Arc::clone(&self.call);
+            let start = self.start.clone();
             // After a failure, the next interval tries again.
             let barrier = move |target| async move { _ = run_barrier(&call, start, target).await };
             self.call.shared.barriers.start_if_due(&self.barrier_scope, event_id::floor(&self.positions), barrier);

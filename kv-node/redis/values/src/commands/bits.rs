@@ -63,7 +63,8 @@ fn grown(string: &[u8], bits: u64) -> Result<Vec<u8>> {
 }
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, offset) = (args.take()?, offset(args.take()?, 1)?);
+    let key = args.take()?;
+    let offset = offset(args.take()?, 1)?;
     let Some(value @ 0..=1) = integer(args.take()?) else {
         return Err(error("ERR bit is not an integer or out of range"));
     };
@@ -78,7 +79,8 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn get(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, offset) = (args.take()?, offset(args.take()?, 1)?);
+    let key = args.take()?;
+    let offset = offset(args.take()?, 1)?;
     Ok(bit(&db.string(key)?.unwrap_or_default(), offset).into())
 }
 
@@ -93,7 +95,8 @@ fn unit(args: &mut Args<'_>) -> Result<i64> {
 fn span(string: &[u8], first: i64, last: i64, unit: i64) -> Range<u64> {
     let length = string.len() as i64 * 8 / unit;
     let from_start = |index: i64| (if index < 0 { length + index } else { index }).clamp(0, length);
-    let (start, end) = (from_start(first), length.min(from_start(last) + 1));
+    let start = from_start(first);
+    let end = length.min(from_start(last) + 1);
     (start * unit).unsigned_abs()..(end.max(start) * unit).unsigned_abs()
 }
 
@@ -128,7 +131,8 @@ fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     }
     let first = if args.is_empty() { 0 } else { args.integer()? };
     let mut last = Args::new(args.name(), args.take_many(args.rest().len().min(1))?);
-    let (unit, has_end) = (unit(&mut args)?, !last.is_empty());
+    let unit = unit(&mut args)?;
+    let has_end = !last.is_empty();
     let bits = span(&string, first, if has_end { last.integer()? } else { -1 }, unit);
     let (before, bytes, _) = split(&string, bits.clone());
     let unwanted = if wanted == 1 { 0 } else { 0xff };
@@ -148,7 +152,8 @@ fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     // Bound the work, because one long string may be passed many times.
     db.hold(sources.iter().map(|source| source.len()).sum())?;
     let lengths = sources.iter().map(|source| source.len());
-    let (shortest, longest) = (lengths.clone().min().unwrap_or(0), lengths.max().unwrap_or(0));
+    let shortest = lengths.clone().min().unwrap_or(0);
+    let longest = lengths.max().unwrap_or(0);
     let mut result = match operation {
         "AND" => folded(vec![0xff; shortest], &sources, |left, right| left & right),
         "OR" => folded(vec![0; longest], &sources, |left, right| left | right),

@@ -93,7 +93,8 @@ fn conditions(mut args: Args<'_>) -> Result<[bool; 4]> {
 }
 
 fn expire(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
-    let (key, time) = (args.take()?, args.take()?);
+    let key = args.take()?;
+    let time = args.take()?;
     let [if_none, if_any, if_later, if_sooner] = conditions(args)?;
     let at = unit.to_unix_ms(integer(time).ok_or(NOT_INTEGER)?, db.now()).ok_or_else(|| invalid_time(args.name()))?;
     let at = u64::try_from(at).unwrap_or(0);
@@ -108,7 +109,8 @@ fn expire(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
 }
 
 fn read_expiry(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
-    let (key, ms) = (args.take()?, u64::from(unit.ms));
+    let key = args.take()?;
+    let ms = u64::from(unit.ms);
     Ok(match db.expiry(key)? {
         Some(at) => (at.saturating_sub(unit.origin(db.now())).saturating_add(ms / 2) / ms).into(),
         None => Reply::Integer(if db.kind(key)?.is_some() { -1 } else { -2 }),

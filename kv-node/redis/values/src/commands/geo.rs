@@ -32,14 +32,14 @@ commands! {
         "destination source <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX \
          width height <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
         "Stores the members within a circle or a box under another key.";
-    "georadius" -6 Writes + DenyOom Keys::GeoMatch(keys) => |db, args| search::run(db, args, Form::AroundPoint),
+    "georadius" -6 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the members within a radius of a point.";
     "georadius_ro" -6 Reads Keys::FIRST => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]",
         "Finds the members within a radius of a point.";
-    "georadiusbymember" -5 Writes + DenyOom Keys::GeoMatch(keys) => |db, args| search::run(db, args, Form::AroundMember),
+    "georadiusbymember" -5 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundMember),
         "key member radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the members within a radius of another member.";
@@ -53,7 +53,8 @@ const UNITS: [(&str, f64); 4] = [("M", 1.0), ("KM", 1000.0), ("FT", 0.3048), ("M
 
 /// Returns the source key, and the destination of the last STORE or STOREDIST option.
 fn keys(words: &[Bytes]) -> Vec<&Bytes> {
-    let (mut options, mut destination) = (words.iter().skip(5), None);
+    let mut options = words.iter().skip(5);
+    let mut destination = None;
     while let Some(word) = options.next() {
         if word.eq_ignore_ascii_case(b"STORE") || word.eq_ignore_ascii_case(b"STOREDIST") {
             destination = options.next();
@@ -68,7 +69,8 @@ fn unit(args: &mut Args<'_>) -> Result<f64> {
 }
 
 fn point(args: &mut Args<'_>) -> Result<Point> {
-    let (longitude, latitude) = (args.float()?, args.float()?);
+    let longitude = args.float()?;
+    let latitude = args.float()?;
     let point = Some(Point { longitude, latitude }).filter(|point| point.is_on_map());
     point.ok_or_else(|| format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
 }
@@ -83,7 +85,9 @@ fn distance_text(distance: f64) -> Reply {
 }
 
 fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut flags, mut members) = (args.take()?, Flags::default(), Vec::new());
+    let key = args.take()?;
+    let mut flags = Flags::default();
+    let mut members = Vec::new();
     while flags.take_common(&mut args) {}
     if args.is_empty() || !args.rest().len().is_multiple_of(3) || (flags.only_new && flags.only_known) {
         return Err(SYNTAX);

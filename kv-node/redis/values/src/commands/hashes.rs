@@ -55,7 +55,8 @@ fn put(db: &mut Db, key: &Bytes, (field, value): (&Bytes, Bytes), event: &str) -
 }
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, pairs) = (args.take()?, args.pairs()?);
+    let key = args.take()?;
+    let pairs = args.pairs()?;
     let mut table = db.collection_or_new(key, Kind::Hash)?.table();
     let added = pairs.iter().map(|[field, value]| Ok(u64::from(table.put(field, value.clone())?.is_none())));
     let added = added.sum::<Result<u64>>()?;
@@ -64,7 +65,8 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn set_new(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, field) = (args.take()?, args.take()?);
+    let key = args.take()?;
+    let field = args.take()?;
     let is_new = get(db, key, field)?.is_none();
     if is_new {
         put(db, key, (field, args.take()?.clone()), "hset")?;
@@ -103,7 +105,9 @@ fn pairs(entries: Vec<Entry>) -> Vec<(Reply, Reply)> {
 }
 
 fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, field, more) = (args.take()?, args.take()?, args.integer()?);
+    let key = args.take()?;
+    let field = args.take()?;
+    let more = args.integer()?;
     let before = get(db, key, field)?.map_or(Some(0), |value| integer(&value));
     let sum = before.ok_or(error("ERR hash value is not an integer"))?.checked_add(more).ok_or(OVERFLOW)?;
     put(db, key, (field, sum.to_string().into()), "hincrby")?;
@@ -111,7 +115,9 @@ fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn add_float(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, field, more) = (args.take()?, args.take()?, args.take()?);
+    let key = args.take()?;
+    let field = args.take()?;
+    let more = args.take()?;
     if float(more).ok_or(NOT_FLOAT)?.is_infinite() {
         return Err(error("ERR value is NaN or Infinity"));
     }
@@ -127,7 +133,8 @@ fn pick(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if args.is_empty() {
         return Ok(picking::pick(db, key, Kind::Hash, -1)?.pop().map(|(field, _)| field).into());
     }
-    let (count, with_values) = (picking::signed(&mut args)?, args.keyword("WITHVALUES"));
+    let count = picking::signed(&mut args)?;
+    let with_values = args.keyword("WITHVALUES");
     args.end()?;
     if with_values && count.abs() > i64::MAX / 2 {
         return Err(error("ERR value is out of range"));

@@ -38,7 +38,9 @@ fn save(db: &mut Db, key: &Bytes, sketch: &Sketch) -> Result<()> {
 
 /// Returns the maximum of each register across the keys, and whether any key uses the dense encoding.
 fn union(db: &mut Db, keys: &[Bytes]) -> Result<(Vec<u8>, bool)> {
-    let (mut registers, mut is_dense, mut seen) = (vec![0; REGISTERS], false, HashSet::new());
+    let mut registers = vec![0; REGISTERS];
+    let mut is_dense = false;
+    let mut seen = HashSet::new();
     for key in keys.iter().filter(|key| seen.insert(*key)) {
         let Some(sketch) = load(db, key)? else { continue };
         sketch.merge_into(&mut registers)?;
@@ -50,7 +52,8 @@ fn union(db: &mut Db, keys: &[Bytes]) -> Result<(Vec<u8>, bool)> {
 fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let found = load(db, key)?;
-    let (mut is_changed, mut sketch) = (found.is_none(), found.unwrap_or_default());
+    let mut is_changed = found.is_none();
+    let mut sketch = found.unwrap_or_default();
     for (register, value) in args.rest().iter().map(|element| estimate::observe(element)) {
         is_changed |= sketch.raise(register, value)?;
     }

@@ -83,7 +83,8 @@ fn kind(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Renames a key, and returns whether it did.
 fn rename(db: &mut Db, mut args: Args<'_>, replaces: bool) -> Result<bool> {
-    let (from, to) = (args.take()?, args.take()?);
+    let from = args.take()?;
+    let to = args.take()?;
     db.kind(from)?.ok_or(NO_KEY)?;
     if from == to || (!replaces && db.kind(to)?.is_some()) {
         return Ok(false);
@@ -95,7 +96,9 @@ fn rename(db: &mut Db, mut args: Args<'_>, replaces: bool) -> Result<bool> {
 }
 
 fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (from, to, mut replaces) = (args.take()?, args.take()?, false);
+    let from = args.take()?;
+    let to = args.take()?;
+    let mut replaces = false;
     while !args.is_empty() {
         if args.keyword("REPLACE") {
             replaces = true;

@@ -94,13 +94,17 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let key = args.take()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let Some(list) = list(db, key)? else { return Ok(Reply::Array(Vec::new())) };
     Ok(Reply::array(list.range(positions(first, last, list.len()))?.into_iter().map(|(_, element)| element)))
 }
 
 fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let key = args.take()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let Some(list) = list(db, key)? else { return Ok(Reply::OK) };
     let kept = positions(first, last, list.len());
     list.remove_range(kept.end..list.len())?;
@@ -125,7 +129,8 @@ impl Search {
 
     /// Returns the positions of the matches, in search order.
     fn run(mut self, list: &mut Tree, element: &Bytes) -> Result<Vec<u64>> {
-        let (length, mut found) = (list.len(), Vec::new());
+        let length = list.len();
+        let mut found = Vec::new();
         let reach = self.reach.min(length);
         for near in (0..reach).step_by(CHUNK as usize) {
             let chunk = self.from.positions(near..reach.min(near + CHUNK), length);
@@ -156,7 +161,8 @@ fn bound(count: u64) -> u64 {
 }
 
 fn insert(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, is_after) = (args.take()?, args.keyword("AFTER"));
+    let key = args.take()?;
+    let is_after = args.keyword("AFTER");
     if !is_after && !args.keyword("BEFORE") {
         return Err(SYNTAX);
     }
@@ -169,7 +175,8 @@ fn insert(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, count) = (args.take()?, signed(&mut args)?);
+    let key = args.take()?;
+    let count = signed(&mut args)?;
     let Some(list) = list(db, key)? else { return Ok(Reply::Integer(0)) };
     let search = Search { from: End::of_sign(count), most: bound(count.unsigned_abs()), ..Search::FIRST };
     let mut found = search.run(list, args.take()?)?;
@@ -187,8 +194,10 @@ fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn find(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     const ZERO: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
                         negative to start from the end of the list";
-    let (key, element) = (args.take()?, args.take()?);
-    let (mut search, mut is_counted) = (Search::FIRST, false);
+    let key = args.take()?;
+    let element = args.take()?;
+    let mut search = Search::FIRST;
+    let mut is_counted = false;
     while !args.is_empty() {
         if args.keyword("RANK") {
             let rank = signed(&mut args)?;

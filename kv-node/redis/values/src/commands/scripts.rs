@@ -89,7 +89,8 @@ fn parse<'a>(name: &'a str, text: &'a [u8]) -> Result<Script<'a>> {
 }
 
 fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (given, is_by_name) = (args.take()?, args.name().starts_with("evalsha"));
+    let given = args.take()?;
+    let is_by_name = args.name().starts_with("evalsha");
     if is_by_name && given.len() != NAME_BYTES {
         return Err(NO_SCRIPT);
     }

@@ -42,7 +42,8 @@ fn time(db: &mut Db, _: Args<'_>) -> Result<Reply> {
 
 /// Queues a message. The reply is 0, because delivery happens only after the commit.
 fn publish(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
+    let channel = args.take()?.clone();
+    let payload = args.take()?.clone();
     db.publish(Publication { channel, payload, is_sharded: args.name() == "spublish" })?;
     Ok(Reply::Integer(0))
 }

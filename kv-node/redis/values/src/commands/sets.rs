@@ -98,7 +98,9 @@ fn remove(db: &mut Db, key: &Bytes, members: &[Bytes], event: &str) -> Result<u6
 }
 
 fn transfer(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (source, destination, member) = (args.take()?, args.take()?, args.take()?);
+    let source = args.take()?;
+    let destination = args.take()?;
+    let member = args.take()?;
     if db.kind(source)?.is_none() {
         return Ok(false.into());
     }
@@ -125,7 +127,8 @@ fn is_counted(args: &Args<'_>) -> Result<bool> {
 }
 
 fn pop(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, is_counted) = (args.take()?, is_counted(&args)?);
+    let key = args.take()?;
+    let is_counted = is_counted(&args)?;
     let count = if is_counted { args.at_least(0, "ERR value is out of range, must be positive")? } else { 1 };
     let mut members = names(picking::pick(db, key, Kind::Set, i64::try_from(count).unwrap_or(i64::MAX))?);
     remove(db, key, &members, "spop")?;
@@ -133,7 +136,8 @@ fn pop(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn pick(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, is_counted) = (args.take()?, is_counted(&args)?);
+    let key = args.take()?;
+    let is_counted = is_counted(&args)?;
     let count = if is_counted { picking::signed(&mut args)? } else { 1 };
     let mut members = names(picking::pick(db, key, Kind::Set, count)?);
     Ok(if is_counted { Reply::array(members) } else { members.pop().into() })
@@ -155,7 +159,8 @@ fn page(set: &mut Collection, cursor: u64, count: u64) -> Result<(u64, Vec<Entry
 }
 
 fn store(db: &mut Db, mut args: Args<'_>, combine: fn(&mut Db, &[Bytes]) -> Result<Vec<Bytes>>) -> Result<Reply> {
-    let (destination, members) = (args.take()?, combine(db, args.rest())?);
+    let destination = args.take()?;
+    let members = combine(db, args.rest())?;
     if db.delete(destination)? && members.is_empty() {
         db.notify('g', "del", destination);
     }

@@ -188,7 +188,9 @@ fn read(db: &mut Db, key: &Bytes, kind: Kind, positions: Range<u64>) -> Result<V
 }
 
 fn sort(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut query, mut found) = (args.take()?, Query::parse(args)?, Vec::new());
+    let key = args.take()?;
+    let mut query = Query::parse(args)?;
+    let mut found = Vec::new();
     let elements = query.elements(db, key)?;
     query.gets.iter().for_each(|pattern| pattern.prefetch(db, &elements));
     for element in elements {
@@ -204,7 +206,8 @@ fn sort(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Stores the values as a list, with empty strings for missing ones.
 fn store(db: &mut Db, key: &Bytes, values: Vec<Option<Bytes>>) -> Result<usize> {
-    let (existed, count) = (db.delete(key)?, values.len());
+    let existed = db.delete(key)?;
+    let count = values.len();
     if count > 0 {
         let list = &mut db.collection_or_new(key, Kind::List)?.main;
         values.into_iter().try_for_each(|value| list.insert_at(u64::MAX, (Bytes::new(), value.unwrap_or_default())))?;

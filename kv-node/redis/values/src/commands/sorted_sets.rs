@@ -132,7 +132,8 @@ pub(super) fn scores(db: &mut Db, mut args: Args<'_>) -> Result<Vec<Option<f64>>
 }
 
 fn rank(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, member) = (args.take()?, args.take()?);
+    let key = args.take()?;
+    let member = args.take()?;
     if args.rest().len() > 1 {
         return Err(wrong_number(args.name()));
     }

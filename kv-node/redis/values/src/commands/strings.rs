@@ -105,8 +105,11 @@ fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()>
 }
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, string) = (args.take()?, args.take()?);
-    let (mut must_exist, mut returns_old, mut expiry_option) = (None, false, ExpiryOption::Unset);
+    let key = args.take()?;
+    let string = args.take()?;
+    let mut must_exist = None;
+    let mut returns_old = false;
+    let mut expiry_option = ExpiryOption::Unset;
     while !args.is_empty() {
         if must_exist != Some(true) && args.keyword("NX") {
             must_exist = Some(false);
@@ -132,7 +135,8 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn set_for(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
-    let (key, at) = (args.take()?, end_of(db, unit, args.take()?, args.name())?);
+    let key = args.take()?;
+    let at = end_of(db, unit, args.take()?, args.name())?;
     store(db, key, args.take()?, Expiry::At(at))?;
     Ok(Reply::OK)
 }
@@ -154,7 +158,8 @@ fn take(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut expiry_option) = (args.take()?, ExpiryOption::Unset);
+    let key = args.take()?;
+    let mut expiry_option = ExpiryOption::Unset;
     while !args.is_empty() {
         expiry_option = expiry_option.and_next(&mut args, "PERSIST")?;
     }
@@ -200,7 +205,8 @@ fn change(db: &mut Db, key: &Bytes, string: Bytes, event: &str) -> Result<()> {
 }
 
 fn append(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, more) = (args.take()?, args.take()?);
+    let key = args.take()?;
+    let more = args.take()?;
     let string = [&db.string(key)?.unwrap_or_default()[..], more].concat();
     let length = string.len();
     change(db, key, string.into(), "append")?;
@@ -213,11 +219,14 @@ fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Implements GETRANGE. Unlike for lists, an end before the start of the string is clamped to the first byte.
 fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let key = args.take()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let string = db.string(key)?.unwrap_or_default();
     let length = string.len() as i64;
     let resolve = |index: i64| if index < 0 { (length + index).max(0) } else { index.min(length) };
-    let (start, end) = (resolve(first), (resolve(last) + 1).min(length));
+    let start = resolve(first);
+    let end = (resolve(last) + 1).min(length);
     let is_empty = start >= end || (last < first && first < 0);
     Ok(if is_empty { Bytes::new() } else { string.slice(start as usize..end as usize) }.into())
 }
@@ -225,12 +234,14 @@ fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn set_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let offset = usize::try_from(args.integer()?).map_err(|_| error("ERR offset is out of range"))?;
-    let (part, before) = (args.take()?, db.string(key)?.unwrap_or_default());
+    let part = args.take()?;
+    let before = db.string(key)?.unwrap_or_default();
     if part.is_empty() {
         return Ok(before.len().into());
     }
     let end = offset.checked_add(part.len()).filter(|end| *end <= STRING_BYTES_MAX).ok_or(TOO_LONG)?;
-    let (mut string, length) = (before.to_vec(), before.len().max(end));
+    let mut string = before.to_vec();
+    let length = before.len().max(end);
     string.resize(length, 0);
     string.get_mut(offset..end).ok_or(TOO_LONG)?.copy_from_slice(part);
     change(db, key, string.into(), "setrange")?;

@@ -19,7 +19,8 @@ impl Db {
     }
 
     pub(crate) fn flush(self) -> RoundWrites {
-        let (mut batch, mut unseen) = (Batch { conditions: Vec::new(), edits: self.edits }, Vec::new());
+        let mut batch = Batch { conditions: Vec::new(), edits: self.edits };
+        let mut unseen = Vec::new();
         for (key, head) in self.heads {
             let row = head_key(&key);
             batch
@@ -33,7 +34,8 @@ impl Db {
                 if !collection.has_pages() {
                     collection.assign_new_id(&key);
                 }
-                let (owner, had_pages) = (collection.id().key(Sort::Owner, None), collection.has_pages());
+                let owner = collection.id().key(Sort::Owner, None);
+                let had_pages = collection.has_pages();
                 let edits = if had_pages { &mut batch.edits } else { &mut unseen };
                 let first = edits.len();
                 let encoded = value.encode(edits);

@@ -20,7 +20,9 @@ impl Db {
         let Some(first) = u16::try_from(slot).ok().and_then(Slot::new) else { return Ok((0, Vec::new())) };
         let plain = Bytes::copy_from_slice(prefix);
         let among = if rows::head_key(&plain) == plain { rows::below(plain) } else { rows::heads() };
-        let (mut found, mut from, mut end) = (Vec::<Bytes>::new(), Some((first, Bytes::new())), SLOTS);
+        let mut found = Vec::<Bytes>::new();
+        let mut from = Some((first, Bytes::new()));
+        let mut end = SLOTS;
         'pages: while let Some(position) = &from {
             let (page, next) =
                 self.source.rows.keys(&among, Some(position), count.saturating_add(1).clamp(32, PAGE_KEYS))?;

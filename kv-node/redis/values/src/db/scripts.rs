@@ -45,7 +45,8 @@ impl Db {
     /// Deletes all scripts of the database.
     pub fn forget_scripts(&mut self) -> Result<()> {
         self.permit_all()?;
-        let (among, mut from) = (below(Sort::Script.prefix()), None);
+        let among = below(Sort::Script.prefix());
+        let mut from = None;
         self.edits.retain(|edit| !edit.key.starts_with(&among.0));
         loop {
             let (keys, next) = self.source.rows.keys(&among, from.as_ref(), 1024)?;

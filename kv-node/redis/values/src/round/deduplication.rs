@@ -61,7 +61,8 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], now: 
     if !job_batch.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
         return;
     }
-    let (mut kept, mut writers) = (vec![Default::default(); job_batch.jobs.len()], HashSet::new());
+    let mut kept = vec![Default::default(); job_batch.jobs.len()];
+    let mut writers = HashSet::new();
     for ((job, (answer, wrote)), entry) in job_batch.jobs.iter().zip(answers).zip(&mut kept).rev() {
         if *wrote || (job_batch.is_repeat && may_write(job)) || writers.contains(&job.connection) {
             writers.insert(job.connection);

@@ -126,8 +126,10 @@ impl World {
     }
 
     fn change_elements(&mut self) {
-        let (key, elements) = (self.key(), self.elements());
-        let (is_list, adds) = (self.random.random_bool(0.6), self.random.random_bool(0.5));
+        let key = self.key();
+        let elements = self.elements();
+        let is_list = self.random.random_bool(0.6);
+        let adds = self.random.random_bool(0.5);
         let new = if is_list { Content::List(Vec::new()) } else { Content::Hash(BTreeMap::new()) };
         let line = match &mut self.model.entry(key.clone()).or_insert((new, None)).0 {
             Content::String(_) => return,
@@ -157,7 +159,8 @@ impl World {
     }
 
     fn change_key(&mut self) {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         let Some(entry) = self.model.remove(&key) else { return };
         match self.random.random_range(0..12) {
             0..=2 => drop(self.run(&format!("DEL {key}"))),

@@ -225,7 +225,8 @@ impl Node {
             }
             Self::Leaf(_) | Self::Inner(..) => return Ok(Vec::new()),
         };
-        let (mut following, last) = (self.split()?, right.split()?);
+        let mut following = self.split()?;
+        let last = right.split()?;
         following.push(Child::new(from, right));
         following.extend(last);
         Ok(following)
@@ -245,7 +246,8 @@ impl Node {
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self> {
-        let (height, items) = (reader.number()?, reader.number()?);
+        let height = reader.number()?;
+        let items = reader.number()?;
         if items > PAGE_BYTES as u64 || height > u64::from(COUNT_MAX.ilog2()) {
             return Err(damaged());
         }
@@ -257,7 +259,8 @@ impl Node {
             return Ok(Self::Leaf(entries));
         }
         let child = |_| {
-            let (from, count) = (reader.bytes()?, reader.number()?.min(COUNT_MAX));
+            let from = reader.bytes()?;
+            let count = reader.number()?.min(COUNT_MAX);
             let stored = Some(PagePointer { page: reader.number()?, stamp: reader.number()? });
             Ok(Child { from, count, stored, node: None, is_changed: false })
         };
@@ -305,7 +308,8 @@ fn descend<'k>(children: &[Child], seek: Seek<'k>) -> (usize, u64, Seek<'k>) {
             (at, children.iter().take(at).map(|child| child.count).sum(), seek)
         }
         Seek::Index(index) => {
-            let (mut at, mut before) = (0, 0);
+            let mut at = 0;
+            let mut before = 0;
             while let Some(child) = children.get(at).filter(|child| at < later.len() && before + child.count <= index) {
                 (at, before) = (at + 1, before + child.count);
             }
@@ -348,7 +352,8 @@ fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -
     let Some(child) = children.get_mut(at) else { return Ok(()) };
     let node = child.load(height, pages)?;
     let following = node.split()?;
-    let (count, bytes) = (node.count(), node.bytes());
+    let count = node.count();
+    let bytes = node.bytes();
     (child.count, child.is_changed) = (count, true);
     if count == 0 {
         return children.remove(at).free(height, pages);
@@ -361,7 +366,8 @@ fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -
     let Some([left, right]) = children.get_mut(first..first + 2) else { return Ok(()) };
     if left.load(height, pages)?.bytes() + right.load(height, pages)?.bytes() + right.from.len() <= PAGE_BYTES * 3 / 4 {
         let right = children.remove(first + 1);
-        let (from, right) = (right.from.clone(), right.dissolve(height, pages)?);
+        let from = right.from.clone();
+        let right = right.dissolve(height, pages)?;
         let left = children.get_mut(first).ok_or_else(damaged)?;
         let joined = left.load(height, pages)?;
         joined.append(from, right);

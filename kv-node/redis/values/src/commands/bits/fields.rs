@@ -85,7 +85,8 @@ impl Field {
 }
 
 fn parse(mut args: Args<'_>) -> Result<Vec<(Field, Action)>> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut steps = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while let Some(following) = args.rest().len().checked_sub(1) {
         if following >= 2 && args.keyword("GET") {
             steps.push((Field::parse(&mut args)?, Action::Get));
@@ -105,7 +106,8 @@ fn parse(mut args: Args<'_>) -> Result<Vec<(Field, Action)>> {
 }
 
 pub(super) fn run(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, steps) = (args.take()?, parse(args)?);
+    let key = args.take()?;
+    let steps = parse(args)?;
     let written = steps.iter().filter(|(_, action)| !matches!(action, Action::Get)).map(|(field, _)| field.end()).max();
     if written.is_some() && args.name() == "bitfield_ro" {
         return Err(error("ERR BITFIELD_RO only supports the GET subcommand"));

@@ -54,7 +54,8 @@ impl Point {
 
     /// Returns the distance in metres, using the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
-        let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let from = self.latitude.to_radians();
+        let to = other.latitude.to_radians();
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if across == 0.0 {
             return RADIUS * (to - from).abs();

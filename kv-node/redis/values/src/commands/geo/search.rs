@@ -197,7 +197,8 @@ fn rectangle(args: &mut Args<'_>) -> Result<(Shape, f64)> {
 fn within(set: &mut SortedSet<'_>, area: &Area, enough: usize) -> Result<Vec<GeoMatch>> {
     let mut found = Vec::new();
     for scores in area.scores() {
-        let (start, end) = (set.below_score(scores.start, false)?, set.below_score(scores.end, false)?);
+        let start = set.below_score(scores.start, false)?;
+        let end = set.below_score(scores.end, false)?;
         for first in (start..end).step_by(STEP as usize) {
             for (member, score) in set.range(first..end.min(first + STEP))? {
                 let metres = area.reach(Point::of_score(score));
@@ -213,7 +214,8 @@ fn within(set: &mut SortedSet<'_>, area: &Area, enough: usize) -> Result<Vec<Geo
 
 pub(super) fn run(db: &mut Db, mut args: Args<'_>, form: Form) -> Result<Reply> {
     let destination = if form == Form::SearchStore { Some(args.take()?) } else { None };
-    let (mut query, mut set) = (Query { destination, ..Query::default() }, SortedSet::of(db, args.take()?)?);
+    let mut query = Query { destination, ..Query::default() };
+    let mut set = SortedSet::of(db, args.take()?)?;
     query.parse(&mut args, form, &mut set)?;
     let found = query.find(set)?.into_iter();
     let Some(destination) = query.destination else { return Ok(Reply::array(found.map(|one| query.reply(one)))) };

@@ -33,8 +33,8 @@ pub(super) fn count(registers: &[u8]) -> u64 {
     for value in registers {
         histogram.get_mut(usize::from(*value)).into_iter().for_each(|count| *count += 1);
     }
-    let (all, with) =
-        (REGISTERS as f64, |value: u32| histogram.get(value as usize).map_or(0.0, |count| f64::from(*count)));
+    let all = REGISTERS as f64;
+    let with = |value: u32| histogram.get(value as usize).map_or(0.0, |count| f64::from(*count));
     let full = all * tau((all - with(SPARE_BITS + 1)) / all);
     let sum = (1..=SPARE_BITS).rev().fold(full, |sum, value| (sum + with(value)) * 0.5) + all * sigma(with(0) / all);
     (0.5 / std::f64::consts::LN_2 * all * all / sum).round() as u64
@@ -45,7 +45,9 @@ fn sigma(mut share: f64) -> f64 {
     if share == 1.0 {
         return f64::INFINITY;
     }
-    let (mut sum, mut before, mut weight) = (share, f64::NAN, 1.0);
+    let mut sum = share;
+    let mut before = f64::NAN;
+    let mut weight = 1.0;
     while sum != before {
         share *= share;
         (before, sum, weight) = (sum, sum + share * weight, weight * 2.0);
@@ -58,7 +60,9 @@ fn tau(mut share: f64) -> f64 {
     if share == 0.0 || share == 1.0 {
         return 0.0;
     }
-    let (mut sum, mut before, mut weight) = (1.0 - share, f64::NAN, 0.5);
+    let mut sum = 1.0 - share;
+    let mut before = f64::NAN;
+    let mut weight = 0.5;
     while sum != before {
         share = share.sqrt();
         (before, sum, weight) = (sum, sum - (1.0 - share).powi(2) * weight, weight * 0.5);

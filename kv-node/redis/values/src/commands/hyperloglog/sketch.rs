@@ -99,7 +99,8 @@ impl Sketch {
             }
             return Ok(());
         }
-        let (mut at, mut rest) = (0, registers);
+        let mut at = 0;
+        let mut rest = registers;
         while let Some(run) = Run::at(&self.body, at) {
             rest.split_off_mut(..run.length).ok_or(CORRUPT)?.iter_mut().for_each(|one| *one = run.value.max(*one));
             at += run.bytes;
@@ -125,7 +126,8 @@ impl Sketch {
             self.make_dense()?;
         }
         let [low, middle, high] = self.body.as_chunks_mut().0.get_mut(register / 4).ok_or(CORRUPT)?;
-        let (bits, shift) = (u32::from_le_bytes([*low, *middle, *high, 0]), register % 4 * 6);
+        let bits = u32::from_le_bytes([*low, *middle, *high, 0]);
+        let shift = register % 4 * 6;
         let more = u32::from(value).saturating_sub(bits >> shift & 63);
         [*low, *middle, *high, _] = (bits + (more << shift)).to_le_bytes();
         Ok(more > 0)
@@ -136,7 +138,9 @@ impl Sketch {
         if value > SPARSE_VALUE_MAX {
             return Ok(None);
         }
-        let (mut previous, mut at, mut before) = (0, 0, register);
+        let mut previous = 0;
+        let mut at = 0;
+        let mut before = register;
         let run = loop {
             let run = Run::at(&self.body, at).ok_or(CORRUPT)?;
             let Some(beyond) = before.checked_sub(run.length) else { break run };

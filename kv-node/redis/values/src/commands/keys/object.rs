@@ -56,7 +56,8 @@ pub(super) fn frequency(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// MEMORY USAGE: the uncompressed size on one replica.
 pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut samples) = (args.take()?, 5);
+    let key = args.take()?;
+    let mut samples = 5;
     while args.keyword("SAMPLES") {
         samples = u64::try_from(args.integer()?).map_err(|_| SYNTAX)?;
     }
@@ -74,7 +75,8 @@ pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Estimates a tree's size from evenly spaced entries.
 fn estimate(tree: &mut Tree, samples: u64) -> Result<u64> {
-    let (length, samples) = (tree.len(), samples.min(tree.len()));
+    let length = tree.len();
+    let samples = samples.min(tree.len());
     let mut bytes = 0;
     for sample in 0..samples {
         let (key, value) = tree.at(sample * length / samples)?.ok_or_else(damaged)?;

@@ -53,7 +53,9 @@ pub(crate) struct Options<'a> {
 
 impl<'a> Options<'a> {
     pub(crate) fn parse(mut args: Args<'a>, takes_kind: bool) -> Result<Self> {
-        let (mut pattern, mut count, mut kind) = (&b"*"[..], 10, None);
+        let mut pattern = &b"*"[..];
+        let mut count = 10;
+        let mut kind = None;
         while !args.is_empty() {
             if args.keyword("MATCH") {
                 pattern = args.take()?;
@@ -90,7 +92,8 @@ pub(crate) fn elements(
     kind: Kind,
     read: impl FnOnce(&mut Collection, u64, u64) -> Result<(u64, Vec<Entry>)>,
 ) -> Result<(u64, Vec<Entry>)> {
-    let (key, cursor) = (args.take()?, cursor(args.take()?)?);
+    let key = args.take()?;
+    let cursor = cursor(args.take()?)?;
     let Some(collection) = db.collection(key, kind)? else { return Ok((0, Vec::new())) };
     let options = Options::parse(args, false)?;
     let (next, entries) = read(collection, cursor, options.count)?;

@@ -111,7 +111,8 @@ pub(super) fn pop_or_wait(db: &mut Db, mut args: Args<'_>, end: End) -> Result<R
 
 pub(super) fn pop_many(db: &mut Db, mut args: Args<'_>, timeout: Option<&Bytes>) -> Result<Reply> {
     let keys = args.at_least(1, "ERR numkeys should be greater than 0")?;
-    let (keys, end) = (args.take_many(usize::try_from(keys).unwrap_or(usize::MAX))?, End::parse(&mut args)?);
+    let keys = args.take_many(usize::try_from(keys).unwrap_or(usize::MAX))?;
+    let end = End::parse(&mut args)?;
     let count = if args.keyword("COUNT") { args.at_least(1, "ERR count should be greater than 0")? } else { 1 };
     args.end()?;
     let timeout = timeout.map(|seconds| timeout_ms(seconds)).transpose()?;
@@ -129,7 +130,8 @@ pub(super) fn pop_many_or_wait(db: &mut Db, mut args: Args<'_>) -> Result<Reply>
 /// Implements LMOVE and its variants. Parses the ends unless `ends` is given. A further argument is the blocking
 /// timeout.
 pub(super) fn transfer(db: &mut Db, mut args: Args<'_>, ends: Option<(End, End)>) -> Result<Reply> {
-    let (source, destination) = (args.take()?, args.take()?);
+    let source = args.take()?;
+    let destination = args.take()?;
     let (from, to) = if let Some(ends) = ends { ends } else { (End::parse(&mut args)?, End::parse(&mut args)?) };
     let timeout = args.rest().first().map(|seconds| timeout_ms(seconds)).transpose()?;
     if db.collection(source, Kind::List)?.is_none() {

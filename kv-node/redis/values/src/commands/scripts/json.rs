@@ -116,7 +116,8 @@ impl Writer<'_> {
 
 /// Returns a table's number of keys, and its largest key if all are positive integers (otherwise 0).
 pub(super) fn shape(call: &Call<'_>, table: &Table) -> Result<(i64, i64)> {
-    let (mut count, mut greatest) = (0, Some(0));
+    let mut count = 0;
+    let mut greatest = Some(0);
     table.for_each(|key: Value, _: Value| {
         count += 1;
         greatest = greatest.zip(key.as_integer().filter(|at| *at > 0)).map(|(one, other): (i64, i64)| one.max(other));
@@ -237,7 +238,8 @@ impl Reader<'_> {
     }
 
     fn string(&mut self) -> std::result::Result<Vec<u8>, &'static str> {
-        let (mut text, opening) = (Vec::new(), self.at);
+        let mut text = Vec::new();
+        let opening = self.at;
         self.at += 1;
         loop {
             let plain = self.rest().split(|byte| matches!(byte, b'"' | b'\\' | 0)).next().unwrap_or_default();

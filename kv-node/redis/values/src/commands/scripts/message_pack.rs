@@ -61,14 +61,16 @@ fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -
 /// Returns all values if `limit` and `offset` are both 0. Otherwise returns the next offset (-1 at the end), followed
 /// by up to `limit` values from `offset`.
 fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
-    let (text, is_all) = (call.string(1)?.as_bytes(), (limit, offset) == (0, 0));
+    let text = call.string(1)?.as_bytes();
+    let is_all = (limit, offset) == (0, 0);
     let (Ok(most), Ok(start)) = (usize::try_from(limit), usize::try_from(offset)) else {
         return fail(format!("Invalid request to unpack with offset of {offset} and limit of {limit}."));
     };
     let Some(rest) = text.get(start..) else {
         return fail(format!("Start offset {offset} greater than input length {}.", text.len()));
     };
-    let (mut reader, mut values) = (Reader { call, rest }, MultiValue::new());
+    let mut reader = Reader { call, rest };
+    let mut values = MultiValue::new();
     while !reader.rest.is_empty() && (is_all || values.len() < most) {
         if values.len() == RESULTS_MAX {
             return fail("too many return values at once; use unpack_one or unpack_limit instead.");

@@ -33,8 +33,8 @@ pub(super) fn add_bits(bit: &Library<'_>) -> Result<()> {
     bit.add("bnot", |call| Ok(!bits(call, 1)?))?;
     bit.add("bswap", |call| Ok(bits(call, 1)?.swap_bytes()))?;
     bit.add("tohex", |call| {
-        let (mut all, digits) =
-            (format!("{:08x}", bits(call, 1)?), if call.values.len() > 1 { bits(call, 2)? } else { 8 });
+        let mut all = format!("{:08x}", bits(call, 1)?);
+        let digits = if call.values.len() > 1 { bits(call, 2)? } else { 8 };
         let text = all.split_off(8 - digits.unsigned_abs().min(8) as usize);
         Ok(if digits < 0 { text.to_uppercase() } else { text })
     })

@@ -56,7 +56,8 @@ pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) 
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
     sandbox.run.begin(began);
     let result = work(&sandbox);
-    let (lua, is_aborted) = (&sandbox.lua, sandbox.run.is_aborted.get());
+    let lua = &sandbox.lua;
+    let is_aborted = sandbox.run.is_aborted.get();
     if !is_aborted
         && (lua.used_memory() < KEPT_BYTES_MAX || (lua.gc_collect().is_ok() && lua.used_memory() < KEPT_BYTES_MAX / 2))
     {
@@ -121,7 +122,9 @@ impl Sandbox {
         function: Function,
         words: [&[Bytes]; 2],
     ) -> Result<Reply> {
-        let (lua, run, db) = (&self.lua, &*self.run, RefCell::new(db));
+        let lua = &self.lua;
+        let run = &*self.run;
+        let db = RefCell::new(db);
         let ran = lua.scope(|scope| {
             let db = &db;
             let caller = |raises: bool| {
@@ -165,7 +168,7 @@ impl Sandbox {
         } else {
             explain(error).0
         };
-        CommandError::Abort(format!("ERR the script was aborted and changed nothing: {why}"))
+        CommandError::Abort(format!("ERR the script was aborted and has changed nothing: {why}"))
     }
 
     fn failure(&self, script: &Script<'_>, problem: &Value, line: Option<usize>) -> Reply {

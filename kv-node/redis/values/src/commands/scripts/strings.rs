@@ -12,7 +12,8 @@ pub(super) fn add(string: &Library<'_>) -> Result<()> {
     string.add("find", find)?;
     string.add("gsub", replace)?;
     string.add("match", |call| {
-        let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
+        let text = call.string(1)?.as_bytes();
+        let pattern = call.string(2)?.as_bytes();
         let mut matcher = Matcher::new(call.run, &text, &pattern);
         matcher.find(start(call, text.len())?)?.map_or_else(|| Ok(nil()), |found| captures(call, &matcher, Some(found)))
     })
@@ -20,14 +21,16 @@ pub(super) fn add(string: &Library<'_>) -> Result<()> {
 
 /// Like `find`, but returns the whole match if there are no captures, and nil if the start is past the end.
 pub(super) fn step(call: &Call<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
+    let text = call.string(1)?.as_bytes();
+    let pattern = call.string(2)?.as_bytes();
     let mut matcher = Matcher::new(call.run, &text, &pattern);
     let Some(found) = matcher.find((call.number(3)? as usize).saturating_sub(1))? else { return Ok(nil()) };
     Ok(with_positions(&found, captures(call, &matcher, Some(found.clone()))?))
 }
 
 fn find(call: &Call<'_>) -> Result<MultiValue> {
-    let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
+    let text = call.string(1)?.as_bytes();
+    let pattern = call.string(2)?.as_bytes();
     let from = start(call, text.len())?;
     let is_plain = !matches!(call.value(4), Value::Nil | Value::Boolean(false));
     if is_plain || !pattern.iter().take_while(|byte| **byte != 0).any(|byte| b"^$*+?.([%-".contains(byte)) {
@@ -46,11 +49,15 @@ fn find(call: &Call<'_>) -> Result<MultiValue> {
 
 /// Implements `gsub` with a replacement string.
 fn replace(call: &Call<'_>) -> Result<(LuaString, i64)> {
-    let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
+    let text = call.string(1)?.as_bytes();
+    let pattern = call.string(2)?.as_bytes();
     let with = call.string(3).or_else(|_| call.bad(3, "string/function/table expected"))?.as_bytes();
     let mut matcher = Matcher::new(call.run, &text, &pattern);
     let most = call.integer_or(4, i64::MAX)?.min(if matcher.is_anchored { 1 } else { i64::MAX });
-    let (mut out, mut count, mut copied, mut from) = (Vec::new(), 0, 0, 0);
+    let mut out = Vec::new();
+    let mut count = 0;
+    let mut copied = 0;
+    let mut from = 0;
     while count < most
         && let Some(found) = matcher.find(from)?
     {

@@ -99,7 +99,9 @@ impl<'a> Format<'a> {
 
 fn pack(call: &Call<'_>) -> Result<LuaString> {
     let text = call.string(1)?.as_bytes();
-    let (mut format, mut out, mut at) = (Format::new(call, &text), Vec::new(), 1);
+    let mut format = Format::new(call, &text);
+    let mut out = Vec::new();
+    let mut at = 1;
     while let Some((sort, start, bytes)) = format.next(out.len())? {
         call.run.spend_value(start)?;
         out.resize(start, 0);
@@ -129,8 +131,10 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
 }
 
 fn unpack(call: &Call<'_>) -> Result<MultiValue> {
-    let (text, data) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
-    let (mut format, mut values) = (Format::new(call, &text), MultiValue::new());
+    let text = call.string(1)?.as_bytes();
+    let data = call.string(2)?.as_bytes();
+    let mut format = Format::new(call, &text);
+    let mut values = MultiValue::new();
     let Ok(position @ 1..) = usize::try_from(call.integer_or(3, 1)?) else {
         return call.bad(3, "offset must be 1 or greater");
     };
@@ -172,7 +176,8 @@ fn number(sort: FieldType, bytes: &[u8]) -> Value {
 
 fn size(call: &Call<'_>) -> Result<usize> {
     let text = call.string(1)?.as_bytes();
-    let (mut format, mut offset) = (Format::new(call, &text), 0);
+    let mut format = Format::new(call, &text);
+    let mut offset = 0;
     while let Some((sort, start, bytes)) = format.next(offset)? {
         offset = match (sort, bytes) {
             (FieldType::Ended, _) => return call.bad(1, "option 's' has no fixed size"),

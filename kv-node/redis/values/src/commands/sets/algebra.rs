@@ -36,7 +36,8 @@ fn distinct<'k>(db: &mut Db, keys: &'k [Bytes]) -> Result<Vec<(u64, &'k Bytes)>>
 }
 
 pub(super) fn union(db: &mut Db, keys: &[Bytes]) -> Result<Vec<Bytes>> {
-    let (mut seen, mut found) = (Seen::default(), Vec::new());
+    let mut seen = Seen::default();
+    let mut found = Vec::new();
     for (_, key) in distinct(db, keys)? {
         found.extend(members(db, key)?.into_iter().filter(|member| seen.insert(member.clone())));
     }
@@ -49,7 +50,9 @@ pub(super) fn intersection(db: &mut Db, keys: &[Bytes]) -> Result<Vec<Bytes>> {
 
 /// Returns up to `most` members of the intersection.
 pub(super) fn shared(db: &mut Db, keys: &[Bytes], most: usize) -> Result<Vec<Bytes>> {
-    let (mut sets, mut cursor, mut found) = (distinct(db, keys)?, 0, Vec::new());
+    let mut sets = distinct(db, keys)?;
+    let mut cursor = 0;
+    let mut found = Vec::new();
     sets.sort_by_key(|(length, _)| *length);
     let Some(((_, smallest), others)) = sets.split_first() else { return Ok(found) };
     while let Some(set) = db.collection(smallest, Kind::Set)? {
@@ -79,7 +82,8 @@ fn is_in_all(db: &mut Db, sets: &[(u64, &Bytes)], member: &Bytes) -> Result<bool
 
 pub(super) fn difference(db: &mut Db, keys: &[Bytes]) -> Result<Vec<Bytes>> {
     let Some((first, others)) = keys.split_first() else { return Ok(Vec::new()) };
-    let (others, mut found) = (distinct(db, others)?, members(db, first)?);
+    let others = distinct(db, others)?;
+    let mut found = members(db, first)?;
     let mut unwanted = Seen::default();
     // Iterate over the smaller of the two sets.
     for (length, key) in others {

@@ -71,7 +71,9 @@ pub(super) fn zadd(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 /// Sets the scores that the flags permit, and returns the reply of ZADD.
 pub(crate) fn add(db: &mut Db, key: &Bytes, flags: Flags, members: &[Member]) -> Result<Reply> {
     let mut set = SortedSet::or_new(db, key)?;
-    let (length, mut changed, mut last) = (set.len(), 0, None);
+    let length = set.len();
+    let mut changed = 0;
+    let mut last = None;
     for (member, given) in members {
         let before = set.score(member)?;
         last = flags.decide(before, *given)?;

@@ -140,7 +140,8 @@ impl<'a> Query<'a> {
 
     fn intersection(&self, db: &mut Db) -> Result<Vec<Member>> {
         let (smallest, others) = self.inputs.split_first().ok_or(SYNTAX)?;
-        let (mut found, mut cursor) = (Vec::new(), Some(0));
+        let mut found = Vec::new();
+        let mut cursor = Some(0);
         while let Some(from) = cursor {
             let (next, members) = smallest.scan(db, from, STEP)?;
             cursor = (next != 0).then_some(next);

@@ -20,7 +20,8 @@ pub(super) enum End {
 fn take<'k>(db: &mut Db, keys: &'k [Bytes], end: End, count: u64) -> Result<Option<(&'k Bytes, Vec<Member>)>> {
     for key in keys {
         let Some(mut set) = SortedSet::of(db, key)? else { continue };
-        let (length, count) = (set.len(), count.min(set.len()));
+        let length = set.len();
+        let count = count.min(set.len());
         let (members, event) = match end {
             End::Min => (set.take(0..count)?, "zpopmin"),
             End::Max => (set.take(length - count..length)?.into_iter().rev().collect(), "zpopmax"),

@@ -105,8 +105,12 @@ struct Query<'a> {
 impl<'a> Query<'a> {
     /// Parses the arguments. For the older commands, `form` fixes the type of bounds and whether the order is reversed.
     fn parse(mut args: Args<'a>, form: Option<(By, bool)>, stores: bool) -> Result<Self> {
-        let (key, first, second) = (args.take()?, args.take()?, args.take()?);
-        let ((mut by, mut is_reversed), mut with_scores, mut limit) = (form.unzip(), false, (0, -1));
+        let key = args.take()?;
+        let first = args.take()?;
+        let second = args.take()?;
+        let (mut by, mut is_reversed) = form.unzip();
+        let mut with_scores = false;
+        let mut limit = (0, -1);
         while !args.is_empty() {
             if !stores && args.keyword("WITHSCORES") {
                 with_scores = true;
@@ -122,7 +126,8 @@ impl<'a> Query<'a> {
                 return Err(SYNTAX);
             }
         }
-        let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(false));
+        let by = by.unwrap_or(By::Rank);
+        let is_reversed = is_reversed.unwrap_or(false);
         if by == By::Rank && limit.1 != -1 {
             return Err(error("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"));
         }
@@ -162,14 +167,16 @@ pub(super) fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn count(db: &mut Db, mut args: Args<'_>, by: By) -> Result<Reply> {
-    let (key, bounds) = (args.take()?, Bounds::parse(by, args.take()?, args.take()?)?);
+    let key = args.take()?;
+    let bounds = Bounds::parse(by, args.take()?, args.take()?)?;
     let Some(mut set) = SortedSet::of(db, key)? else { return Ok(Reply::Integer(0)) };
     let ranks = bounds.ranks(&mut set, false)?;
     Ok((ranks.end - ranks.start).into())
 }
 
 pub(super) fn remove(db: &mut Db, mut args: Args<'_>, by: By) -> Result<Reply> {
-    let (key, bounds) = (args.take()?, Bounds::parse(by, args.take()?, args.take()?)?);
+    let key = args.take()?;
+    let bounds = Bounds::parse(by, args.take()?, args.take()?)?;
     let Some(mut set) = SortedSet::of(db, key)? else { return Ok(Reply::Integer(0)) };
     let ranks = bounds.ranks(&mut set, false)?;
     let removed = set.take(ranks)?.len();

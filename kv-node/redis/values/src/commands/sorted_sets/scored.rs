@@ -91,7 +91,8 @@ impl<'c> SortedSet<'c> {
     /// lexicographic order.
     pub(super) fn below_member(&mut self, member: &[u8], or_equal: bool) -> Result<u64> {
         let bound = [member, if or_equal { b"\0" } else { b"" }].concat();
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         let score = self.at(0)?.1;
         if score == self.at(high.saturating_sub(1))?.1 {
             return self.rank(score, &bound);

@@ -109,7 +109,10 @@ impl RequestedId {
 }
 
 pub(super) fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut trimming, mut makes, now) = (args.take()?, Trimming::default(), true, db.now());
+    let key = args.take()?;
+    let mut trimming = Trimming::default();
+    let mut makes = true;
+    let now = db.now();
     loop {
         if args.keyword("NOMKSTREAM") {
             makes = false;
@@ -137,7 +140,8 @@ pub(super) fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut trimming) = (args.take()?, Trimming::default());
+    let key = args.take()?;
+    let mut trimming = Trimming::default();
     while trimming.take(&mut args)? {}
     args.end()?;
     trimming.check(true)?;
@@ -158,9 +162,14 @@ pub(super) fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, one, other, is_reversed) = (args.take()?, args.take()?, args.take()?, args.name() == "xrevrange");
+    let key = args.take()?;
+    let one = args.take()?;
+    let other = args.take()?;
+    let is_reversed = args.name() == "xrevrange";
     let (start, end) = if is_reversed { (other, one) } else { (one, other) };
-    let (start, end, mut count) = (Id::start(start)?, Id::end(end)?, u64::MAX);
+    let start = Id::start(start)?;
+    let end = Id::end(end)?;
+    let mut count = u64::MAX;
     while args.keyword("COUNT") {
         count = args.integer()?.try_into().unwrap_or(0);
     }
@@ -182,7 +191,8 @@ pub(super) fn range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn delete(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut count) = (args.take()?, 0);
+    let key = args.take()?;
+    let mut count = 0;
     let Some(mut stream) = Stream::open(db, key)? else { return Ok(Reply::Integer(0)) };
     for id in args.rest().iter().map(|id| Id::parse(id)).collect::<Result<Vec<_>>>()? {
         if stream.trees.main.remove(&id.key())?.is_some() {
@@ -196,7 +206,10 @@ pub(super) fn delete(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 pub(super) fn set_id(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let smaller = |what, than| Err(format!("ERR The {what} specified in XSETID is smaller than {than}").into());
-    let (key, last, mut added, mut deleted) = (args.take()?, Id::parse(args.take()?)?, None, Id::MIN);
+    let key = args.take()?;
+    let last = Id::parse(args.take()?)?;
+    let mut added = None;
+    let mut deleted = Id::MIN;
     while !args.is_empty() {
         if args.keyword("ENTRIESADDED") {
             added = Some(unsigned(&mut args, "ERR entries_added must be positive")?);

@@ -228,7 +228,8 @@ impl Stream<'_> {
 
     /// Stores a pending entry, and removes it from its previous consumer.
     pub(super) fn put_pending(&mut self, group: &Group, pending: &PendingEntry) -> Result<()> {
-        let (index, id) = (&mut self.trees.index, pending.id.key());
+        let index = &mut self.trees.index;
+        let id = pending.id.key();
         let value =
             [&pending.delivered.to_be_bytes()[..], &pending.deliveries.to_be_bytes(), &pending.consumer].concat();
         if let Some(before) = index.put(group.pending_key(None, &id), value.into())? {

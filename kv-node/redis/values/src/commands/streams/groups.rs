@@ -24,7 +24,8 @@ pub(super) fn misused(args: &Args<'_>) -> CommandError {
 
 /// Parses the options MKSTREAM and ENTRIESREAD.
 fn options(mut args: Args<'_>) -> Result<(bool, Option<i64>)> {
-    let (mut makes, mut read) = (false, -1);
+    let mut makes = false;
+    let mut read = -1;
     while !args.is_empty() {
         if args.name() == "xgroup|create" && args.keyword("MKSTREAM") {
             makes = true;
@@ -47,7 +48,9 @@ fn open<'a>(db: &'a mut Db, key: &Bytes, name: &Bytes) -> Result<(Stream<'a>, Gr
 }
 
 pub(super) fn create(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, name, id) = (args.take()?, args.take()?, args.take()?);
+    let key = args.take()?;
+    let name = args.take()?;
+    let id = args.take()?;
     let (makes, read) = options(args)?;
     let mut stream = if makes { Stream::open_or_new(db, key)? } else { Stream::open(db, key)?.ok_or(NO_STREAM)? };
     if args.rest().len() > 3 {
@@ -64,7 +67,9 @@ pub(super) fn create(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn set_id(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, name, id) = (args.take()?, args.take()?, args.take()?);
+    let key = args.take()?;
+    let name = args.take()?;
+    let id = args.take()?;
     let (_, read) = options(args)?;
     let (mut stream, group) = open(db, key, name)?;
     if args.rest().len() > 2 {
@@ -83,7 +88,8 @@ pub(super) fn destroy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn create_consumer(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, now) = (args.take()?, now(db));
+    let key = args.take()?;
+    let now = now(db);
     let (mut stream, group) = open(db, key, args.take()?)?;
     let is_new = stream.touch_consumer(&group, args.take()?, now, false)?;
     Ok(counted(db, is_new.into(), "xgroup-createconsumer", key))

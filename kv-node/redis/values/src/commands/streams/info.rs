@@ -41,7 +41,8 @@ pub(super) fn stream(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     ];
     if let Some(count) = full(args)? {
         let groups = stream.groups()?.into_iter().map(|group| full_group(&mut stream, &group, count));
-        let (groups, entries) = (groups.collect::<Result<_>>()?, stream.at(0..count.min(length))?);
+        let groups = groups.collect::<Result<_>>()?;
+        let entries = stream.at(0..count.min(length))?;
         fields.extend([("entries", Reply::Array(entry_replies(db, entries)?)), ("groups", Reply::Array(groups))]);
     } else {
         fields.push(("groups", stream.count_groups()?.into()));
@@ -100,7 +101,9 @@ pub(super) fn groups(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn consumers(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, name, now) = (args.take()?, args.take()?, now(db));
+    let key = args.take()?;
+    let name = args.take()?;
+    let now = now(db);
     let mut stream = Stream::open(db, key)?.ok_or(NO_KEY)?;
     let group = stream.group(name)?.ok_or_else(|| no_group(key, name))?;
     let since = |then| now.saturating_sub(then).max(0);

@@ -31,17 +31,23 @@ pub(super) fn acknowledge(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn list(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, name, now) = (args.take()?, args.take()?, now(db));
+    let key = args.take()?;
+    let name = args.take()?;
+    let now = now(db);
     match args.rest().len() {
         0 => return open(db, key, name, "").and_then(|(mut stream, group)| summary(&mut stream, &group)),
         3..=6 => {}
         _ => return Err(SYNTAX),
     }
     let least_idle = if args.keyword("IDLE") { args.integer()? } else { 0 };
-    let (start, end, count) = (args.take()?, args.take()?, usize::try_from(args.integer()?).unwrap_or(0));
-    let (start, end) = (Id::start(start)?, Id::end(end)?);
+    let start = args.take()?;
+    let end = args.take()?;
+    let count = usize::try_from(args.integer()?).unwrap_or(0);
+    let start = Id::start(start)?;
+    let end = Id::end(end)?;
     let (mut stream, group) = open(db, key, name, "")?;
-    let (mut left, mut found) = (stream.pending_between(&group, args.rest().first(), start, end)?, Vec::new());
+    let mut left = stream.pending_between(&group, args.rest().first(), start, end)?;
+    let mut found = Vec::new();
     while !left.is_empty() && found.len() < count {
         let step: Range<u64> = first(left.clone(), STEP.min((count - found.len()) as u64));
         left.start = step.end;
@@ -59,7 +65,9 @@ fn summary(stream: &mut Stream<'_>, group: &Group) -> Result<Reply> {
         return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Null, Reply::Null, Reply::NullArray]));
     }
     let mut id_at = |at| stream.pending_at(group, at..at + 1).map(|found| Reply::from(found.first().map(|one| one.id)));
-    let (least, greatest, mut consumers) = (id_at(all.start)?, id_at(all.end - 1)?, Vec::new());
+    let least = id_at(all.start)?;
+    let greatest = id_at(all.end - 1)?;
+    let mut consumers = Vec::new();
     for consumer in stream.consumers(group)? {
         if let count @ 1.. = stream.count_pending(group, Some(&consumer.name))? {
             consumers.push(Reply::array([consumer.name, count.to_string().into()]));
@@ -83,14 +91,16 @@ struct Claim<'a> {
 
 impl<'a> Claim<'a> {
     fn new(args: &mut Args<'a>, now: i64) -> Result<Self> {
-        let (consumer, least_idle) = (args.take()?, number(args, "min-idle-time")?);
+        let consumer = args.take()?;
+        let least_idle = number(args, "min-idle-time")?;
         let (claimed, gone) = Default::default();
         Ok(Self { consumer, now, least_idle, delivered: now, deliveries: None, is_just_id: false, claimed, gone })
     }
 
     /// Parses the options of XCLAIM, and returns FORCE and LASTID.
     fn options(&mut self, mut args: Args<'_>) -> Result<(bool, Id)> {
-        let (mut is_forced, mut last) = (false, Id::MIN);
+        let mut is_forced = false;
+        let mut last = Id::MIN;
         while let Ok(option) = args.take() {
             match (option.to_ascii_uppercase().as_slice(), args.is_empty()) {
                 (b"FORCE", _) => is_forced = true,
@@ -145,7 +155,8 @@ fn number(args: &mut Args<'_>, what: &str) -> Result<i64> {
 }
 
 pub(super) fn claim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, now) = (args.take()?, now(db));
+    let key = args.take()?;
+    let now = now(db);
     let (mut stream, mut group) = open(db, key, args.take()?, "")?;
     let mut claim = Claim::new(&mut args, now)?;
     let ids: Vec<_> = args.rest().iter().map_while(|id| Id::parse(id).ok()).collect();
@@ -164,8 +175,11 @@ pub(super) fn claim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 pub(super) fn claim_idle(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     const NO_COUNT: &str = "ERR COUNT must be > 0";
-    let (key, name) = (args.take()?, args.take()?);
-    let (mut claim, start, mut count) = (Claim::new(&mut args, now(db))?, Id::start(args.take()?)?, 100);
+    let key = args.take()?;
+    let name = args.take()?;
+    let mut claim = Claim::new(&mut args, now(db))?;
+    let start = Id::start(args.take()?)?;
+    let mut count = 100;
     while !args.is_empty() {
         if args.keyword("COUNT") {
             count = Some(args.at_least(1, NO_COUNT)?).filter(|count| *count < 1 << 59).ok_or(error(NO_COUNT))?;
@@ -176,7 +190,8 @@ pub(super) fn claim_idle(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         }
     }
     let (mut stream, group) = open(db, key, name, "")?;
-    let (mut next, mut scan_budget) = (stream.pending_from(&group, None, start, 1)?.pop(), count * SCAN_FACTOR);
+    let mut next = stream.pending_from(&group, None, start, 1)?.pop();
+    let mut scan_budget = count * SCAN_FACTOR;
     while let Some(pending) =
         next.take_if(|_| scan_budget > 0 && claim.claimed.len() + claim.gone.len() < count as usize)
     {

@@ -46,7 +46,8 @@ pub(super) fn keys(words: &[Bytes]) -> Vec<&Bytes> {
 
 impl<'a> Request<'a> {
     fn parse(mut args: Args<'a>, now: i64) -> Result<Self> {
-        let (mut request, name) = (Self { count: u64::MAX, ..Self::default() }, args.name());
+        let mut request = Self { count: u64::MAX, ..Self::default() };
+        let name = args.name();
         let in_group = |option| match name {
             "xread" => {
                 Err(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
@@ -134,7 +135,8 @@ impl<'a> Request<'a> {
     fn deliver_again(&self, stream: &mut Stream<'_>, group: &Group, start: Id, now: i64) -> Result<Vec<Entry>> {
         let own = stream.pending_from(group, self.reader.map(|(_, consumer)| consumer), start, self.count)?;
         let again = |pending: PendingEntry| {
-            let (entry, deliveries) = (stream.get(pending.id)?, pending.deliveries.saturating_add(1));
+            let entry = stream.get(pending.id)?;
+            let deliveries = pending.deliveries.saturating_add(1);
             if entry.1.is_some() {
                 stream.put_pending(group, &PendingEntry { delivered: now, deliveries, ..pending })?;
             }
@@ -153,7 +155,8 @@ fn timeout(text: &[u8], now: i64) -> Result<u64> {
 pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let request = Request::parse(args, now(db))?;
     let ids = request.keys.iter().zip(request.ids).map(|(key, id)| request.resolve(db, key, id));
-    let (ids, mut found) = (ids.collect::<Result<Vec<_>>>()?, Vec::new());
+    let ids = ids.collect::<Result<Vec<_>>>()?;
+    let mut found = Vec::new();
     for (key, after) in request.keys.iter().zip(&ids) {
         if let Some(entries) = request.serve(db, key, *after)? {
             db.hold(entries.len() * size_of::<Reply>())?;

@@ -125,7 +125,8 @@ pub(super) fn take_number(bytes: &mut Bytes) -> Result<i64> {
 pub(super) fn entry_replies(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
     let show = |(id, packed): Entry| {
         let Some(mut packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };
-        let (mut fields, bytes) = (Vec::new(), packed.len());
+        let mut fields = Vec::new();
+        let bytes = packed.len();
         while !packed.is_empty() {
             let length = decode_varint(&mut packed).ok().filter(|length| *length <= packed.len() as u64);
             fields.push(Reply::Bulk(packed.split_to(length.ok_or_else(damaged)? as usize)));

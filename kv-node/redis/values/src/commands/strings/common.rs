@@ -31,7 +31,8 @@ struct Options {
 
 /// LCS.
 pub(super) fn subsequence(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (left, right) = (string(db, args.take()?)?, string(db, args.take()?)?);
+    let left = string(db, args.take()?)?;
+    let right = string(db, args.take()?)?;
     let options = options(args)?;
     if (left.len() + 1).saturating_mul(right.len() + 1) > CELLS_MAX {
         return Err(error("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
@@ -86,7 +87,8 @@ fn table(left: &[u8], right: &[u8], words: usize) -> Vec<u64> {
             *word |= 1 << (at % 64);
         }
     }
-    let (mut row, mut table) = (vec![u64::MAX; words], Vec::with_capacity(left.len() * words));
+    let mut row = vec![u64::MAX; words];
+    let mut table = Vec::with_capacity(left.len() * words);
     for byte in left {
         let mut carry = 0;
         for (word, equal) in row.iter_mut().zip(positions.iter().skip(usize::from(*byte) * words)) {
@@ -102,7 +104,8 @@ fn table(left: &[u8], right: &[u8], words: usize) -> Vec<u64> {
 fn runs(left: &[u8], right: &[u8]) -> Vec<Run> {
     let words = right.len().div_ceil(64);
     let table = table(left, right, words);
-    let (mut runs, mut rest) = (Vec::<Run>::new(), (left.len(), right.len()));
+    let mut runs = Vec::<Run>::new();
+    let mut rest = (left.len(), right.len());
     while let (Some(row), Some(column)) = (rest.0.checked_sub(1), rest.1.checked_sub(1)) {
         if left.get(row) == right.get(column) {
             let following = runs.pop_if(|run| (run.left, run.right) == rest).map_or(0, |run| run.length);

@@ -23,14 +23,16 @@ pub(crate) fn sum(left: &[u8], right: &[u8]) -> Result<Bytes> {
 }
 
 fn exact_sum(left: &[u8], right: &[u8]) -> Option<String> {
-    let (left, right) = (digits(left)?, digits(right)?);
+    let left = digits(left)?;
+    let right = digits(right)?;
     let decimals = u32::try_from(left.1.max(right.1).max(0)).ok()?;
     let scaled = |(digits, own): (i128, i64)| {
         digits.checked_mul(10_i128.checked_pow(u32::try_from(i64::from(decimals) - own).ok()?)?)
     };
     let sum = scaled(left)?.checked_add(scaled(right)?)?;
     let kept = decimals.min(DECIMALS_MAX);
-    let (dropped, one) = (10_u128.checked_pow(decimals - kept)?, 10_u128.pow(kept));
+    let dropped = 10_u128.checked_pow(decimals - kept)?;
+    let one = 10_u128.pow(kept);
     let rounded = sum.unsigned_abs().checked_add(dropped / 2)? / dropped;
     let sign = if sum < 0 { "-" } else { "" };
     Some(format!("{sign}{}.{:0width$}", rounded / one, rounded % one, width = kept as usize))
@@ -46,7 +48,8 @@ fn digits(text: &[u8]) -> Option<(i128, i64)> {
 }
 
 fn rough_text(number: f64) -> String {
-    let (shortest, most) = (number.to_string(), DECIMALS_MAX as usize);
+    let shortest = number.to_string();
+    let most = DECIMALS_MAX as usize;
     let fits = shortest.split_once('.').is_none_or(|(_, fraction)| fraction.len() <= most);
     if fits { shortest } else { format!("{number:.most$}") }
 }
