@@ -1,4 +1,4 @@
-# The habits of the project; `just` lists them.
+# Common development tasks; `just` lists them.
 
 set shell := ["bash", "-euo", "pipefail", "-c"]
 
@@ -9,7 +9,7 @@ _list:
 check:
     scripts/test format scripts lint deny
 
-# Formats and applies what clippy can mend by itself.
+# Formats the code and applies clippy's automatic fixes.
 fix:
     cargo fmt --all
     eval "$(scripts/rocksdb)"; cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -18,7 +18,7 @@ fix:
 test *stages:
     scripts/test {{ stages }}
 
-# A storm of faults on a real cluster under load; the seed draws what happens.
+# Injects faults into a real cluster under load; the seed determines the faults.
 nemesis SEED MINUTES="1" *arguments="":
     scripts/nemesis --seed {{ SEED }} --minutes {{ MINUTES }} {{ arguments }}
 
@@ -30,7 +30,7 @@ proof *parts:
 fuzz TARGET *bounds:
     scripts/fuzz {{ TARGET }} {{ bounds }}
 
-# Puts known bugs into a copy of the code and watches a test notice each; `just mutants NAME` for one.
+# Mutation testing: checks that a test catches each known bug; `just mutants NAME` runs one.
 mutants *names:
     scripts/mutants {{ names }}
 
@@ -42,14 +42,14 @@ sim *arguments:
 cluster *arguments:
     scripts/cluster {{ arguments }}
 
-# What goes to production, with profile-guided optimisation.
+# Builds the production binaries, with profile-guided optimisation.
 dist:
     scripts/dist
 
-# The same as an archive and a Debian package.
+# Packs the production binaries as an archive and a Debian package.
 release:
     scripts/release
 
-# A fresh local cluster beside etcd and the limits of the machine: `just bench --quick`.
+# Benchmarks a new local cluster against etcd and the machine's limits: `just bench --quick`.
 bench *arguments:
     scripts/bench {{ arguments }}

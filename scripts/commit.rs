@@ -1,7 +1,7 @@
-//! Build script of kv-node and kvctl: tells the compiler which commit they are built from, as `KV_COMMIT`.
+//! Build script of kv-node and kvctl: passes the git commit to the compiler as `KV_COMMIT`.
 //!
-//! It is `+` and the first digits of the commit, which semantic versions allow behind the number; empty without git. Who builds
-//! from a copy without git names the commit by setting `KV_COMMIT` while building.
+//! The value is SemVer build metadata: `+` and the abbreviated hash. Without git it is empty, unless `KV_COMMIT` is set
+//! during the build.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,14 +11,14 @@ const DIGITS: &str = "--short=10";
 fn main() {
     println!("cargo:rerun-if-env-changed=KV_COMMIT");
     let named = std::env::var("KV_COMMIT").ok();
-    // Only the files named here have it run again, not every change of the source.
+    // Rerun only when the listed files change, not on every source change.
     println!("cargo:rerun-if-changed=Cargo.toml");
     let commit = named.or_else(|| {
-        // The source may lie, unpacked, within a repository of something else.
+        // The source may have been unpacked inside an unrelated repository.
         git(&["ls-files", "--error-unmatch", "Cargo.toml"])?;
         let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
         for file in ["HEAD", "packed-refs"].into_iter().chain(branch.as_deref()) {
-            // Cargo takes a file that is not there for one that has changed.
+            // Cargo treats a missing file as changed.
             if let Some(path) = git(&["rev-parse", "--git-path", file]).filter(|path| Path::new(path).exists()) {
                 println!("cargo:rerun-if-changed={path}");
             }
@@ -29,7 +29,7 @@ fn main() {
     println!("cargo:rustc-env=KV_COMMIT={suffix}");
 }
 
-/// What git says; None if it fails or is not there.
+/// Returns git's output, or `None` if git fails or is not installed.
 fn git(arguments: &[&str]) -> Option<String> {
     let said = Command::new("git").args(arguments).output().ok().filter(|said| said.status.success())?;
     String::from_utf8(said.stdout).ok().map(|text| text.trim().to_owned())

@@ -1,10 +1,10 @@
-# An image of programs that are built already, since a guided build runs a cluster and takes a quarter of an hour:
+# Packages prebuilt binaries, because the profile-guided build runs a cluster and takes 15 minutes:
 #
 #   scripts/dist
 #   docker build --tag kv --file deploy/docker/Dockerfile target/production
 FROM debian:12-slim
 
-# The authorities are for backups to S3. The newest list is the right one.
+# Backups to S3 need the CA certificates. They are not pinned, so that the image gets the latest list.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates curl \

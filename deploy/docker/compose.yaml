@@ -1,11 +1,11 @@
-# Three nodes on one machine, to develop against. The cluster is open, and so its one port is published on loopback alone: docs/deployment.md.
+# A three-node development cluster. It is insecure, so its port is published only on loopback. See docs/deployment.md.
 name: kv
 
 x-node: &node
   image: kv
   pull_policy: never
   restart: unless-stopped
-  # Above shutdown_timeout, so that leaderships are handed over.
+  # Longer than shutdown_timeout, so that leader transfers can finish.
   stop_grace_period: 30s
   ulimits:
     nofile: 65536

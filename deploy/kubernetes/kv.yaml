@@ -1,4 +1,4 @@
-# A closed cluster of three nodes. It needs the secret `kv` and your image: docs/deployment.md.
+# A secure three-node cluster. It needs the Secret `kv` and your image. See docs/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - { name: grpc, port: 7001 }
     - { name: http, port: 7101 }
 ---
-# Where clients begin; from there they go to the nodes that lead.
+# The clients' initial endpoint. Clients then connect directly to shard leaders.
 apiVersion: v1
 kind: Service
 metadata:
@@ -50,9 +50,9 @@ spec:
     metadata:
       labels: { app.kubernetes.io/name: kv }
     spec:
-      # Above shutdown_timeout, so that leaderships are handed over.
+      # Longer than shutdown_timeout, so that leader transfers can finish.
       terminationGracePeriodSeconds: 30
-      # They would be variables that begin with KV_, as settings do.
+      # Service links would add KV_* variables, the prefix of the node's settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -85,7 +85,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - name: DOMAIN
               value: kv-nodes.$(NAMESPACE).svc
-            # A variable, so that kvctl in the pod has it too.
+            # Set as a variable so that kvctl in the pod also uses it.
             - name: KV_CLUSTER_SECRET_FILE
               value: /etc/kv/secret
           args:
@@ -105,14 +105,14 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: { path: /readyz, port: http }
-            # Others may have the pod's old address for as long as the cluster's DNS keeps it.
+            # Peers may use the pod's old address until the DNS record's TTL expires.
             initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
-            # No limit on processors: a leader that is throttled misses its heartbeats.
+            # No CPU limit: a throttled leader misses its heartbeats.
             requests: { cpu: "1", memory: 1536Mi }
-            # The budget, a quarter more, and a scheduled backup.
+            # The memory budget, plus 25%, plus headroom for a scheduled backup.
             limits: { memory: 1536Mi }
           securityContext:
             allowPrivilegeEscalation: false

@@ -9,7 +9,7 @@ scrape_configs:
     static_configs:
       - targets: ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
         labels: { cluster: local }
-    # For a closed cluster; docs/monitoring.md makes both files.
+    # For a secure cluster. docs/monitoring.md shows how to create both files.
     #scheme: https
     #tls_config: { ca_file: kv-ca.pem }
     #authorization: { credentials_file: kv.key }

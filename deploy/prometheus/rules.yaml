@@ -1,4 +1,4 @@
-# Alerts for nodes that are scraped as job `kv`; docs/monitoring.md says what to do about each.
+# Alerts for nodes scraped as job `kv`. docs/monitoring.md has a runbook for each.
 groups:
   - name: kv
     rules:
@@ -7,34 +7,34 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is unreachable"
           runbook: docs/monitoring.md#kvnodedown
       - alert: KvNodeNotReady
         expr: up{job="kv"} == 1 unless on (cluster, instance) kv_ready == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} runs and is not ready"
+          summary: "{{ $labels.instance }} is running but not ready"
           runbook: docs/monitoring.md#kvnodenotready
       - alert: KvShardUnavailable
         expr: count by (cluster) (max by (cluster, shard) (kv_shard_leader - kv_shard_no_quorum) < 1)
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} shards have no leader that a majority answers"
+          summary: "{{ $value }} shards have no leader with a quorum"
           runbook: docs/monitoring.md#kvshardunavailable
       - alert: KvReplicaLagging
         expr: max by (cluster, node) (kv_shard_lag_entries) > 10000
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "replicas on node {{ $labels.node }} stay behind their leaders"
+          summary: "replicas on node {{ $labels.node }} are lagging behind their leaders"
           runbook: docs/monitoring.md#kvreplicalagging
       - alert: KvReplicaDiffers
         expr: increase(kv_replica_checks_differing_total[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} found replicas of a shard that differ"
+          summary: "{{ $labels.instance }} found inconsistent replicas of a shard"
           runbook: docs/monitoring.md#kvreplicadiffers
       - alert: KvDiskFilling
         expr: kv_disk_full_in_seconds <= 14 * 24 * 3600
@@ -54,35 +54,35 @@ groups:
         expr: kv_read_only == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} takes no writes"
+          summary: "{{ $labels.instance }} is read-only and rejects writes"
           runbook: docs/monitoring.md#kvdiskfull
       - alert: KvClockOff
         expr: kv_may_lead == 0 unless kv_read_only == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses to lead"
+          summary: "{{ $labels.instance }} refuses leadership: check its clock"
           runbook: docs/monitoring.md#kvclockoff
       - alert: KvDiskSlow
         expr: histogram_quantile(0.99, rate(kv_stage_seconds_bucket{stage="fsync"}[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "one sync in a hundred takes more than 100 ms on {{ $labels.instance }}"
+          summary: "p99 fsync latency exceeds 100 ms on {{ $labels.instance }}"
           runbook: docs/monitoring.md#kvdiskslow
       - alert: KvElectionsFrequent
         expr: max by (cluster) (changes(kv_shard_term[10m])) > 5
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "a shard elects leaders again and again"
+          summary: "a shard has frequent leader elections"
           runbook: docs/monitoring.md#kvelectionsfrequent
       - alert: KvRequestsFailing
         expr: sum by (cluster) (rate(kv_requests_failed_total{reason=~"DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|OUTCOME_UNKNOWN|OVERLOADED|READ_ONLY"}[5m])) > 0.01 * sum by (cluster) (rate(kv_request_seconds_count[5m]))
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "more than one request in a hundred fails"
+          summary: "more than 1% of requests are failing"
           runbook: docs/monitoring.md#kvrequestsfailing
       - alert: KvPanic
         expr: increase(kv_panics_total[1h]) > 0
@@ -109,5 +109,5 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the certificate that {{ $labels.instance }} shows clients ends within a week"
+          summary: "the client-facing TLS certificate of {{ $labels.instance }} expires within a week"
           runbook: docs/monitoring.md#kvcertificateexpires

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# What all scripts share: where things are, how they speak. Sourced, never run.
+# Paths, output helpers and build commands shared by all scripts. Sourced, never run.
 
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
-# What outlives a clone and its builds.
+# Shared by all clones and build directories.
 # shellcheck disable=SC2034
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/kv"
 
@@ -11,24 +11,24 @@ if ! command -v cargo >/dev/null && [[ -x "${CARGO_HOME:-$HOME/.cargo}/bin/cargo
     PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
 fi
 
-# Nor is Go where its own instructions put it, without a login.
+# Go's default installation directory is not in PATH either without a login shell.
 if ! command -v go >/dev/null && [[ -x /usr/local/go/bin/go ]]; then
     PATH="$PATH:/usr/local/go/bin"
 fi
 
 CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$ROOT/target}"
-# Cargo takes a relative one from the folder it is called in.
+# Cargo would resolve a relative path against its own working directory.
 [[ "$CARGO_TARGET_DIR" == /* ]] || CARGO_TARGET_DIR="$PWD/$CARGO_TARGET_DIR"
 export CARGO_TARGET_DIR
 
-# Builds say their commit, and so each commit would compile the node anew: only those for production do.
+# Embedding the commit recompiles the node after every commit, so only production builds do it.
 [[ "${0##*/}" == dist ]] || export KV_COMMIT="${KV_COMMIT-}"
 
 say() {
     printf '%s\n' "$*"
 }
 
-# To stderr, so that output stays what a program can read.
+# Prints to stderr, so that stdout stays machine-readable.
 note() {
     printf '%s\n' "$*" >&2
 }
@@ -38,18 +38,17 @@ die() {
     exit 1
 }
 
-# The comment at the head of the script.
+# Prints the script's header comment.
 usage() {
     sed -n '2,/^set -euo/{/^set/d;s/^# \{0,1\}//;p}' "$0"
 }
 
-# Whether somebody serves it on loopback.
+# Succeeds if a process listens on this loopback port.
 port_taken() {
     (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null
 }
 
-# Has builds from here on link the RocksDB that scripts/rocksdb keeps, instead of compiling it for each of them. Arguments are
-# those of that script.
+# Makes later builds link the RocksDB library that scripts/rocksdb caches. Arguments are passed to that script.
 # shellcheck disable=SC2120
 link_rocksdb() {
     local variables
@@ -87,7 +86,8 @@ build_release() {
 # The long tier's binaries: links to the optimised kv-node and kvctl, and to the test build's other programs.
 LONG_BINARIES="$CARGO_TARGET_DIR/long"
 
-# Makes the builds and tests from here on those of the long tier. Its loads are optimised, so that they can saturate the nodes.
+# Switches later builds and tests to the long tier. Its load generators are optimised, so that they can saturate the
+# nodes.
 use_long_tier() {
     export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
     TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1)

@@ -33,7 +33,7 @@ unpack() {
     ) >&2
 }
 
-# Runs a command that finds what was unpacked.
+# Runs a command with the unpacked packages on its program and library paths.
 with_unpacked() {
     local libraries
     libraries="$UNPACKED/usr/lib/$(uname -m)-linux-gnu${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"

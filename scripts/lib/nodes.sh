@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# One node of the local cluster: its folder, its process, its ports. Sourced by scripts/cluster.
+# Manages the directory, process and ports of each local node. Sourced by scripts/cluster.
 #
 # Invariant: only processes that this script started are signalled: a pid counts as node N only if its executable is
-# kv-node and its command line names node N's data folder.
+# kv-node and its command line names node N's data directory.
 
 KV_HOME="${KV_HOME:-${XDG_STATE_HOME:-$HOME/.local/state}/kv-cluster}"
 KV_BASE_PORT="${KV_BASE_PORT:-7000}"
 KV_BASE_HTTP_PORT="${KV_BASE_HTTP_PORT:-7100}"
 
-# A graceful stop hands leadership over and flushes; longer than this is a fault. Used by scripts/cluster.
+# Timeout for a graceful stop, which transfers leaders and flushes. Used by scripts/cluster.
 # shellcheck disable=SC2034
 STOP_SECONDS=60
 
-# In KV_HOME of a closed cluster.
+# The cluster secret's file in KV_HOME. Only a secure cluster has it.
 SECRET=secret
 
 node_dir() {
@@ -27,15 +27,15 @@ http_address() {
     printf '127.0.0.1:%d' "$((KV_BASE_HTTP_PORT + $1))"
 }
 
-# How node N is reached, as it was started last.
+# Prints the addresses that node N was last started with.
 addresses() {
     local redis
     redis="$(cat "$(node_dir "$1")/redis" 2>/dev/null || true)"
     printf 'grpc %s  http://%s%s' "$(grpc_address "$1")" "$(http_address "$1")" "${redis:+  redis://$redis}"
 }
 
-# Where node N is to serve Redis clients, by the base that the variable $2 names, or else $3. A port that nobody chose is left to
-# whoever has it, as another local cluster.
+# redis_address N VARIABLE DEFAULT: prints node N's Redis address, with the base port from VARIABLE or else DEFAULT. A
+# default port that is in use, for example by another local cluster, is skipped.
 redis_address() {
     local port=$((${!2:-$3} + $1))
     if ! port_taken "$port"; then
@@ -47,7 +47,7 @@ redis_address() {
     fi
 }
 
-# Numbers of all nodes that have a folder, ascending.
+# Prints the numbers of all nodes that have a directory, in ascending order.
 all_nodes() {
     local dir
     for dir in "$KV_HOME"/node*/; do
@@ -56,7 +56,7 @@ all_nodes() {
     done | sort -n
 }
 
-# Those that are not known to have been removed from the cluster.
+# Like all_nodes, without the nodes known to have been removed from the cluster.
 member_nodes() {
     local number
     for number in $(all_nodes); do
@@ -64,7 +64,7 @@ member_nodes() {
     done
 }
 
-# Notes that node N was removed, if it says so.
+# Marks node N as removed if its readiness check reports that.
 note_removal() {
     if [[ "$(why_not_ready "$1")" == *"removed from the cluster"* ]]; then touch "$(node_dir "$1")/removed"; fi
 }
@@ -77,7 +77,7 @@ node_pid() {
     pid="$(<"$dir/pid")"
     [[ "$pid" =~ ^[0-9]+$ ]] || return 1
     exe="$(readlink "/proc/$pid/exe" 2>/dev/null)" || return 1
-    exe="${exe% (deleted)}" # built anew since it was started
+    exe="${exe% (deleted)}" # rebuilt since it was started
     [[ "${exe##*/}" == kv-node ]] || return 1
     while IFS= read -r -d '' argument; do
         if [[ "$argument" == "$dir/data" ]]; then
@@ -105,7 +105,7 @@ signal_node() {
     kill "-$1" "$pid"
 }
 
-# Whether a process that is no node any more has not quite ended: it may hold its port and its folder's lock still.
+# Succeeds if the process is still exiting, and so may still hold its ports and its data directory's lock.
 is_ending() {
     local threads=("/proc/$1/task/"*)
     [[ -e "/proc/$1/task" && ! -e "/proc/$1/exe" ]] || return 1
@@ -136,7 +136,7 @@ require_free_ports() {
     done
 }
 
-# Node N with the arguments it was started with the first time; `node_arguments` writes them.
+# Starts node N with the arguments that `prepare` saved.
 launch() {
     local dir pid arguments redis cluster
     dir="$(node_dir "$1")"
@@ -145,19 +145,19 @@ launch() {
     redis="$(redis_address "$1" KV_BASE_REDIS_PORT 7200)" || exit
     cluster="$(redis_address "$1" KV_BASE_REDIS_CLUSTER_PORT 7300)" || exit
     printf '%s' "$redis" >"$dir/redis"
-    # As variables, which older builds pass over. The lock of this script must not outlive it in the node.
+    # Use variables rather than flags, since older builds ignore them. The node must not inherit this script's lock.
     KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" \
         setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
     pid=$!
     disown "$pid"
     printf '%d\n' "$pid" >"$dir/pid"
-    # Until the shell's copy has become the node, the process is not recognised as one.
+    # node_pid recognises the process only after the forked shell has executed kv-node.
     until node_pid "$1" >/dev/null || ! kill -0 "$pid" 2>/dev/null; do
         sleep 0.01
     done
 }
 
-# Writes what node N is started with: remaining arguments say how it finds its cluster.
+# prepare N ARGUMENT...: saves node N's command line. The arguments select bootstrapping or joining.
 prepare() {
     local number="$1" dir
     shift
@@ -168,7 +168,7 @@ prepare() {
         --http-listen "$(http_address "$number")" "$@" >"$dir/arguments"
 }
 
-# The status code of GET http://node-N/PATH; 000 if it does not answer.
+# http_status N PATH: prints the status code of a GET request to node N, or nothing if it does not respond.
 http_status() {
     local line=
     {
@@ -181,7 +181,7 @@ http_status() {
     printf '%s' "${line:0:3}"
 }
 
-# Why node N is not ready, as it says itself; nothing if it is ready or says nothing.
+# Prints node N's reasons for not being ready, or nothing if it is ready or does not respond.
 why_not_ready() {
     {
         exec 3<>"/dev/tcp/127.0.0.1/$((KV_BASE_HTTP_PORT + $1))" || return 0
@@ -191,13 +191,13 @@ why_not_ready() {
     } 2>/dev/null
 }
 
-# Waits until node N answers PATH with 200; fails with the end of its log if it died or the seconds are over. 3: it never
-# will, because it was removed from the cluster.
+# await_http N PATH SECONDS: waits for status 200. Fails with the end of the log if the node exits or time runs out.
+# Returns 3 if the node was removed from the cluster.
 await_http() {
     local number="$1" path="$2" end=$((SECONDS + $3))
     until [[ "$(http_status "$number" "$path")" == 200 ]]; do
         [[ "$(why_not_ready "$number")" != *"removed from the cluster"* ]] || return 3
-        node_pid "$number" >/dev/null || fail_with_log "$number" "ended instead of starting"
+        node_pid "$number" >/dev/null || fail_with_log "$number" "exited during startup"
         ((SECONDS < end)) || fail_with_log "$number" "did not answer $path with 200 within $3 s"
         sleep 0.1
     done

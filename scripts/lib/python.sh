@@ -4,10 +4,10 @@
 
 PYTHON="$CARGO_TARGET_DIR/compat/python/bin/python"
 
-# Installs what is missing or pinned otherwise by now. Fails, and says why, where there is no Python or no package index.
+# Creates or updates the environment. Fails with a message if Python or the package index is unavailable.
 install_python() {
     local folder="$CARGO_TARGET_DIR/compat/python" pinned="$ROOT/tests/compat/requirements.txt"
-    # The copy says what the environment holds; Python itself may have been replaced since.
+    # The copy records the installed versions. The import detects a replaced interpreter.
     if cmp --quiet "$pinned" "$folder/requirements.txt" && "$PYTHON" -c 'import grpc' 2>/dev/null; then return; fi
     if ! command -v python3 >/dev/null; then
         note "python3 is not installed"

@@ -6,7 +6,7 @@
 
 declare -A NEEDS=() RESULTS=() RUNNING=()
 FAILED_STAGES=()
-# Of a failed stage's log, if it was not shown while the stage ran.
+# How many lines of a failed stage's log to print, unless the log was already streamed.
 FAILURE_LINES=300
 # The lines in which test runners count their tests.
 COUNTS='^ *(Summary \[|test result: .* [1-9][0-9]* passed|[0-9]+ (passed|run)\b|simulation: |passed in [0-9]+ s: )'
