@@ -1,4 +1,4 @@
-//! A leaderboard in a sorted set, which clients of Redis see as well.
+//! A leaderboard in a sorted set, which Redis clients can also read.
 //!
 //! `cargo run --release -p kv-client --example redis`, against the nodes in `KV_ENDPOINTS`.
 
@@ -9,7 +9,7 @@ async fn main() -> Result<(), RedisError> {
     let endpoints = std::env::var("KV_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7001".to_owned());
     let redis = Client::connect([endpoints]).await?.redis(0);
     for (player, points) in [("ada", "30"), ("grace", "45"), ("ada", "20")] {
-        // Both change at one moment, in whatever shards they lie.
+        // Both keys change atomically, even if they are in different shards.
         redis.transaction([vec!["ZINCRBY", "example:board", points, player], vec!["INCR", "example:games"]]).await?;
     }
     println!("{:?}", redis.execute(["ZRANGE", "example:board", "0", "2", "REV", "WITHSCORES"]).await?);

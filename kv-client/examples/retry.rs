@@ -1,7 +1,7 @@
-//! Sending a write again when nobody knows whether it was applied: money arrives exactly once.
+//! Retries a write whose outcome is unknown, so that a payment is applied exactly once.
 //!
-//! kv-client sends a write again by itself for as long as its timeout lasts, and it is applied once. Only when the time is
-//! up, or the program was restarted, the outcome may be unknown. A payment then needs a mark of its own.
+//! kv-client retries writes until its timeout, and the cluster deduplicates them. The outcome can be unknown only after
+//! that timeout or a restart of the program. Retrying safely then requires an idempotency key.
 //!
 //! `cargo run --release -p kv-client --example retry`, against the nodes in `KV_ENDPOINTS`.
 
@@ -20,10 +20,11 @@ async fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Adds an amount to an account once, however often this is called with the same payment; the balance afterwards.
+/// Credits an account once per `payment`, however often it is called. Returns the resulting balance.
 pub async fn pay(client: &Client, account: &str, payment: &str, amount: u64) -> Result<u64, Error> {
-    // One shard holds both keys: the mark and the balance change together or not at all.
-    let (balance_key, mark) = (format!("{{{account}}}:balance"), format!("{{{account}}}:paid:{payment}"));
+    // The hash tag puts the idempotency key and the balance in one shard. They change atomically.
+    let balance_key = format!("{{{account}}}:balance");
+    let mark = format!("{{{account}}}:paid:{payment}");
     loop {
         let known = client.get(&balance_key).await?;
         let before = known.as_ref().map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap_or(0));
@@ -35,9 +36,9 @@ pub async fn pay(client: &Client, account: &str, payment: &str, amount: u64) -> 
         };
         match batch.await {
             Ok(BatchResult::Applied { .. }) => return Ok(before + amount),
-            // It was paid before, perhaps by an attempt whose answer was lost.
+            // Already paid, perhaps by an attempt whose response was lost.
             Ok(BatchResult::Refused { condition: 0, .. }) => return Ok(before),
-            // Somebody else changed the balance.
+            // Another client changed the balance.
             Ok(BatchResult::Refused { .. }) => {}
             Err(error) if error.outcome() == Outcome::Unknown => {
                 eprintln!("{error}; asking again");

@@ -1,4 +1,4 @@
-//! From nothing to a transaction: `cargo run --release -p kv-client --example transfer`, against the nodes in `KV_ENDPOINTS`.
+//! A minimal transaction: `cargo run --release -p kv-client --example transfer`, against the nodes in `KV_ENDPOINTS`.
 
 use kv_client::{Client, Entry, Transaction};
 

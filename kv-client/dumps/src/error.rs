@@ -1,6 +1,6 @@
-//! What keeps a file from being read.
+//! Errors from reading a Redis dump or an etcd snapshot.
 //!
-//! Not here: telling foreign files apart (foreign).
+//! Not here: detecting compressed and encrypted files (foreign).
 
 use std::io;
 
@@ -10,16 +10,16 @@ pub(crate) const VALKEY_SLOT_IMPORT: u8 = 243;
 /// Why a file, or the rest of it, cannot be read, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
-    /// The operating system said so.
+    /// An I/O error.
     #[error("the file cannot be read")]
     Io(#[source] io::Error),
-    /// Nothing is in the file.
+    /// The file is empty.
     #[error("the file is empty: the store had not saved anything yet, or copying it failed")]
     Empty,
-    /// The file has to be unpacked first.
+    /// The file must be decompressed first.
     #[error("the file is compressed by {by}: unpack it first")]
     Compressed {
-        /// The program that unpacks it.
+        /// The compression program.
         by: &'static str,
     },
     /// The file has to be decrypted first.
@@ -28,44 +28,44 @@ pub enum DumpError {
         /// The program that decrypts it.
         by: &'static str,
     },
-    /// The file is something else.
-    #[error("this is no Redis dump: `redis-cli --rdb FILE` writes one")]
+    /// The file is not an RDB file.
+    #[error("this is not a Redis dump: create one with `redis-cli --rdb FILE`")]
     NotRedis,
-    /// The file is something else.
-    #[error("this is no etcd snapshot: `etcdctl snapshot save FILE` writes one")]
+    /// The file is not an etcd snapshot.
+    #[error("this is not an etcd snapshot: create one with `etcdctl snapshot save FILE`")]
     NotEtcd,
-    /// Commands follow, here or in other files: without them old values would be taken over.
-    #[error("this belongs to an append-only file of Redis and is no dump: `redis-cli --rdb FILE` writes one")]
+    /// The file is the base of an AOF. Importing it without the commands that follow would import stale values.
+    #[error("this is part of a Redis append-only file, not a dump: create a dump with `redis-cli --rdb FILE`")]
     AppendOnly,
-    /// The format has changed since.
-    #[error("the dump has version {found} of its format, newer than the version {known} that can be read")]
+    /// The format version is too new.
+    #[error("the dump has format version {found}, but the newest supported version is {known}")]
     Newer {
-        /// The version the file names.
+        /// The file's format version.
         found: u32,
         /// The newest version that can be read.
         known: u32,
     },
-    /// A kind of record or value that no documented version of the format has, or that only trial versions wrote.
-    /// Also the record of an unfinished slot migration of Valkey.
+    /// A record or value type that is undocumented or that only pre-release versions wrote. Also returned for an
+    /// unfinished Valkey slot migration.
     #[error("{}", unknown_record(*.kind, *.at))]
     Unknown {
-        /// The number of the kind.
+        /// The type byte.
         kind: u8,
-        /// Where it was found, in bytes from the beginning.
+        /// The byte offset in the file.
         at: u64,
     },
-    /// The end is missing.
-    #[error("the file is cut short: copy it again")]
+    /// The file is truncated.
+    #[error("the file is truncated: copy it again")]
     CutShort,
-    /// Some byte is not what was written.
-    #[error("the file does not match its checksum, so it is damaged or cut short: copy it again")]
+    /// The checksum does not match.
+    #[error("the file does not match its checksum, so it is damaged or truncated: copy it again")]
     Checksum,
-    /// What was read makes no sense. The file had no checksum, or the store had written it so.
+    /// The contents are malformed. Either the file has no checksum, or the store wrote it this way.
     #[error("the file is damaged near byte {at}: {what}")]
     Damaged {
-        /// Where it was found, in bytes from the beginning.
+        /// The byte offset in the file.
         at: u64,
-        /// What makes no sense.
+        /// A description of the problem.
         what: &'static str,
     },
 }
@@ -80,7 +80,7 @@ fn unknown_record(kind: u8, at: u64) -> String {
 
 impl From<io::Error> for DumpError {
     fn from(error: io::Error) -> Self {
-        // The length was looked up before, so the file has shrunk since, or names a length it does not have.
+        // The length was checked earlier, so the file has shrunk or contains a wrong length.
         if error.kind() == io::ErrorKind::UnexpectedEof { Self::CutShort } else { Self::Io(error) }
     }
 }

@@ -1,6 +1,6 @@
-//! Files that were packed or encrypted after the store had saved them, told by how they begin.
+//! Detects compressed and encrypted files by their magic bytes, so that the error can say what to do.
 //!
-//! Not here: how a dump or a snapshot begins (redis, etcd).
+//! Not here: the magic bytes of dumps and snapshots (redis, etcd).
 
 use crate::error::DumpError;
 
@@ -18,7 +18,7 @@ const ENCRYPTED: [(&[u8], &str); 4] = [
     (b"Salted__", "openssl"),
 ];
 
-/// Why a file that begins like this cannot be read; `otherwise` if nothing better is known.
+/// Returns the error for an empty, compressed or encrypted file, and `otherwise` for any other file.
 pub(crate) fn why(first_bytes: &[u8], otherwise: DumpError) -> DumpError {
     let find = |known: &[(&[u8], &'static str)]| {
         known.iter().find(|(magic, _)| first_bytes.starts_with(magic)).map(|(_, by)| *by)

@@ -1,4 +1,4 @@
-//! Values that are computed when they are missing, and kept for a while.
+//! A cache-aside pattern: computes a value on a miss and stores it with a TTL.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use kv_client::{CasResult, Client};
 
 use crate::text;
 
-/// The value, and where it comes from.
+/// Returns the value, and whether it was cached or computed.
 async fn cached(client: &Client, key: &str, compute: impl FnOnce() -> String) -> Result<(String, &'static str)> {
     if let Some(entry) = client.get(key).await? {
         return Ok((text(&entry.value), "cached"));
     }
     let value = compute();
     Ok(match client.compare_and_set(key).expect_absent().set(&value).ttl(Duration::from_secs(60)).await? {
-        // Another one was faster: all go on with its value.
+        // Another client won the race, so use its value.
         CasResult::Refused { current: Some(entry) } => (text(&entry.value), "cached"),
         CasResult::Refused { current: None } | CasResult::Applied { .. } => (value, "computed"),
     })

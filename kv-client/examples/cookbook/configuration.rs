@@ -1,4 +1,4 @@
-//! Settings in memory that follow the cluster's. `Client::cached` does the same in the background.
+//! In-memory settings that a watch keeps up to date. `Client::cached` does this in the background.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ struct Settings {
 }
 
 impl Settings {
-    /// The watch comes first, so that nothing is missed between it and the scan.
+    /// Starts the watch before the scan, so that no change is missed.
     async fn load(client: &Client) -> Result<Self> {
         let changes = client.watch().prefix(PREFIX).await?;
         let entries = client.scan().prefix(PREFIX).stream();
@@ -32,7 +32,7 @@ impl Settings {
             commit => {
                 for event in commit?.into_iter().flat_map(|commit| commit.events) {
                     let known = self.values.entry(text(event.key())).or_default();
-                    // The scan may have seen it already.
+                    // The scan may already include this change.
                     if event.version() > known.0 {
                         *known = (event.version(), event.value().map(|value| text(value)));
                     }

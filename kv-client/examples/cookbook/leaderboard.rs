@@ -1,4 +1,4 @@
-//! Scores with an index that a scan reads best first.
+//! A leaderboard: scores with a secondary index that sorts the highest score first.
 
 use anyhow::Result;
 use futures::TryStreamExt as _;

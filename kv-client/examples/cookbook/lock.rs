@@ -1,4 +1,4 @@
-//! Workers that take turns, of which one that has lost the lock writes nothing.
+//! A distributed lock with fencing: a worker that has lost the lock cannot write.
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;

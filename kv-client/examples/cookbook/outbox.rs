@@ -1,4 +1,4 @@
-//! Messages that are written together with what they tell of, and sent at least once.
+//! A transactional outbox: each message is written atomically with its order, and sent at least once.
 
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
@@ -6,7 +6,7 @@ use kv_client::Client;
 
 use crate::text;
 
-/// False if the order was placed before.
+/// Places an order. Returns false if it already exists.
 async fn place(client: &Client, id: u32) -> Result<bool> {
     let order = format!("order:{id}");
     let batch = client.batch().require_absent(&order).put(&order, "placed");

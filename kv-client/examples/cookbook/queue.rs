@@ -1,4 +1,4 @@
-//! Jobs that are taken in order, and taken again if their worker dies.
+//! A FIFO work queue. Claims are tied to leases, so a job is redelivered if its worker dies.
 
 use std::time::Duration;
 
@@ -27,11 +27,12 @@ async fn push(client: &Client, work: &'static str) -> Result<()> {
     push.await
 }
 
-/// The first job that nobody has claimed.
+/// Claims the first unclaimed job.
 async fn take(client: &Client, lease: &Lease) -> Result<Option<Job>> {
     let mut jobs = client.scan().prefix("{jobs}:job:").stream();
     while let Some(job) = jobs.try_next().await? {
-        let (key, work) = (text(&job.key), text(&job.value));
+        let key = text(&job.key);
+        let work = text(&job.value);
         let claim = key.replace(":job:", ":claim:");
         // Another worker may have finished it since the scan.
         let batch = client.batch().require_exists(&key).require_absent(&claim).put_leased(&claim, "", lease);
@@ -42,7 +43,7 @@ async fn take(client: &Client, lease: &Lease) -> Result<Option<Job>> {
     Ok(None)
 }
 
-/// False if the job has gone to another worker meanwhile.
+/// Completes a job. Returns false if the worker has lost its claim.
 async fn finish(client: &Client, job: &Job) -> Result<bool> {
     Ok(client.batch().require_version(&job.claim, job.claimed).delete(&job.claim).delete(&job.key).await?.applied())
 }

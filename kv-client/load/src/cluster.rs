@@ -1,6 +1,6 @@
-//! Our own cluster under load, through kv-client.
+//! Sends the load generator's operations to a kv cluster through kv-client.
 //!
-//! Not here: how the clients share connections (whoever makes the targets).
+//! Not here: how clients share connections, which the caller decides when it creates targets.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -8,7 +8,7 @@ use kv_client::{Consistency, Error, Keyspace};
 
 use crate::target::{Answer, Operation, Target};
 
-/// One keyspace over one instance of the client library, that is, one stream to each node.
+/// A load target for one keyspace. It uses one client instance, and so one stream per node.
 #[derive(Clone, Debug)]
 pub struct ClusterTarget {
     keyspace: Keyspace,
@@ -16,7 +16,7 @@ pub struct ClusterTarget {
 }
 
 impl ClusterTarget {
-    /// Reads promise `consistency`.
+    /// Creates a target whose reads use `consistency`.
     #[must_use]
     pub fn new(keyspace: Keyspace, consistency: Consistency) -> Self {
         Self { keyspace, consistency }
@@ -44,7 +44,7 @@ impl ClusterTarget {
         Ok(Answer::Keys(keys))
     }
 
-    /// Split by shard: each part is atomic, the parts are under way at once.
+    /// Writes the entries as concurrent batches, one per shard. Each batch is atomic.
     async fn batch(&self, entries: Vec<(Bytes, Bytes)>) -> Result<Answer, Error> {
         let keys = u64::try_from(entries.len()).unwrap_or(u64::MAX);
         let batch = entries.into_iter().fold(self.keyspace.batch(), |batch, (key, value)| batch.put(key, value));

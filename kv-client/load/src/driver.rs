@@ -1,10 +1,10 @@
-//! Sends the operations and times them.
+//! Runs the load generator's clients and measures their latency.
 //!
-//! Closed loop: each client sends its next operation when the last one is answered. Open loop: operations are due at a
-//! rate, whatever the answers do, and latency counts from then, so that waiting for a slow store is not left out
-//! ("coordinated omission"). At most one operation a client is under way in either case.
+//! In a closed loop, a client sends its next operation when the previous one completes. In an open loop, operations are
+//! scheduled at a fixed rate and latency counts from the scheduled time, which avoids coordinated omission. In both,
+//! each client has at most one operation in flight.
 //!
-//! Not here: which operation comes next (workload), when it is due (pacer).
+//! Not here: choosing operations (workload), scheduling them (pacer).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,53 +22,53 @@ use crate::target::{Answer, Operation, Target};
 use crate::values::{Values, key};
 use crate::workload::{Kind, Mix};
 
-/// What to do, for how long.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which operations.
+    /// The mix of operations.
     pub mix: Mix,
-    /// On which keys.
+    /// The key distribution.
     pub chooser: Chooser,
     /// Whether the chooser counts back from the newest key.
     pub latest: bool,
-    /// Operations under way at once.
+    /// The number of concurrent operations.
     pub clients: usize,
-    /// Keys there are at the beginning; inserts add to them.
+    /// The initial number of keys. Inserts add more.
     pub keys: u64,
-    /// Bytes of a key.
+    /// Key size in bytes.
     pub key_bytes: usize,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub value_bytes: usize,
     /// Puts in a batch.
     pub batch: usize,
-    /// Keys of a scan.
+    /// Keys per scan.
     pub page: usize,
-    /// Operations a second over all clients; None is a closed loop.
+    /// Total operations per second, or `None` for a closed loop.
     pub rate: Option<f64>,
     /// How long to run before measuring.
     pub warm_up: Duration,
     /// How long to measure.
     pub duration: Duration,
-    /// Of keys and values.
+    /// The random seed for keys and values.
     pub seed: u64,
 }
 
-/// What the clients share while they run.
-pub(crate) struct Shared {
+/// State shared by all clients of a run.
+pub(crate) struct RunState {
     plan: Plan,
     values: Values,
     start: Instant,
     pacer: Option<Arc<Pacer>>,
-    /// Operations answered so far, for the progress bar.
+    /// Operations completed so far, for the progress bar.
     pub(crate) answered: AtomicU64,
     keys: AtomicU64,
     stopped: AtomicBool,
-    /// Of all clients: histograms of their own would not fit into the processor's caches together.
+    /// Shared, because one histogram per client would not fit in the CPU caches.
     results: Mutex<Results>,
 }
 
-impl Shared {
-    /// The run begins now.
+impl RunState {
+    /// Starts the run's clock.
     pub(crate) fn start(plan: Plan) -> Arc<Self> {
         let values = Values::new(plan.value_bytes, plan.seed);
         let start = Instant::now();
@@ -76,21 +76,22 @@ impl Shared {
         let pacer = plan.rate.map(|rate| Pacer::start(rate, start, end));
         let keys = AtomicU64::new(plan.keys);
         let results = Mutex::default();
-        let (answered, stopped) = (AtomicU64::new(0), AtomicBool::new(false));
+        let answered = AtomicU64::new(0);
+        let stopped = AtomicBool::new(false);
         Arc::new(Self { plan, values, start, pacer, answered, keys, stopped, results })
     }
 
-    /// When the warm-up is over.
+    /// Returns when the warm-up ends.
     pub(crate) fn measured_from(&self) -> Instant {
         self.start + self.plan.warm_up
     }
 
-    /// When the run ends.
+    /// Returns when the run ends.
     pub(crate) fn end(&self) -> Instant {
         self.measured_from() + self.plan.duration
     }
 
-    /// Has the clients begin nothing more.
+    /// Stops clients from starting new operations.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
         if let Some(pacer) = &self.pacer {
@@ -98,17 +99,17 @@ impl Shared {
         }
     }
 
-    /// See [`Pacer::unsent`].
+    /// Returns how many scheduled operations were not sent.
     pub(crate) fn unsent(&self) -> u64 {
         self.pacer.as_ref().map_or(0, |pacer| pacer.unsent())
     }
 
-    /// Keys there are or may be.
+    /// Returns the number of keys that may exist, including attempted inserts.
     pub(crate) fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 
-    /// What became of all operations so far.
+    /// Takes the results recorded so far.
     pub(crate) fn take_results(&self) -> Results {
         std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -121,7 +122,7 @@ impl Shared {
         }
     }
 
-    /// When the next operation of a client that is free since `free` is due; None at the end.
+    /// Returns the scheduled time of the next operation for a client idle since `free`, or `None` when the run is over.
     async fn due(&self, free: Instant) -> Option<Instant> {
         match &self.pacer {
             Some(pacer) => pacer.next().await,
@@ -159,7 +160,7 @@ impl Shared {
 }
 
 /// Runs client number `client` until the run ends.
-pub(crate) async fn client(shared: Arc<Shared>, target: impl Target, client: usize) {
+pub(crate) async fn client(shared: Arc<RunState>, target: impl Target, client: usize) {
     let plan = &shared.plan;
     let mut random = SmallRng::seed_from_u64(plan.seed.wrapping_add(u64::try_from(client).unwrap_or(0)));
     let mut free = Instant::now();

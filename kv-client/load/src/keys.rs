@@ -1,6 +1,6 @@
-//! Which key an operation takes: uniform, or zipfian as YCSB draws it.
+//! Key distributions for the load generator: uniform, or zipfian as in YCSB.
 //!
-//! Not here: what is done with the key (workload).
+//! Not here: choosing the operation (workload).
 
 use rand::Rng;
 use rand::RngExt as _;
@@ -8,26 +8,26 @@ use rand::RngExt as _;
 /// Skew of YCSB's zipfian generator.
 const THETA: f64 = 0.99;
 
-/// How keys are drawn.
+/// A key distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Distribution {
-    /// Each key as often as any other.
+    /// All keys are equally likely.
     Uniform,
-    /// A few keys most of the time, spread over the key space by a hash.
+    /// A few hot keys get most operations; hashing spreads them over the key range.
     Zipfian,
 }
 
 /// Draws key numbers below a count.
 #[derive(Clone, Debug)]
 pub enum Chooser {
-    /// Below the count.
+    /// Uniform over this many keys.
     Uniform(u64),
-    /// See [`Zipfian`].
+    /// Skewed towards a few hot keys.
     Zipfian(Zipfian),
 }
 
 impl Chooser {
-    /// `keys` is at least 1.
+    /// Creates a chooser over `keys` keys, which must be at least 1.
     pub fn new(distribution: Distribution, keys: u64) -> Self {
         match distribution {
             Distribution::Uniform => Self::Uniform(keys),
@@ -35,7 +35,7 @@ impl Chooser {
         }
     }
 
-    /// The next number.
+    /// Returns a random key number.
     pub fn draw(&self, random: &mut impl Rng) -> u64 {
         match self {
             Self::Uniform(keys) => random.random_range(0..*keys),

@@ -1,12 +1,10 @@
-//! A load of one's choice on a store, and what it measured: throughput, latencies, processor time, memory.
+//! A load generator for key-value stores. Measures throughput, latency, CPU time and memory.
 //!
 //! Invariants:
-//! - the same plan sends the same operations, whatever the store is;
-//! - latency counts from when an operation was due, and no operation that was due is left out of the report.
+//! - a plan produces the same operations for every store;
+//! - latency counts from an operation's scheduled time, and the report accounts for every scheduled operation.
 //!
-//! Not here: command lines and tables (kvctl), what is compared with what (`tests/bench`).
-//!
-//! The modules in the order a run meets them:
+//! Not here: the command line and tables (kvctl), comparisons between systems (`tests/bench`).
 
 mod run;
 mod driver;

@@ -1,8 +1,8 @@
-//! When the operations of an open loop are due.
+//! Schedules operations at a fixed rate for an open-loop benchmark.
 //!
-//! Invariants: the operation numbered n is due n / rate after the start, whatever was answered until then.
+//! Invariants: operation n is due n / rate seconds after the start, regardless of responses.
 //!
-//! Not here: who does it and how long it takes (driver).
+//! Not here: sending and timing operations (driver).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +12,11 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Least sleep of the pacing thread: at high rates it lets several operations go at once instead of costing a wake-up
-/// for each.
+/// The pacing thread's minimum sleep. At high rates, one wake-up releases several operations.
 const SLEEP_MIN: Duration = Duration::from_micros(100);
 
-/// Lets operations go when they are due. A thread of its own does, since timers of the async runtime are a millisecond
-/// coarse: longer than many an answer takes.
+/// Releases operations when they are due. It uses its own thread, because the async runtime's 1 ms timer resolution
+/// exceeds many response times.
 #[derive(Debug)]
 pub(crate) struct Pacer {
     start: Instant,
@@ -28,12 +27,12 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// `rate` operations a second from `start` to `end`.
+    /// Schedules `rate` operations per second from `start` to `end`.
     pub(crate) fn start(rate: f64, start: Instant, end: Instant) -> Arc<Self> {
         let each = Duration::from_secs_f64(1.0 / rate);
         let pacer = Arc::new(Self { start, each, end, due: Semaphore::new(0), taken: AtomicU64::new(0) });
         let shared = Arc::clone(&pacer);
-        // Ends by itself at `end`.
+        // The thread exits at `end`.
         thread::spawn(move || shared.release());
         pacer
     }
@@ -54,24 +53,24 @@ impl Pacer {
         self.start + nanos(self.each, number)
     }
 
-    /// Waits for the next operation to be due; when it was. None at the end of the run.
+    /// Waits until the next operation is due and returns its scheduled time, or `None` when the run is over.
     pub(crate) async fn next(&self) -> Option<Instant> {
         self.due.acquire().await.ok()?.forget();
         Some(self.due_at(self.taken.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// No operation goes from here on.
+    /// Stops releasing operations.
     pub(crate) fn stop(&self) {
         self.due.close();
     }
 
-    /// Operations that were due before the end and that no client had time for.
+    /// Returns how many operations were due before the end but found no free client.
     pub(crate) fn unsent(&self) -> u64 {
         due_by(self.end.duration_since(self.start), self.each).saturating_sub(self.taken.load(Ordering::Relaxed))
     }
 }
 
-/// How many operations are due after this long.
+/// Returns how many operations are due after `elapsed`.
 fn due_by(elapsed: Duration, each: Duration) -> u64 {
     u64::try_from(elapsed.as_nanos() / each.as_nanos().max(1)).unwrap_or(u64::MAX)
 }

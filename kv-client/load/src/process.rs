@@ -1,24 +1,24 @@
-//! Processor time and memory of processes, from /proc.
+//! Reads a process's CPU time and resident memory from /proc.
 //!
-//! Not here: what a node says of itself (status).
+//! Not here: the statistics that a node reports itself (`kvctl status`).
 
 use std::time::Duration;
 
-/// A process that cannot be looked at.
+/// A failure to read a process's resource usage.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// It is not there, or not ours to look at.
-    #[error("cannot look at process {pid}")]
+    /// The process does not exist, or access was denied.
+    #[error("cannot read the resource usage of process {pid}")]
     Unreadable {
-        /// Which.
+        /// The process id.
         pid: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The kernel writes something else than we know.
-    #[error("/proc/{pid} is not as expected")]
+    /// The /proc files could not be parsed.
+    #[error("/proc/{pid} has an unexpected format")]
     Format {
-        /// Which.
+        /// The process id.
         pid: String,
     },
 }
@@ -26,19 +26,19 @@ pub enum ProcessError {
 /// Clock ticks a second in /proc/PID/stat: USER_HZ, 100 on every Linux architecture Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// One look at one process.
+/// A sample of a process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
-    /// User and system time since its start.
+    /// User and system CPU time since the process started.
     pub processor: Duration,
     /// Resident memory in bytes.
     pub resident: u64,
 }
 
-/// Looks at process `pid`; `"self"` is this one.
+/// Returns the resource usage of process `pid`, or of the current process for `"self"`.
 ///
 /// # Errors
-/// If there is no such process.
+/// If the process's /proc files cannot be read or parsed.
 pub fn usage(pid: &str) -> Result<Usage, ProcessError> {
     let read = |file: &str| {
         let unreadable = |source| ProcessError::Unreadable { pid: pid.to_owned(), source };

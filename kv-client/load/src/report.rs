@@ -1,4 +1,4 @@
-//! What a run measured, in numbers and as JSON.
+//! The results of a load generator run, and their JSON form.
 //!
 //! Not here: tables (kvctl).
 
@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 use crate::process::Usage;
 use crate::stats::{Results, Stats};
 
-/// What the run cost while it was measured.
+/// Resource usage during the measurement period.
 #[derive(Clone, Debug, Default)]
 pub struct Cost {
-    /// Processor time of this process.
+    /// The load generator's CPU time.
     pub own: Duration,
-    /// Processor time of the nodes it was told of; None if of none.
+    /// The nodes' total CPU time, or `None` if no process ids were given.
     pub nodes: Option<Duration>,
     /// Resident bytes of each node at the end.
     pub resident: Vec<u64>,
 }
 
 impl Cost {
-    /// The first of each is this process.
+    /// Returns the usage between two samples. The first element of each is the load generator.
     pub(crate) fn between(before: &[Usage], after: &[Usage]) -> Self {
         let mut spent =
             before.iter().zip(after).map(|(before, after)| after.processor.saturating_sub(before.processor));
@@ -32,23 +32,23 @@ impl Cost {
     }
 }
 
-/// What a run measured.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Measured time.
+    /// The length of the measurement period.
     pub seconds: f64,
-    /// By kind of operation.
+    /// Statistics by kind of operation.
     pub results: Results,
-    /// Processor time and memory.
+    /// CPU time and memory.
     pub cost: Cost,
-    /// Operations of an open loop that were due and that no client had time for.
+    /// Open-loop operations that were due but found no free client.
     pub unsent: u64,
-    /// Keys there are or may be at the end, by number.
+    /// The number of keys that may exist at the end, including attempted inserts.
     pub keys: u64,
 }
 
 impl Report {
-    /// All kinds together.
+    /// Returns the statistics of all operations combined.
     #[must_use]
     pub fn all(&self) -> Stats {
         self.results.values().fold(Stats::default(), |mut all, stats| {
@@ -57,26 +57,26 @@ impl Report {
         })
     }
 
-    /// Per second of measured time.
+    /// Converts a count to a rate over the measurement period.
     #[must_use]
     #[allow(clippy::cast_precision_loss)]
     pub fn per_second(&self, count: u64) -> f64 {
         count as f64 / self.seconds
     }
 
-    /// Processor time of this process per operation, in microseconds.
+    /// Returns the load generator's CPU time per operation, in microseconds.
     #[must_use]
     pub fn own_micros(&self) -> f64 {
         micros_each(self.cost.own, self.all().done)
     }
 
-    /// Processor time of all nodes per operation, in microseconds.
+    /// Returns the nodes' total CPU time per operation, in microseconds.
     #[must_use]
     pub fn nodes_micros(&self) -> Option<f64> {
         self.cost.nodes.map(|spent| micros_each(spent, self.all().done))
     }
 
-    /// Everything, as an object.
+    /// Returns the report as a JSON object.
     #[must_use]
     pub fn json(&self) -> Value {
         let operations: Vec<Value> =

@@ -1,6 +1,6 @@
-//! A run from start to report: the keys that reads expect, the clients, and what they cost.
+//! The load generator's entry points: preloading keys, and running all clients while measuring resource usage.
 //!
-//! Not here: a single client (driver).
+//! Not here: each client's loop (driver).
 
 use std::future::pending;
 use std::pin::pin;
@@ -15,35 +15,35 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::ClusterTarget;
-use crate::driver::{Plan, Shared, client};
+use crate::driver::{Plan, RunState, client};
 use crate::process::{ProcessError, Usage, usage};
 use crate::report::{Cost, Report};
 use crate::target::{Operation, Target};
 use crate::values::Values;
 
-/// Load batches under way at once.
+/// Batches in flight while preloading.
 const LOAD_AT_ONCE: usize = 8;
-/// How often progress is told.
+/// Time between progress callbacks.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a run has no report.
+/// A failure of a whole run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// There is nothing to send operations to.
+    /// No target was given.
     #[error("no target")]
     NoTarget,
-    /// A process whose cost was asked for cannot be looked at.
+    /// A process's resource usage could not be read.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// A fault of ours.
+    /// A client task failed, which is a bug.
     #[error("a client ended early")]
     Client(#[from] JoinError),
 }
 
-/// Writes every key of the plan once, in batches of `batch`; tells `progress` how many are written.
+/// Writes every key of the plan once, in batches of `batch`. Calls `progress` with the number written so far.
 ///
 /// # Errors
-/// The first failure.
+/// The error of the first batch that fails.
 pub async fn load_keys<T: Target>(
     plan: &Plan,
     target: &T,
@@ -53,10 +53,10 @@ pub async fn load_keys<T: Target>(
     load_keys_until(pending(), plan, target, batch, progress).await
 }
 
-/// [`load_keys`] that writes no further batch once `stop` is ready, and returns when all that were sent are answered.
+/// Like [`load_keys`], but starts no new batch once `stop` completes. Waits for the batches in flight.
 ///
 /// # Errors
-/// The first failure.
+/// The error of the first batch that fails.
 pub async fn load_keys_until<T: Target>(
     stop: impl Future<Output = ()>,
     plan: &Plan,
@@ -80,11 +80,11 @@ pub async fn load_keys_until<T: Target>(
     Ok(())
 }
 
-/// Runs the plan with its clients spread over `targets`; tells `progress` the time measured so far and the rate.
-/// Costs are of this process and of the processes `pids`.
+/// Runs the plan with its clients spread over `targets`. Calls `progress` with the elapsed measurement time and the
+/// current rate. Reports the resource usage of this process and of `pids`.
 ///
 /// # Errors
-/// If a process cannot be looked at. Failures of operations are part of the report.
+/// If there is no target, or resource usage cannot be read. Failed operations are counted in the report instead.
 pub async fn run<T: Target>(
     plan: Plan,
     targets: &[T],
@@ -94,11 +94,11 @@ pub async fn run<T: Target>(
     run_until(pending(), plan, targets, pids, progress).await
 }
 
-/// [`run`] that begins no further operation once `stop` is ready, and returns when all that were sent are answered. The
-/// report of a run that was stopped says which keys there may be, and nothing of speed.
+/// Like [`run`], but starts no new operation once `stop` completes. Waits for the operations in flight. The report of a
+/// stopped run has a valid key count but no valid rates.
 ///
 /// # Errors
-/// As [`run`].
+/// As for [`run`].
 pub async fn run_until<T: Target>(
     stop: impl Future<Output = ()>,
     plan: Plan,
@@ -109,8 +109,9 @@ pub async fn run_until<T: Target>(
     if targets.is_empty() {
         return Err(RunError::NoTarget);
     }
-    let (clients, seconds) = (plan.clients, plan.duration.as_secs_f64());
-    let shared = Shared::start(plan);
+    let clients = plan.clients;
+    let seconds = plan.duration.as_secs_f64();
+    let shared = RunState::start(plan);
     let mut tasks = JoinSet::new();
     for (number, target) in (0..clients).zip(targets.iter().cycle()) {
         tasks.spawn(client(shared.clone(), target.clone(), number));
@@ -140,8 +141,8 @@ pub fn run_on_cluster<'a>(
     Box::pin(run_until(stop, plan, targets, pids, progress))
 }
 
-/// Follows the run to its end; what it cost.
-async fn watch(shared: &Shared, pids: &[u32], mut progress: impl FnMut(Duration, u64)) -> Result<Cost, ProcessError> {
+/// Reports progress until the run ends, and returns its resource usage.
+async fn watch(shared: &RunState, pids: &[u32], mut progress: impl FnMut(Duration, u64)) -> Result<Cost, ProcessError> {
     sleep_until(shared.measured_from()).await;
     let before = usages(pids)?;
     let mut last = shared.answered.load(Ordering::Relaxed);
@@ -155,7 +156,7 @@ async fn watch(shared: &Shared, pids: &[u32], mut progress: impl FnMut(Duration,
     Ok(Cost::between(&before, &usages(pids)?))
 }
 
-/// This process first, then the others.
+/// Returns the usage of this process, followed by that of `pids`.
 fn usages(pids: &[u32]) -> Result<Vec<Usage>, ProcessError> {
     let names = std::iter::once("self".to_owned()).chain(pids.iter().map(u32::to_string));
     names.map(|pid| usage(&pid)).collect()
@@ -261,7 +262,8 @@ mod tests {
         for rate in [None, Some(100.0)] {
             let target = Slow { takes: Duration::from_millis(5), ..Slow::default() };
             let plan = Plan { rate, duration: hour, ..plan(Workload::Put, 4) };
-            let (targets, stop) = ([target.clone()], Notify::new());
+            let targets = [target.clone()];
+            let stop = Notify::new();
             let stop_once_begun = |_, _| {
                 if target.begun.load(Ordering::Relaxed) > 0 {
                     stop.notify_one();

@@ -1,6 +1,6 @@
-//! What became of operations: how many, how long they took.
+//! Operation counts and latency histograms for the load generator.
 //!
-//! Not here: what they cost (report).
+//! Not here: CPU time and memory (report).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,21 +13,21 @@ use crate::workload::Kind;
 /// Latencies from 1 us to 100 s with three significant digits.
 const LATENCY_MICROS_MAX: u64 = 100_000_000;
 
-/// What became of the operations of one kind that were due inside the measured time.
+/// Statistics for the operations of one kind that were due in the measurement period.
 #[derive(Clone, Debug)]
 pub struct Stats {
-    /// Latencies in microseconds of all that were answered, also of those answered after the measured time: leaving
-    /// the slowest out would flatter.
+    /// Latencies in microseconds. Includes operations that completed after the period, so that the slowest are not
+    /// omitted.
     pub latency: Histogram<u64>,
-    /// Operations answered inside the measured time; what throughput counts.
+    /// Operations completed within the period, the basis of throughput.
     pub done: u64,
-    /// Keys read or written by these.
+    /// Keys read or written by the operations in `done`.
     pub keys: u64,
-    /// Compare-and-sets that another client beat.
+    /// Compare-and-sets that lost a race.
     pub refused: u64,
     /// Operations that failed.
     pub failed: u64,
-    /// The first failure, in words.
+    /// The first error message.
     pub failure: Option<String>,
 }
 
@@ -38,11 +38,11 @@ impl Default for Stats {
     }
 }
 
-/// By kind.
+/// Statistics by kind of operation.
 pub type Results = BTreeMap<Kind, Stats>;
 
 impl Stats {
-    /// Adds those of another client.
+    /// Adds `other` to these statistics.
     pub fn merge(&mut self, other: &Self) {
         self.latency += &other.latency;
         self.done += other.done;
@@ -52,7 +52,7 @@ impl Stats {
         self.failure = self.failure.take().or_else(|| other.failure.clone());
     }
 
-    /// Adds one operation; `in_time` if it was answered inside the measured time.
+    /// Records one operation. `in_time` means that it completed within the measurement period.
     pub(crate) fn record(&mut self, answer: Result<Answer, String>, took: Duration, in_time: bool) {
         match answer {
             Ok(answer) => {

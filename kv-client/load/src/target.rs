@@ -1,6 +1,6 @@
-//! What a load is sent to: a store that takes operations, one at a time from each client.
+//! The interface between the load generator and the store under test.
 //!
-//! Not here: which operation comes next (workload), our own cluster (cluster).
+//! Not here: choosing operations (workload), the implementation for kv (cluster).
 
 use std::fmt;
 
@@ -13,30 +13,30 @@ pub enum Operation {
     Get(Bytes),
     /// Write this key.
     Put(Bytes, Bytes),
-    /// Read this key, then write it if it is still as read.
+    /// Read this key, then write it if it is unchanged.
     CompareAndSet(Bytes, Bytes),
     /// Read this key, then write it.
     ReadModifyWrite(Bytes, Bytes),
-    /// Read at most this many keys from this one on.
+    /// Read up to this many keys, starting at this key.
     Scan(Bytes, usize),
-    /// Write all of these, as the store does it best.
+    /// Write these entries with the store's most efficient bulk operation.
     Batch(Vec<(Bytes, Bytes)>),
 }
 
-/// What an operation did.
+/// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// So many keys were read or written.
+    /// The number of keys read or written.
     Keys(u64),
-    /// A compare-and-set that another client beat.
+    /// A compare-and-set lost a race.
     Refused,
 }
 
-/// A store under load. Clones share what a client library shares between its users.
+/// A store under load. Clones share the client library's resources, such as connections.
 pub trait Target: Clone + Send + Sync + 'static {
     /// Why an operation failed.
     type Error: fmt::Display + Send + 'static;
 
-    /// Does one operation and waits for its answer.
+    /// Executes one operation and returns its result.
     fn operate(&self, operation: Operation) -> impl Future<Output = Result<Answer, Self::Error>> + Send;
 }

@@ -1,19 +1,19 @@
-//! The keys and values that are written.
+//! Generates the bytes of benchmark keys and values.
 //!
-//! Not here: which key comes next (keys).
+//! Not here: key distributions (keys).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// Random bytes that values are slices of: longer than what a compressor looks back over in one block, so that values do
-/// not compress to nothing, and made once, so that making values is no part of the measured cost.
+/// Size of the random pool that values are sliced from. It exceeds a compressor's block window, so values do not
+/// compress away. It is filled once, outside the measurement.
 const POOL_BYTES: usize = 1 << 20;
 
-/// The key of a number: zero-padded decimal with a "k" in front, `bytes` long where the number fits.
+/// Returns the key for a number: "k" and the zero-padded decimal, `bytes` long if the number fits.
 #[must_use]
 pub fn key(number: u64, bytes: usize) -> Bytes {
-    // No longer than the key, or giving it away would take a second allocation.
+    // Spare capacity would make `freeze` allocate again.
     let mut key = BytesMut::with_capacity(1 + digits(number, bytes));
     put_key(&mut key, number, bytes);
     key.freeze()
@@ -25,10 +25,11 @@ fn digits(number: u64, bytes: usize) -> usize {
 }
 
 fn put_key(out: &mut BytesMut, number: u64, bytes: usize) {
-    // Without the machinery of formatting: it would be a twentieth of what a load generator does.
+    // Avoids `fmt`, which would take 5% of the load generator's time.
     let digits = digits(number, bytes);
     out.put_u8(b'k');
-    let (first, mut rest) = (out.len(), number);
+    let first = out.len();
+    let mut rest = number;
     out.put_bytes(b'0', digits);
     for place in out.iter_mut().skip(first).rev() {
         *place = b'0' + u8::try_from(rest % 10).unwrap_or(0);
@@ -36,7 +37,7 @@ fn put_key(out: &mut BytesMut, number: u64, bytes: usize) {
     }
 }
 
-/// Values of one length.
+/// A source of fixed-length values.
 #[derive(Clone, Debug)]
 pub(crate) struct Values {
     pool: Bytes,
@@ -51,21 +52,21 @@ impl Values {
         Self { pool, bytes }
     }
 
-    /// The next one.
+    /// Returns a random value.
     pub(crate) fn draw(&self, random: &mut SmallRng) -> Bytes {
         let at = random.random_range(0..POOL_BYTES);
         self.at(at)
     }
 
-    /// Keys and values of a batch. The keys are slices of one allocation and the values lie one after another, from a random place
-    /// on, so that making a batch costs the generator little: what is to be measured is the store.
+    /// Returns a batch's entries. To keep the generator cheap, the keys share one allocation, and the values are
+    /// consecutive slices from a random offset.
     pub(crate) fn entries(&self, numbers: &[u64], key_bytes: usize, random: &mut SmallRng) -> Vec<(Bytes, Bytes)> {
         let mut keys = BytesMut::with_capacity(numbers.len() * key_bytes);
         let mut at = random.random_range(0..POOL_BYTES);
         let entry = |number: &u64| {
             put_key(&mut keys, *number, key_bytes);
             let value = self.at(at);
-            // One further, or values as long as the pool would all be the same.
+            // Without the extra byte, values as long as the pool would all be identical.
             at = (at + self.bytes + 1) % POOL_BYTES;
             (keys.split().freeze(), value)
         };

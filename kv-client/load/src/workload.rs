@@ -1,6 +1,6 @@
-//! What a benchmark does: the mix of operations, and which one comes next.
+//! Benchmark workloads, including YCSB A to F, as weighted mixes of operations.
 //!
-//! Not here: how an operation is sent and timed (driver).
+//! Not here: sending and timing operations (driver).
 
 use rand::Rng;
 use rand::RngExt as _;
@@ -12,20 +12,20 @@ pub enum Kind {
     Get,
     /// Overwrite one key.
     Put,
-    /// Write a key that was not there before.
+    /// Write a new key.
     Insert,
-    /// Read one key, then write it if it is as read.
+    /// Read one key, then write it if it is unchanged.
     CompareAndSet,
     /// Read one key, then overwrite it.
     ReadModifyWrite,
-    /// Read a page from a key on.
+    /// Read one page, starting at a key.
     Scan,
     /// Write many keys at once.
     Batch,
 }
 
 impl Kind {
-    /// As the table and the JSON name it.
+    /// Returns the name used in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -44,15 +44,15 @@ impl Kind {
 pub enum Workload {
     /// Overwrites.
     Put,
-    /// Reads, in the mode --consistency names.
+    /// Reads at the --consistency level.
     Get,
-    /// Reads and overwrites, --reads percent of them reads.
+    /// Reads and overwrites; --reads sets the percentage of reads.
     Mixed,
-    /// Reads a key and writes it if it is as read.
+    /// Compare-and-set: reads a key, then writes it if it is unchanged.
     Cas,
     /// Batches of --batch puts, split by shard.
     Batch,
-    /// Pages of --page keys.
+    /// Scans of --page keys.
     Scan,
     /// YCSB A: 50% reads, 50% updates, zipfian.
     YcsbA,
@@ -75,7 +75,7 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// `reads` (0 to 100) counts only for [`Workload::Mixed`].
+    /// Returns a workload's mix. The percentage `reads` (0 to 100) applies only to [`Workload::Mixed`].
     pub fn of(workload: Workload, reads: u32) -> Self {
         let kinds = match workload {
             Workload::Put => vec![(Kind::Put, 100)],
@@ -93,7 +93,7 @@ impl Mix {
         Self { kinds }
     }
 
-    /// The next operation's kind.
+    /// Returns a random kind of operation, according to the weights.
     pub fn draw(&self, random: &mut impl Rng) -> Kind {
         let mut point = random.random_range(0..100);
         for (kind, weight) in &self.kinds {
@@ -105,13 +105,13 @@ impl Mix {
         Kind::Get
     }
 
-    /// Whether it ever does operations of this kind.
+    /// Returns whether the mix includes this kind of operation.
     #[must_use]
     pub fn has(&self, kind: Kind) -> bool {
         self.kinds.iter().any(|(of_mix, weight)| *of_mix == kind && *weight > 0)
     }
 
-    /// Whether it reads keys that must be there first.
+    /// Returns whether the mix reads keys, which must then be preloaded.
     pub fn needs_keys(&self) -> bool {
         self.kinds.iter().any(|(kind, weight)| {
             let reads = matches!(kind, Kind::Get | Kind::CompareAndSet | Kind::ReadModifyWrite | Kind::Scan);

@@ -1,28 +1,27 @@
-//! What etcd stores in its buckets: the messages `mvccpb.KeyValue` and `leasepb.Lease`, as far as they are needed, and
-//! revisions.
+//! Decodes etcd's bucket contents: revision keys, and the needed fields of `mvccpb.KeyValue` and `leasepb.Lease`.
 //!
-//! Not here: buckets (tree).
+//! Not here: iterating over buckets (tree).
 
 use bytes::Bytes;
 
-/// A key as a revision left it.
+/// A key and its value at one revision.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
     #[prost(bytes = "bytes", tag = "5")]
     pub(super) value: Bytes,
-    /// The number of its lease; 0 if it has none.
+    /// The lease id, or 0 for none.
     #[prost(int64, tag = "6")]
     pub(super) lease: i64,
 }
 
-/// How long keys live without a word from their owner.
+/// An etcd lease.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Lease {
     #[prost(int64, tag = "1")]
     pub(super) number: i64,
-    /// Seconds that were granted.
+    /// The granted TTL in seconds.
     #[prost(int64, tag = "2")]
     pub(super) granted: i64,
     /// Seconds that were left at the last checkpoint; 0 if there was none.
@@ -30,14 +29,15 @@ pub(super) struct Lease {
     pub(super) remaining: i64,
 }
 
-/// What a revision did to its key. Revisions are 8 bytes, `_` and 8 bytes, and so sort by age; deletions have a `t` more.
+/// The kind of a revision. A revision key is 8 bytes, `_` and 8 bytes, and sorts by age. A tombstone has a trailing
+/// `t`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Put,
     Delete,
 }
 
-/// `None` if the bytes are no revision.
+/// Returns the kind of a revision, or `None` if its key is malformed.
 pub(super) fn change(revision: &[u8]) -> Option<Change> {
     match revision {
         [_, _, _, _, _, _, _, _, b'_', _, _, _, _, _, _, _, _, rest @ ..] => match rest {

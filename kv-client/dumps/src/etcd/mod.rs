@@ -1,17 +1,14 @@
-//! Snapshots of etcd 3, as `etcdctl snapshot save` writes them, and copies of a member's `member/snap/db`.
+//! Reads etcd 3 snapshots from `etcdctl snapshot save`, and copies of a member's `member/snap/db`.
 //!
-//! A snapshot is a database of bolt with a checksum behind it. A copied `db` has no checksum, lacks what the member had
-//! only in its log yet, and may hold half a change if the member was running: a snapshot is better.
+//! A snapshot is a bbolt database followed by a checksum. Prefer it to a copied `db`, which has no checksum, lacks
+//! changes that are only in the WAL, and may contain a partial write if the member was running.
 //!
-//! Entries come as of the newest revision, the latest changed first. Older revisions and deleted keys are read over;
-//! telling them apart takes memory: each key that ever was, unless compacted away, stays there with about 60 bytes more.
-//! Values do not.
+//! The reader returns the latest revision of each key, most recently changed first. To skip older revisions and deleted
+//! keys, it keeps every uncompacted key in memory, with about 60 bytes of overhead. Values are not kept.
 //!
-//! A key with a lease ends when the lease would if it began anew: the time to live that was granted, or what the last
-//! checkpoint left of it, counts from now. A snapshot does not tell how much was left, and etcd does the same when it
-//! restores one. Users are only counted; roles and alarms are not read.
-//!
-//! The modules in the order a snapshot meets them:
+//! Leases restart: a leased key expires after the granted TTL, or the TTL remaining at the last checkpoint, counted
+//! from now. A snapshot does not record the actual remaining time, and etcd does the same on restore. Users are only
+//! counted; roles and alarms are not read.
 
 mod reader;
 mod messages;
@@ -26,7 +23,7 @@ pub use self::check::is_etcd;
 pub use self::reader::{Reader, Summary};
 use crate::error::DumpError;
 
-/// Checks the snapshot and finds its newest keys. The file has to be a regular one, as it is not read in its order.
+/// Opens and validates a snapshot. It must be a regular file, because the reader seeks.
 pub fn open(path: &Path) -> Result<Reader, DumpError> {
     Reader::new(File::open(path)?)
 }

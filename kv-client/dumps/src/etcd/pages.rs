@@ -1,18 +1,17 @@
-//! Pages of a bolt database, and the items in them.
+//! Reads the branch and leaf pages of a bbolt database, etcd's storage format.
 //!
-//! A page begins with its number (8 bytes), what it is (2), how many items it has (2) and how many pages longer than one
-//! it is (4). Then come the items' places, each told from where it stands itself, and then the items.
+//! A page starts with its number (8 bytes), type (2), item count (2) and overflow page count (4). Item headers follow,
+//! each with an offset relative to itself, and then the items.
 //!
-//! Invariants: each page is read once at most, so no chain of pages can run in a circle; nothing is taken from beyond a
-//! page's end.
+//! Invariants: each page is read at most once, so a cycle cannot cause an endless loop; no read goes past a page's end.
 //!
-//! Not here: the order of pages (tree).
+//! Not here: tree traversal (tree).
 
 use std::io::{Read, Seek, SeekFrom};
 
 use bytes::{Buf as _, Bytes};
 
-use super::check::Checked;
+use super::check::SnapshotLayout;
 use crate::error::DumpError;
 
 const HEADER_BYTES: usize = 16;
@@ -20,7 +19,7 @@ const ITEM_BYTES: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 
-/// The pages of a source.
+/// Reads pages from a database file.
 #[derive(Debug)]
 pub(super) struct Pages<R> {
     source: R,
@@ -28,11 +27,11 @@ pub(super) struct Pages<R> {
     pages: u64,
     /// One bit for each page that was read.
     seen: Vec<u64>,
-    /// Where the last page began that was read.
+    /// The offset of the last page read, for error messages.
     at: u64,
 }
 
-/// A page that leads to others, or one with keys and values.
+/// A branch or leaf page.
 #[derive(Clone, Debug)]
 pub(super) struct Page {
     bytes: Bytes,
@@ -48,17 +47,17 @@ pub(super) struct Item {
 }
 
 impl<R: Read + Seek> Pages<R> {
-    pub(super) fn new(source: R, checked: Checked) -> Self {
+    pub(super) fn new(source: R, checked: SnapshotLayout) -> Self {
         let words = usize::try_from(checked.pages.div_ceil(64)).unwrap_or(0);
         Self { source, page_bytes: checked.page_bytes, pages: checked.pages, seen: vec![0; words], at: 0 }
     }
 
     pub(super) fn page(&mut self, number: u64) -> Result<Page, DumpError> {
         if number >= self.pages {
-            return Err(self.damaged("a page beyond the last one is named"));
+            return Err(self.damaged("a page number is out of range"));
         }
         if !self.see(number) {
-            return Err(self.damaged("a page is named twice"));
+            return Err(self.damaged("a page is referenced twice"));
         }
         self.at = number * self.page_bytes;
         self.source.seek(SeekFrom::Start(self.at))?;
@@ -66,7 +65,7 @@ impl<R: Read + Seek> Pages<R> {
         self.source.read_exact(&mut header)?;
         let longer = u64::from((&header[12..]).get_u32_le());
         if (&header[..]).get_u64_le() != number || longer >= self.pages - number {
-            return Err(self.damaged("a page is not what it should be"));
+            return Err(self.damaged("invalid page header"));
         }
         let mut bytes = header.to_vec();
         let length = (longer + 1) * self.page_bytes;
@@ -75,7 +74,7 @@ impl<R: Read + Seek> Pages<R> {
         if (rest as u64) < length - HEADER_BYTES as u64 {
             return Err(DumpError::CutShort);
         }
-        Page::parse(bytes.into()).ok_or_else(|| self.damaged("a page without keys is where one with keys should be"))
+        Page::parse(bytes.into()).ok_or_else(|| self.damaged("expected a branch or leaf page"))
     }
 }
 
@@ -84,7 +83,7 @@ impl<R> Pages<R> {
         DumpError::Damaged { at: self.at, what }
     }
 
-    /// Whether the page was not read before.
+    /// Marks a page as read. Returns false if it was already marked.
     fn see(&mut self, number: u64) -> bool {
         let word = usize::try_from(number / 64).ok().and_then(|word| self.seen.get_mut(word));
         let bit = 1 << (number % 64);
@@ -99,19 +98,20 @@ impl<R> Pages<R> {
 impl Page {
     pub(super) fn parse(bytes: Bytes) -> Option<Self> {
         let mut header = bytes.get(8..HEADER_BYTES)?;
-        let (kind, count) = (header.get_u16_le(), header.get_u16_le().into());
+        let kind = header.get_u16_le();
+        let count = header.get_u16_le().into();
         let is_leaf = kind == LEAF;
         (is_leaf || kind == BRANCH).then_some(Self { bytes, count, is_leaf })
     }
 
-    /// The number of the page that this item of a branch leads to.
+    /// Returns the page number of a branch's child.
     pub(super) fn child(&self, index: usize) -> Option<u64> {
         let (_, mut item) = self.item(index)?;
         item.advance(8);
         Some(item.get_u64_le())
     }
 
-    /// A key and a value of a leaf.
+    /// Returns a leaf's item, or `None` if it extends past the page.
     pub(super) fn leaf(&self, index: usize) -> Option<Item> {
         let (at, mut item) = self.item(index)?;
         let _is_bucket = item.get_u32_le();
@@ -122,7 +122,7 @@ impl Page {
             .then(|| Item { key: self.bytes.slice(key..value), value: self.bytes.slice(value..end) })
     }
 
-    /// Where an item is described, and the description.
+    /// Returns the offset and bytes of an item's header.
     fn item(&self, index: usize) -> Option<(usize, &[u8])> {
         let at = HEADER_BYTES + index * ITEM_BYTES;
         Some((at, self.bytes.get(at..at + ITEM_BYTES)?))

@@ -1,6 +1,6 @@
-//! The newest revision of each key that is not deleted.
+//! Iterates over the live keys of an etcd snapshot, by scanning its MVCC revisions from newest to oldest.
 //!
-//! Not here: where revisions lie (tree).
+//! Not here: B+ tree traversal (tree).
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -16,16 +16,16 @@ use super::tree::Tree;
 use crate::error::DumpError;
 use crate::{Entry, now_ms};
 
-/// Gives the entries of a snapshot, the latest changed first.
+/// An iterator over a snapshot's entries, most recently changed first.
 #[derive(Debug)]
 pub struct Reader<R = File> {
     pages: Pages<R>,
     revisions: Tree,
     /// The revision that was read last.
     last: Option<Bytes>,
-    /// Keys that a newer revision was read of.
+    /// Keys whose latest revision has been read.
     seen: HashSet<Box<[u8]>>,
-    /// Seconds to live, by the number of the lease.
+    /// TTL in seconds, by lease id.
     leases: HashMap<i64, u64>,
     users: u64,
     now_ms: u64,
@@ -33,19 +33,19 @@ pub struct Reader<R = File> {
     has_ended: bool,
 }
 
-/// What was read so far, and what of it was left out. Whole once the reader has ended.
+/// Counts of the data read and skipped so far. Complete once the reader is exhausted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Whether the snapshot had a checksum. A copied `member/snap/db` has none; damage may go unnoticed then.
     pub has_checksum: bool,
-    /// Entries that were given.
+    /// Entries returned.
     pub entries: u64,
-    /// Entries that will not expire, though they had a lease: the snapshot does not have the lease any more.
+    /// Entries that will not expire because their lease is missing from the snapshot.
     pub lost_leases: u64,
 }
 
 impl Summary {
-    /// What was left out, one kind a line; empty if the entries are all there was.
+    /// Returns one line per kind of skipped data.
     #[must_use]
     pub fn left_out(&self) -> Vec<String> {
         let lost =
@@ -55,12 +55,13 @@ impl Summary {
 }
 
 impl<R: Read + Seek> Reader<R> {
-    /// Checks a snapshot that is no file, from its beginning on, and finds its keys.
+    /// Validates a snapshot from the start of a seekable source, and returns a reader for it.
     pub fn new(mut source: R) -> Result<Self, DumpError> {
         let checked = check::check(&mut source)?;
         let mut pages = Pages::new(source, checked);
         let mut buckets = Tree::new(pages.page(checked.root)?);
-        let (mut revisions, mut leases) = (None, HashMap::new());
+        let mut revisions = None;
+        let mut leases = HashMap::new();
         let mut users = 0;
         while let Some(bucket) = buckets.next(&mut pages)? {
             match &bucket.key[..] {
@@ -86,11 +87,11 @@ impl<R: Read + Seek> Reader<R> {
     fn next_entry(&mut self) -> Result<Option<Entry>, DumpError> {
         while let Some(item) = self.revisions.next(&mut self.pages)? {
             if self.last.replace(item.key.clone()).is_some_and(|newer| newer <= item.key) {
-                return Err(self.pages.damaged("revisions that are not in order"));
+                return Err(self.pages.damaged("revisions are out of order"));
             }
-            let change = change(&item.key).ok_or_else(|| self.pages.damaged("a revision that is none"))?;
+            let change = change(&item.key).ok_or_else(|| self.pages.damaged("invalid revision key"))?;
             let message = KeyValue::decode(item.value);
-            let KeyValue { key, value, lease } = message.map_err(|_| self.pages.damaged("a revision without a key"))?;
+            let KeyValue { key, value, lease } = message.map_err(|_| self.pages.damaged("invalid key-value record"))?;
             if !self.seen.insert(key.as_ref().into()) || change == Change::Delete {
                 continue;
             }
@@ -102,20 +103,19 @@ impl<R: Read + Seek> Reader<R> {
 }
 
 impl<R> Reader<R> {
-    /// Counts the time to live of leases from this time on, in milliseconds since 1970; else from when the snapshot was
-    /// opened by the machine's clock.
+    /// Sets the time from which lease TTLs count, in Unix milliseconds. Defaults to the system time at opening.
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
     }
 
-    /// What was read so far, and what of it was left out.
+    /// Returns counts of the data read and skipped so far.
     #[must_use]
     pub fn summary(&self) -> &Summary {
         &self.summary
     }
 
-    /// How many users the snapshot has. Their passwords and roles are not read.
+    /// Returns the number of users in the snapshot. Their passwords and roles are not read.
     #[must_use]
     pub fn users(&self) -> u64 {
         self.users
@@ -144,7 +144,7 @@ fn read_leases<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<Ha
     let mut tree = Tree::of_bucket(pages, bucket)?;
     let mut leases = HashMap::new();
     while let Some(item) = tree.next(pages)? {
-        let lease = Lease::decode(item.value).map_err(|_| pages.damaged("a lease that is none"))?;
+        let lease = Lease::decode(item.value).map_err(|_| pages.damaged("invalid lease record"))?;
         let seconds = if lease.remaining > 0 { lease.remaining } else { lease.granted };
         leases.insert(lease.number, seconds.try_into().unwrap_or(0));
     }

@@ -1,6 +1,6 @@
-//! A bucket's keys and values, from the last to the first.
+//! Iterates over a bbolt bucket's B+ tree in descending key order.
 //!
-//! Not here: reading a page (pages).
+//! Not here: parsing pages (pages).
 
 use std::io::{Read, Seek};
 
@@ -9,10 +9,10 @@ use bytes::{Buf as _, Bytes};
 use super::pages::{Item, Page, Pages};
 use crate::error::DumpError;
 
-/// Pages below one another. A page leads to dozens of others, so no file is large enough for half as many.
+/// Maximum tree depth. With a fan-out of dozens, no real file reaches half of it.
 const DEPTH_MAX: usize = 32;
 
-/// Where a walk through a bucket has come to: the pages from the top down, each with how many items are still to come.
+/// A cursor in a bucket: the pages from the root down, each with its number of unvisited items.
 #[derive(Debug)]
 pub(super) struct Tree {
     path: Vec<(Page, usize)>,
@@ -24,15 +24,16 @@ impl Tree {
         Self { path: vec![(top, count)] }
     }
 
-    /// What a bucket has as its value: the number of its top page, a counter, and the page itself if it has no number,
-    /// as small buckets have no page of their own.
+    /// Opens a bucket from its value: a root page number and a sequence counter. A small bucket has root 0, and its
+    /// page follows inline.
     pub(super) fn of_bucket<R: Read + Seek>(pages: &mut Pages<R>, mut value: Bytes) -> Result<Self, DumpError> {
-        let (top, _counter) = (value.try_get_u64_le().unwrap_or(0), value.try_get_u64_le().unwrap_or(0));
+        let top = value.try_get_u64_le().unwrap_or(0);
+        let _counter = value.try_get_u64_le().unwrap_or(0);
         let top = if top == 0 { Page::parse(value) } else { Some(pages.page(top)?) };
-        top.map(Self::new).ok_or_else(|| pages.damaged("a bucket without a page"))
+        top.map(Self::new).ok_or_else(|| pages.damaged("a bucket has no root page"))
     }
 
-    /// The next item towards the front.
+    /// Returns the next item in descending order.
     pub(super) fn next<R: Read + Seek>(&mut self, pages: &mut Pages<R>) -> Result<Option<Item>, DumpError> {
         while let Some((page, left)) = self.path.last_mut() {
             let Some(index) = left.checked_sub(1) else {
@@ -41,12 +42,12 @@ impl Tree {
             };
             *left = index;
             if page.is_leaf {
-                let item = page.leaf(index).ok_or_else(|| pages.damaged("a key or a value beyond its page"))?;
+                let item = page.leaf(index).ok_or_else(|| pages.damaged("a key or value extends past its page"))?;
                 return Ok(Some(item));
             }
             let child = page.child(index).ok_or_else(|| pages.damaged("more items than the page can hold"))?;
             if self.path.len() == DEPTH_MAX {
-                return Err(pages.damaged("pages below one another without end"));
+                return Err(pages.damaged("the page tree is too deep"));
             }
             let child = pages.page(child)?;
             let count = child.count;

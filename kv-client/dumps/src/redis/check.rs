@@ -1,6 +1,6 @@
-//! Whether a file is a whole dump of a known version: its first and its last bytes, and the checksum between them.
+//! Validates an RDB file's header, format version and trailing CRC-64 checksum.
 //!
-//! Not here: what stands in the dump (records, values).
+//! Not here: the contents (records, value).
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -13,36 +13,36 @@ const CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 const CHECKSUM_BYTES: u64 = 8;
 /// The name of the format and its version.
 const HEADER_BYTES: usize = 9;
-/// How much is read at once: enough to keep a disk busy.
+/// Read size, large enough to keep a disk busy.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Every dump ends with this record, before the checksum.
 pub(super) const END: u8 = 255;
 
 /// Versions before this one have no checksum.
 const CHECKSUM_SINCE: u32 = 5;
-/// What Redis 8.10 writes.
+/// The format version of Redis 8.10.
 const REDIS_NEWEST: u32 = 15;
-/// What Valkey 10 writes.
+/// The format version of Valkey 10.
 const VALKEY_NEWEST: u32 = 82;
 
-/// Which store's numbers the kinds of values have: the two gave the same numbers to different kinds.
+/// The RDB dialect. Redis and Valkey use some type numbers for different types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Family {
     Redis,
     Valkey,
 }
 
-/// What is known of a dump before its records are read.
+/// The layout of a validated dump.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Checked {
+pub(super) struct DumpLayout {
     pub(super) family: Family,
-    /// Where the records end, in bytes from the beginning of the file.
+    /// The byte offset at which the records end.
     pub(super) end: u64,
     /// Whether there was a checksum to compare.
     pub(super) has_checksum: bool,
 }
 
-/// Whether a file that begins with these bytes (9 are enough) is a dump of Redis or Valkey.
+/// Returns whether these first bytes of a file (9 are enough) indicate a Redis or Valkey dump.
 #[must_use]
 pub fn is_redis(first_bytes: &[u8]) -> bool {
     family_and_version(first_bytes).is_some()
@@ -59,8 +59,8 @@ fn family_and_version(first_bytes: &[u8]) -> Option<(Family, u32)> {
     Some((family, digits.parse().ok()?))
 }
 
-/// Reads the whole source once and leaves it behind the header.
-pub(super) fn check<R: Read + Seek>(source: &mut R) -> Result<Checked, DumpError> {
+/// Validates the whole source, and leaves it positioned after the header.
+pub(super) fn check<R: Read + Seek>(source: &mut R) -> Result<DumpLayout, DumpError> {
     let length = source.seek(SeekFrom::End(0))?;
     source.rewind()?;
     let mut first_bytes = Vec::new();
@@ -75,16 +75,16 @@ pub(super) fn check<R: Read + Seek>(source: &mut R) -> Result<Checked, DumpError
 
     source.rewind()?;
     let checked = if found < CHECKSUM_SINCE {
-        Checked { family, end: length, has_checksum: false }
+        DumpLayout { family, end: length, has_checksum: false }
     } else {
         let end = length.checked_sub(CHECKSUM_BYTES).ok_or(DumpError::CutShort)?;
-        Checked { family, end, has_checksum: compare_checksum(source, end)? }
+        DumpLayout { family, end, has_checksum: compare_checksum(source, end)? }
     };
     source.seek(SeekFrom::Start(HEADER_BYTES as u64))?;
     Ok(checked)
 }
 
-/// Whether there is a checksum: a store that was told to write none leaves zeros.
+/// Verifies the checksum. Returns false if it is zero, which means that checksums were disabled.
 fn compare_checksum<R: Read>(source: &mut R, end: u64) -> Result<bool, DumpError> {
     let mut digest = CRC64.digest();
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -101,7 +101,7 @@ fn compare_checksum<R: Read>(source: &mut R, end: u64) -> Result<bool, DumpError
     match u64::from_le_bytes(stored) {
         0 => Ok(false),
         checksum if checksum == digest.finalize() => Ok(true),
-        // Commands are text with such ends of lines.
+        // An AOF ends with a RESP command, and therefore with CRLF.
         _ if stored.ends_with(b"\r\n") => Err(DumpError::AppendOnly),
         _ if last_covered != END => Err(DumpError::CutShort),
         _ => Err(DumpError::Checksum),

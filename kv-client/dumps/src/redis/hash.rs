@@ -1,6 +1,6 @@
-//! Hashes: fields one after another, fields that expire, and names that many hashes share.
+//! Decodes RDB hashes: plain fields, fields with expiry times, and templates of field names that hashes share.
 //!
-//! Not here: which layout a hash has (value); what becomes of fields that have expired (records).
+//! Not here: selecting the encoding (value); dropping expired fields (records).
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -16,17 +16,17 @@ use crate::error::DumpError;
 pub(super) struct Field {
     pub(super) name: Bytes,
     pub(super) value: Bytes,
-    /// When the field is to end, in milliseconds since 1970.
+    /// The field's expiry time in Unix milliseconds.
     pub(super) expires_ms: Option<u64>,
 }
 
-/// The names of the fields of many hashes, by the number that the hashes have instead.
+/// Shared lists of field names, by template id.
 pub(super) type Templates = HashMap<u64, Vec<Bytes>>;
 
-const NO_PAIRS: &str = "a hash with a field that has no value";
-const NO_TEMPLATE: &str = "a hash that does not fit the names it shares with others";
+const NO_PAIRS: &str = "a hash field has no value";
+const NO_TEMPLATE: &str = "a hash does not match its field template";
 
-/// A name, a value, a name, and so on.
+/// Converts alternating names and values into fields.
 pub(super) fn pairs<R: Read>(input: &Input<R>, elements: Vec<Bytes>) -> Result<Vec<Field>, DumpError> {
     let mut elements = elements.into_iter();
     let mut fields = Vec::with_capacity(elements.len() / 2);
@@ -37,9 +37,11 @@ pub(super) fn pairs<R: Read>(input: &Input<R>, elements: Vec<Bytes>) -> Result<V
     Ok(fields)
 }
 
-/// The earliest time any field ends, and each field's own as what is to be added to that, plus one; 0 for never.
+/// Reads `HASH_METADATA`: the earliest expiry time, then the fields, each with its offset from that time plus one (0
+/// for no expiry).
 pub(super) fn expiring<R: Read>(input: &mut Input<R>) -> Result<Vec<Field>, DumpError> {
-    let (earliest, count) = (since_1970(input.signed()?), input.length()?);
+    let earliest = since_1970(input.signed()?);
+    let count = input.length()?;
     let field = |_| {
         let later = input.length()?;
         let expires_ms = later.checked_sub(1).map(|later| earliest.saturating_add(later));
@@ -48,7 +50,7 @@ pub(super) fn expiring<R: Read>(input: &mut Input<R>) -> Result<Vec<Field>, Dump
     (0..count).map(field).collect()
 }
 
-/// The earliest time any field ends, then names, values and times in one string; 0 for never.
+/// Reads `HASH_LISTPACK_EX`: the earliest expiry time, then a listpack of names, values and times (0 for no expiry).
 pub(super) fn expiring_packed<R: Read>(input: &mut Input<R>) -> Result<Vec<Field>, DumpError> {
     input.signed()?;
     let mut elements = input.packed(packed::listpack)?.into_iter();
@@ -56,30 +58,33 @@ pub(super) fn expiring_packed<R: Read>(input: &mut Input<R>) -> Result<Vec<Field
     while let Some(name) = elements.next() {
         let (value, time) = elements.next().zip(elements.next()).ok_or_else(|| input.damaged(NO_PAIRS))?;
         let time = std::str::from_utf8(&time).ok().and_then(|time| time.parse().ok());
-        let time: u64 = time.ok_or_else(|| input.damaged("a hash with a field that ends at no time"))?;
+        let time: u64 = time.ok_or_else(|| input.damaged("a hash field has an invalid expiry time"))?;
         fields.push(Field { name, value, expires_ms: Some(time).filter(|time| *time != 0) });
     }
     Ok(fields)
 }
 
-/// Names, values and times; -1 for never.
+/// Reads Valkey's `HASH_2`: names, values and times (-1 for no expiry).
 pub(super) fn expiring_of_valkey<R: Read>(input: &mut Input<R>) -> Result<Vec<Field>, DumpError> {
     let count = input.length()?;
     let field = |_| {
-        let (name, value, time) = (input.string()?, input.string()?, input.signed()?);
+        let name = input.string()?;
+        let value = input.string()?;
+        let time = input.signed()?;
         Ok(Field { name, value, expires_ms: (time != -1).then(|| since_1970(time)) })
     };
     (0..count).map(field).collect()
 }
 
-/// The record that hashes name their fields by: its number, and the names.
+/// Reads a template record: its id, then the field names.
 pub(super) fn template<R: Read>(input: &mut Input<R>, templates: &mut Templates) -> Result<(), DumpError> {
-    let (number, names) = (input.length()?, input.strings(1)?);
+    let number = input.length()?;
+    let names = input.strings(1)?;
     templates.insert(number, names);
     Ok(())
 }
 
-/// The number of a template, then the values.
+/// Reads a hash stored as a template id followed by the values.
 pub(super) fn templated<R: Read>(input: &mut Input<R>, templates: &Templates) -> Result<Vec<Field>, DumpError> {
     let number = input.length()?;
     let names = templates.get(&number).ok_or_else(|| input.damaged(NO_TEMPLATE))?;
@@ -87,7 +92,7 @@ pub(super) fn templated<R: Read>(input: &mut Input<R>, templates: &Templates) ->
     names.iter().map(field).collect()
 }
 
-/// The same in one string.
+/// Reads a hash stored as a listpack of a template id and the values.
 pub(super) fn templated_packed<R: Read>(input: &mut Input<R>, templates: &Templates) -> Result<Vec<Field>, DumpError> {
     let mut values = input.packed(packed::listpack)?.into_iter();
     let number = values.next().and_then(|number| std::str::from_utf8(&number).ok()?.parse().ok());
@@ -96,7 +101,7 @@ pub(super) fn templated_packed<R: Read>(input: &mut Input<R>, templates: &Templa
     Ok(names.iter().cloned().zip(values).map(|(name, value)| Field { name, value, expires_ms: None }).collect())
 }
 
-/// A time before 1970 is as much past as 1970.
+/// Clamps a time before 1970 to 0, which has expired just the same.
 pub(super) fn since_1970(time_ms: i64) -> u64 {
     time_ms.try_into().unwrap_or(0)
 }

@@ -1,8 +1,8 @@
-//! The units that records are made of: bytes, numbers, lengths and strings.
+//! Reads RDB primitives: bytes, numbers, lengths and strings.
 //!
-//! Invariant: no more is allocated than the rest of the file could fill.
+//! Invariant: no allocation is larger than the rest of the file could fill.
 //!
-//! Not here: strings with many elements inside (packed).
+//! Not here: listpacks and other compact encodings (packed).
 
 use std::io::{BufReader, Read};
 
@@ -13,7 +13,7 @@ use crate::error::DumpError;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The records of a dump, read from the front.
+/// A sequential, bounds-checked reader over a dump's records.
 #[derive(Debug)]
 pub(super) struct Input<R> {
     source: BufReader<R>,
@@ -21,21 +21,21 @@ pub(super) struct Input<R> {
     end: u64,
 }
 
-/// What the first byte of a string tells.
+/// A decoded length prefix.
 enum Length {
     Plain(u64),
-    /// The string is stored in a way of its own, which has this number.
+    /// The number of a special string encoding: an integer or LZF.
     Special(u8),
 }
 
 impl<R: Read> Input<R> {
-    /// The source stands at byte `at`; the records end at `end`.
+    /// Wraps a source that is positioned at offset `at` and whose records end at `end`.
     pub(super) fn new(source: R, at: u64, end: u64) -> Self {
         let capacity = usize::try_from(end).map_or(BUFFER_BYTES, |end| end.min(BUFFER_BYTES));
         Self { source: BufReader::with_capacity(capacity, source), at, end }
     }
 
-    /// How many bytes of the file have been read.
+    /// Returns the current byte offset.
     pub(super) fn at(&self) -> u64 {
         self.at
     }
@@ -60,7 +60,7 @@ impl<R: Read> Input<R> {
         Ok(byte)
     }
 
-    /// A time in milliseconds, or whatever else takes eight bytes.
+    /// Reads a little-endian 64-bit integer, such as a time in milliseconds.
     pub(super) fn signed(&mut self) -> Result<i64, DumpError> {
         self.array().map(i64::from_le_bytes)
     }
@@ -71,7 +71,7 @@ impl<R: Read> Input<R> {
 
     pub(super) fn bytes(&mut self, count: u64) -> Result<Bytes, DumpError> {
         self.advance(count)?;
-        let mut bytes = vec![0; usize::try_from(count).map_err(|_| self.damaged("a string longer than memory"))?];
+        let mut bytes = vec![0; usize::try_from(count).map_err(|_| self.damaged("a string is too long for memory"))?];
         self.source.read_exact(&mut bytes)?;
         Ok(bytes.into())
     }
@@ -82,11 +82,11 @@ impl<R: Read> Input<R> {
         if skipped == count { Ok(()) } else { Err(DumpError::CutShort) }
     }
 
-    /// A length, a count, or another number that is mostly small.
+    /// Reads a length-encoded integer.
     pub(super) fn length(&mut self) -> Result<u64, DumpError> {
         match self.length_or_special()? {
             Length::Plain(length) => Ok(length),
-            Length::Special(_) => Err(self.damaged("a string where a number should be")),
+            Length::Special(_) => Err(self.damaged("expected a number, found a string")),
         }
     }
 
@@ -101,30 +101,31 @@ impl<R: Read> Input<R> {
             Length::Special(1) => self.array().map(i16::from_le_bytes).map(decimal),
             Length::Special(2) => self.array().map(i32::from_le_bytes).map(decimal),
             Length::Special(3) => self.compressed(),
-            Length::Special(_) => Err(self.damaged("a string of an unknown encoding")),
+            Length::Special(_) => Err(self.damaged("unknown string encoding")),
         }
     }
 
     fn compressed(&mut self) -> Result<Bytes, DumpError> {
-        let (packed, length) = (self.length()?, self.length()?);
+        let packed = self.length()?;
+        let length = self.length()?;
         let packed = self.bytes(packed)?;
         let unpacked = usize::try_from(length).ok().and_then(|length| lzf::unpack(&packed, length));
-        unpacked.map(Bytes::from).ok_or_else(|| self.damaged("a compressed string that cannot be unpacked"))
+        unpacked.map(Bytes::from).ok_or_else(|| self.damaged("invalid LZF-compressed string"))
     }
 
-    /// A count, and so many groups of strings.
+    /// Reads a count, then that many groups of `per_group` strings.
     pub(super) fn strings(&mut self, per_group: u64) -> Result<Vec<Bytes>, DumpError> {
         let count = self.length()?.saturating_mul(per_group);
         (0..count).map(|_| self.string()).collect()
     }
 
-    /// The elements in a string of this layout.
+    /// Reads a string and decodes its elements with `layout`.
     pub(super) fn packed(&mut self, layout: fn(Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, DumpError> {
-        layout(self.string()?).ok_or_else(|| self.damaged("a collection whose elements make no sense"))
+        layout(self.string()?).ok_or_else(|| self.damaged("invalid collection encoding"))
     }
 
-    /// The upper two bits of the first byte say where the number is: in the other six; in them and the next byte; in
-    /// the next four or eight bytes; or nowhere, as the string is stored in another way.
+    /// Reads a length prefix. Its top two bits select a 6-bit length, a 14-bit length, a 32- or 64-bit length, or a
+    /// special string encoding.
     fn length_or_special(&mut self) -> Result<Length, DumpError> {
         let first = self.byte()?;
         let low = first & 0x3f;
@@ -134,7 +135,7 @@ impl<R: Read> Input<R> {
             2 if low == 0 => Length::Plain(self.array().map(u32::from_be_bytes)?.into()),
             2 if low == 1 => Length::Plain(self.array().map(u64::from_be_bytes)?),
             3 => Length::Special(low),
-            _ => return Err(self.damaged("a length of an unknown encoding")),
+            _ => return Err(self.damaged("unknown length encoding")),
         })
     }
 
@@ -145,7 +146,7 @@ impl<R: Read> Input<R> {
     }
 }
 
-/// Redis stores a string that is a number as the number.
+/// Returns the decimal text of an integer-encoded string.
 pub(super) fn decimal(number: impl Into<i64>) -> Bytes {
     number.into().to_string().into()
 }

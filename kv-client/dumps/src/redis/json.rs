@@ -1,4 +1,4 @@
-//! The JSON text that collections become. The rule is on [`super`].
+//! Encodes Redis lists, sets, sorted sets and hashes as JSON. [`super`] documents the mapping.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,7 +24,7 @@ pub(super) fn hash(fields: &[Field]) -> Bytes {
 }
 
 fn text(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("names of fields are text, and memory takes all that is written").into()
+    serde_json::to_vec(value).expect("object keys are strings, and writing to a Vec cannot fail").into()
 }
 
 struct Text<'a>(&'a [u8]);
@@ -42,11 +42,11 @@ struct Score(f64);
 
 impl Serialize for Score {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        /// Up to here every whole number has a float of its own.
+        /// 2^53: every integer up to this has an exact `f64`.
         const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
         let score = self.0;
         if !score.is_finite() {
-            // JSON has no such numbers; Redis spells them so.
+            // JSON has no non-finite numbers, so use Redis's spelling.
             serializer.collect_str(&format_args!("{}", score.to_string().to_lowercase()))
         } else if score.fract() == 0.0 && score.abs() <= WHOLE_MAX {
             serializer.serialize_i64(score as i64)
@@ -56,7 +56,7 @@ impl Serialize for Score {
     }
 }
 
-/// The names are those of the fields.
+/// A hash as a JSON object: the names as UTF-8, and the corresponding fields.
 struct Object<'a>(&'a [&'a str], &'a [Field]);
 
 impl Serialize for Object<'_> {

@@ -1,20 +1,20 @@
-//! Strings that Redis compressed by LZF.
+//! Decompresses the LZF strings in RDB files.
 //!
-//! The packed bytes are runs. A first byte below 32 says how many bytes follow as they are, less one. Any other has the
-//! length of a repetition in its upper three bits, less two, where 7 says that the next byte adds to it; its lower five
-//! bits and one more byte say how far back the repetition begins, less one.
+//! A control byte below 32 is the length of a literal run, minus one. Any other starts a back-reference. Its top three
+//! bits are the length minus two, where 7 means that the next byte is added. Its low five bits and one more byte are
+//! the distance minus one.
 
 use bytes::Buf as _;
 
-/// A first byte below it begins a run of bytes as they are.
+/// Control bytes below this start a literal run.
 const REPETITIONS: u8 = 32;
-/// No string shrinks further: three bytes repeat at most 264.
-const SHRINKS_MOST: usize = 88;
+/// The highest possible compression ratio: three bytes expand to at most 264.
+const RATIO_MAX: usize = 88;
 
-/// `None` if the packed bytes make no sense or are not as long as they should be.
+/// Returns the decompressed bytes, or `None` if the input is malformed or does not expand to `length`.
 pub(super) fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
-    // A damaged length must not cost memory.
-    if length > packed.len().saturating_mul(SHRINKS_MOST) {
+    // A corrupt length must not cause a huge allocation.
+    if length > packed.len().saturating_mul(RATIO_MAX) {
         return None;
     }
     let mut out = Vec::with_capacity(length);
@@ -33,7 +33,7 @@ pub(super) fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
     (out.len() == length).then_some(out)
 }
 
-/// A repetition may reach into what it appends itself, as in a run of equal bytes.
+/// Copies a back-reference, which may overlap its own output, as in a run of equal bytes.
 fn repeat(out: &mut Vec<u8>, back: usize, count: usize) -> Option<()> {
     let begin = out.len().checked_sub(back)?;
     for at in begin..begin + count {

@@ -1,22 +1,20 @@
-//! Dumps of Redis (RDB files of versions 1 to 15, that is up to Redis 8.10) and of Valkey.
+//! Reads RDB dumps from Redis (format versions 1 to 15, up to Redis 8.10) and Valkey.
 //!
-//! Strings are given as they are. Other values become JSON text:
+//! Strings are returned unchanged. Collections are encoded as JSON:
 //!
 //! | Redis | JSON |
 //! |---|---|
 //! | list, set | `["a", "b"]` |
 //! | sorted set | `[["a", 1], ["b", 2.5]]`; infinite scores are `"inf"` and `"-inf"` |
-//! | hash | `{"name": "value"}`; `[["name", "value"]]` if any name in it is no text |
+//! | hash | `{"name": "value"}`; `[["name", "value"]]` if any name is not UTF-8 |
 //!
-//! Bytes that are no text (UTF-8) are `{"base64": "..."}` wherever text would be.
+//! An element that is not valid UTF-8 becomes `{"base64": "..."}`.
 //!
-//! Streams, arrays, functions and what modules keep are left out and counted. So are keys of other databases than the
-//! one that was asked for, and keys and fields that have expired. Fields of hashes lose their own expiry times.
+//! The reader skips and counts streams, arrays, functions, module data, keys outside the selected database, and expired
+//! keys and fields. Hash fields lose their individual expiry times.
 //!
-//! [`Reader::next_key`] gives the keys of all databases with their types instead, streams included.
-//! [`Payload`] reads the single value that `DUMP` returns and `RESTORE` takes.
-//!
-//! The modules in the order a dump meets them:
+//! [`Reader::next_key`] instead returns typed values from all databases, including streams. [`Payload`] reads the
+//! single value that `DUMP` returns and `RESTORE` takes.
 
 mod records;
 mod payload;
@@ -43,7 +41,7 @@ pub use self::summary::Summary;
 pub use self::typed::{Key, Typed};
 use crate::error::DumpError;
 
-/// Checks the dump and reads it from its beginning. The file has to be a regular one, as it is read twice.
+/// Opens and validates a dump. It must be a regular file, because it is read twice.
 pub fn open(path: &Path) -> Result<Reader, DumpError> {
     Reader::new(File::open(path)?)
 }

@@ -1,20 +1,20 @@
-//! Small collections, which Redis keeps and saves as one string with all elements inside, in one of four layouts.
-//! Elements are slices of that string, or decimal text where a number was stored.
+//! Decodes Redis's compact encodings for small collections: listpack, ziplist, intset and zipmap. Elements are slices
+//! of the input, or decimal text for integers.
 //!
-//! Invariant: `None` for whatever is not wholly what its layout asks for.
+//! Invariant: malformed input returns `None`.
 //!
-//! Not here: which kind of value has which layout (value).
+//! Not here: which value type uses which encoding (value).
 
 use bytes::{Buf as _, Bytes};
 
 use super::input::decimal;
 
-/// After the last element of all layouts but [`intset`].
+/// The terminator of every encoding except [`intset`].
 const END: u8 = 0xff;
 
-/// Elements since Redis 7. Each has its own length behind it, for walking backwards.
+/// Decodes a listpack (Redis 7 and later). Each element is followed by its length, for backward traversal.
 pub(super) fn listpack(mut packed: Bytes) -> Option<Vec<Bytes>> {
-    // How many bytes, how many elements: the latter is no use, as it stays at its maximum for more.
+    // Skip the byte length and the element count, which saturates and so is unreliable.
     take(&mut packed, 6)?;
     let mut elements = Vec::new();
     loop {
@@ -43,7 +43,7 @@ fn listpack_element(first: u8, packed: &mut Bytes) -> Option<Bytes> {
         0..=0x7f => decimal(first),
         0x80..=0xbf => take(packed, low(6))?,
         0xc0..=0xdf => {
-            // Thirteen bits, the upper one for the sign.
+            // A 13-bit signed integer.
             let number = (low(5) << 8 | usize::from(packed.try_get_u8().ok()?)) as i64;
             decimal(if number < 1 << 12 { number } else { number - (1 << 13) })
         }
@@ -63,9 +63,9 @@ fn listpack_element(first: u8, packed: &mut Bytes) -> Option<Bytes> {
     })
 }
 
-/// Elements before Redis 7. Each has the length of the one before it in front.
+/// Decodes a ziplist (before Redis 7). Each element starts with the previous element's length.
 pub(super) fn ziplist(mut packed: Bytes) -> Option<Vec<Bytes>> {
-    // How many bytes, where the last element is, how many elements: the latter stays at its maximum for more.
+    // Skip the byte length, the tail offset and the saturating element count.
     take(&mut packed, 10)?;
     let mut elements = Vec::new();
     loop {
@@ -103,18 +103,19 @@ fn ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
     })
 }
 
-/// Numbers of one width.
+/// Decodes an intset, an array of fixed-width integers.
 pub(super) fn intset(mut packed: Bytes) -> Option<Vec<Bytes>> {
-    let (width, count) = (packed.try_get_u32_le().ok()? as usize, packed.try_get_u32_le().ok()? as usize);
+    let width = packed.try_get_u32_le().ok()? as usize;
+    let count = packed.try_get_u32_le().ok()? as usize;
     if !matches!(width, 2 | 4 | 8) || width.checked_mul(count)? != packed.len() {
         return None;
     }
     (0..count).map(|_| signed(&mut packed, width)).collect()
 }
 
-/// Names and values of hashes before Redis 2.6. Values may have unused bytes behind them.
+/// Decodes a zipmap, the hash encoding before Redis 2.6. Values may be followed by padding.
 pub(super) fn zipmap(mut packed: Bytes) -> Option<Vec<Bytes>> {
-    // How many pairs, which stays at its maximum for more.
+    // Skip the saturating pair count.
     take(&mut packed, 1)?;
     let mut elements = Vec::new();
     loop {
@@ -141,10 +142,10 @@ fn zipmap_length(first: u8, packed: &mut Bytes) -> Option<usize> {
     }
 }
 
-/// A number of one to eight bytes, the lowest first.
+/// Reads a little-endian signed integer of one to eight bytes.
 fn signed(packed: &mut Bytes, width: usize) -> Option<Bytes> {
     let number = packed.try_get_uint_le(width).ok()?;
-    // `try_get_int_le` would leave the upper bytes of a negative number empty.
+    // `try_get_int_le` does not sign-extend.
     let empty_bits = 64 - 8 * width;
     Some(decimal((number << empty_bits) as i64 >> empty_bits))
 }

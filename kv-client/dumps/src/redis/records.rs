@@ -1,13 +1,13 @@
-//! The records of a dump one after another: what applies to the keys that follow, and the keys.
+//! Iterates over an RDB file's records: keys, and opcodes such as database selectors and expiry times.
 //!
-//! Not here: what a key's value is (value).
+//! Not here: decoding values (value).
 
 use std::fs::File;
 use std::io::{Read, Seek};
 
 use bytes::Bytes;
 
-use super::check::{self, Checked, END, Family};
+use super::check::{self, DumpLayout, END, Family};
 use super::hash::{self, Field, Templates};
 use super::input::Input;
 use super::summary::Summary;
@@ -17,17 +17,17 @@ use super::{json, skipped};
 use crate::error::{DumpError, VALKEY_SLOT_IMPORT};
 use crate::{Entry, now_ms};
 
-/// Gives the entries of a dump in the order they were saved in.
+/// An iterator over a dump's entries, in file order.
 #[derive(Debug)]
 pub struct Reader<R = File> {
     input: Input<R>,
     family: Family,
-    /// The database that is asked for.
+    /// The database that the caller requested.
     database: u64,
     now_ms: u64,
     /// The database of the keys that follow.
     selected: u64,
-    /// When the next key is to end.
+    /// The next key's expiry time.
     expires_ms: Option<u64>,
     templates: Templates,
     summary: Summary,
@@ -36,9 +36,9 @@ pub struct Reader<R = File> {
 }
 
 impl<R: Read + Seek> Reader<R> {
-    /// Checks a dump that is no file, from its beginning on, and reads it.
+    /// Validates a dump from the start of a seekable source, and returns a reader for it.
     pub fn new(mut source: R) -> Result<Self, DumpError> {
-        let Checked { family, end, has_checksum } = check::check(&mut source)?;
+        let DumpLayout { family, end, has_checksum } = check::check(&mut source)?;
         let at = source.stream_position()?;
         Ok(Self {
             input: Input::new(source, at, end),
@@ -56,20 +56,19 @@ impl<R: Read + Seek> Reader<R> {
 }
 
 impl<R> Reader<R> {
-    /// Asks for the keys of this database instead of database 0.
+    /// Selects the database to read. Defaults to 0.
     #[must_use]
     pub fn database(self, number: u64) -> Self {
         Self { database: number, ..self }
     }
 
-    /// Judges by this time, in milliseconds since 1970, what has expired; else by that of the machine's clock when the
-    /// dump was opened.
+    /// Sets the time for expiry checks, in Unix milliseconds. Defaults to the system time at opening.
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
     }
 
-    /// What was read so far, and what of it was left out.
+    /// Returns counts of the data read and skipped so far.
     #[must_use]
     pub fn summary(&self) -> &Summary {
         &self.summary
@@ -84,7 +83,8 @@ impl<R> Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// The next key with its type, of whatever database, expired or not. The summary then counts only what lies beside keys.
+    /// Returns the next typed key of any database, even if it has expired. With this method, the summary counts only
+    /// records other than keys.
     pub fn next_key(&mut self) -> Result<Option<Key>, DumpError> {
         if std::mem::replace(&mut self.has_ended, true) {
             return Ok(None);
@@ -107,14 +107,14 @@ impl<R: Read> Reader<R> {
         Ok(None)
     }
 
-    /// Reads up to the next key; the kind of its record.
+    /// Advances to the next key and returns its type byte.
     fn next_kind(&mut self) -> Result<Option<u8>, DumpError> {
         loop {
             match self.input.byte()? {
                 END if self.input.is_at_end() => return Ok(None),
-                END => return Err(self.input.damaged("something follows the end of the dump")),
+                END => return Err(self.input.damaged("unexpected data after the end marker")),
                 254 => self.selected = self.input.length()?,
-                // Seconds of an older version, milliseconds.
+                // Expiry times: in seconds (older versions), or in milliseconds.
                 253 => {
                     self.expires_ms = Some(hash::since_1970(i64::from(i32::from_le_bytes(self.input.array()?)) * 1000))
                 }
@@ -122,7 +122,7 @@ impl<R: Read> Reader<R> {
                 // How many keys the database has, and how many of them expire.
                 251 => self.input.skip_lengths(2)?,
                 250 => self.about()?,
-                // How often and how lately the next key was used.
+                // The next key's LFU frequency or LRU idle time.
                 249 => drop(self.input.byte()?),
                 248 => drop(self.input.length()?),
                 247 => {
@@ -147,14 +147,15 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// A name and a text about the file or the server.
+    /// Reads an AUX field, which holds metadata about the file or the server.
     fn about(&mut self) -> Result<(), DumpError> {
-        let (name, text) = (self.input.string()?, self.input.string()?);
-        // Redis 7 puts the commands that follow into files of their own.
+        let name = self.input.string()?;
+        let text = self.input.string()?;
+        // Redis 7 stores the commands that follow an AOF base in separate files.
         if name == "aof-base" && text != "0" { Err(DumpError::AppendOnly) } else { Ok(()) }
     }
 
-    /// A key with its value, if it is to be given.
+    /// Reads a key and its value. Returns `None` if the key is skipped.
     fn key(&mut self, kind: u8) -> Result<Option<Entry>, DumpError> {
         let expires_ms = self.expires_ms.take();
         let key = self.input.string()?;
@@ -188,7 +189,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(Entry { key, value, expires_ms }))
     }
 
-    /// Without fields that have expired: a hash ends with its last field.
+    /// Encodes a hash without its expired fields. Returns `None` if all fields have expired.
     fn hash(&mut self, mut fields: Vec<Field>) -> Option<Bytes> {
         let count = fields.len();
         fields.retain(|field| field.expires_ms.is_none_or(|time| time > self.now_ms));

@@ -1,6 +1,6 @@
-//! What has no counterpart here and is read over: arrays, and what modules keep.
+//! Skips RDB data that kv does not support: arrays and module data.
 //!
-//! Not here: counting it (summary).
+//! Not here: counting skipped data (summary).
 
 use std::io::Read;
 
@@ -23,10 +23,10 @@ impl Skipped {
     }
 }
 
-/// Elements at any places, each a string or a number.
+/// Skips a sparse array of strings and numbers.
 pub(super) fn array<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
     let count = input.length()?;
-    // Whether the place to insert at is known, and the place.
+    // The optional insert position.
     if input.length()? != 0 {
         input.length()?;
     }
@@ -35,25 +35,25 @@ pub(super) fn array<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
         match input.length()? {
             0 | 3 => drop(input.string()?),
             1 | 2 => input.skip(8)?,
-            _ => return Err(input.damaged("an array with an element of an unknown kind")),
+            _ => return Err(input.damaged("unknown array element type")),
         }
     }
     Ok(())
 }
 
-/// The value of a module: the module's id, then its data.
+/// Skips a module value: the module's id, then its data.
 pub(super) fn module<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
     input.length()?;
     module_data(input)
 }
 
-/// What a module keeps beside keys: its id, whether it is to be loaded before or after the keys, then its data.
+/// Skips a module's auxiliary data: its id, whether it loads before or after the keys, then the data.
 pub(super) fn module_aside<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
     input.skip_lengths(3)?;
     module_data(input)
 }
 
-/// What modules keep about a key.
+/// Skips the metadata that modules attach to a key.
 pub(super) fn key_metadata<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
     for _ in 0..input.length()? {
         input.skip(4)?;
@@ -62,7 +62,7 @@ pub(super) fn key_metadata<R: Read>(input: &mut Input<R>) -> Result<(), DumpErro
     Ok(())
 }
 
-/// Items that say what they are, up to one that says it is the end.
+/// Skips type-tagged items up to the end marker.
 fn module_data<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
     loop {
         match input.length()? {
@@ -71,7 +71,7 @@ fn module_data<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
             3 => input.skip(4)?,
             4 => input.skip(8)?,
             5 => drop(input.string()?),
-            _ => return Err(input.damaged("an item of a module that is of an unknown kind")),
+            _ => return Err(input.damaged("unknown module item type")),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Streams: their entries, and the groups that read them.
+//! Decodes Redis streams in RDB files, with their entries and consumer groups.
 //!
-//! Not here: the layout of the strings that hold entries (packed).
+//! Not here: the listpack encoding (packed).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ const DEFAULT_IDMP_SECONDS: u64 = 100;
 /// Redis's default for `XCFGSET ... IDMP-MAXSIZE`.
 const DEFAULT_IDMP_IDS: u64 = 100;
 
-/// Of an entry: milliseconds, and a number within them.
+/// An entry id: milliseconds and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64, pub u64);
 
@@ -34,56 +34,56 @@ impl fmt::Display for StreamId {
 /// A stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stream {
-    /// In order, each with its names and values in turn.
+    /// The entries in order, each with alternating field names and values.
     pub entries: Vec<(StreamId, Vec<Bytes>)>,
-    /// The highest id that was ever given.
+    /// The highest id ever assigned.
     pub last_id: StreamId,
     /// The highest id that XDEL removed.
     pub max_deleted_id: StreamId,
-    /// How many entries there ever were.
+    /// The number of entries ever added.
     pub entries_added: u64,
-    /// Those that read it.
+    /// The consumer groups.
     pub groups: Vec<Group>,
 }
 
-/// Consumers that share the entries of a stream.
+/// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Its name.
+    /// The group's name.
     pub name: Bytes,
     /// The last id that was delivered.
     pub last_id: StreamId,
     /// How many entries were delivered, if that is known.
     pub entries_read: Option<u64>,
-    /// Their names.
+    /// The consumers' names.
     pub consumers: Vec<Bytes>,
-    /// What was delivered and not acknowledged; the entry itself may be gone.
+    /// The pending entries list: delivered but not acknowledged. The entries themselves may have been deleted.
     pub pending: BTreeMap<StreamId, Pending>,
 }
 
 /// An entry that waits to be acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
-    /// Who has it; None if it was given back.
+    /// The owning consumer, or `None` if the entry was released.
     pub consumer: Option<Bytes>,
-    /// When it was delivered last, in milliseconds since 1970.
+    /// The last delivery time in Unix milliseconds.
     pub delivered_ms: u64,
-    /// How often it was.
+    /// The delivery count.
     pub deliveries: u64,
 }
 
-/// A stream whose entries are unpacked only if somebody wants them.
+/// A stream whose entries are decoded on demand.
 #[derive(Debug)]
-pub(super) struct Packed {
-    /// Entries in runs: the id that theirs count from, and the run.
+pub(super) struct PackedStream {
+    /// Listpacks of entries, each with the base id that its entries are relative to.
     runs: Vec<(Bytes, Bytes)>,
     rest: Stream,
     /// Whether the stream had idempotent producers or settings for them, which [`Stream`] does not hold.
     pub(super) had_idempotency: bool,
 }
 
-impl Packed {
-    /// None if the entries make no sense.
+impl PackedStream {
+    /// Decodes the entries. Returns `None` if they are malformed.
     pub(super) fn unpack(self) -> Option<Stream> {
         let mut stream = self.rest;
         for (base, run) in self.runs {
@@ -93,32 +93,34 @@ impl Packed {
     }
 }
 
-/// Versions 1 to 5 of the layout, each with something more.
-pub(super) fn read<R: Read>(input: &mut Input<R>, version: u8) -> Result<Packed, DumpError> {
+/// Reads a stream in encoding version 1 to 5. Each version adds fields.
+pub(super) fn read<R: Read>(input: &mut Input<R>, version: u8) -> Result<PackedStream, DumpError> {
     let runs =
         (0..input.length()?).map(|_| Ok((input.string()?, input.string()?))).collect::<Result<_, DumpError>>()?;
     let mut rest = Stream { entries_added: input.length()?, last_id: id(input)?, ..Stream::default() };
     if version >= 2 {
-        // The first id, which the entries tell as well.
+        // Skip the first id, which the entries also contain.
         id(input)?;
         (rest.max_deleted_id, rest.entries_added) = (id(input)?, input.length()?);
     }
     rest.groups = (0..input.length()?).map(|_| group(input, version)).collect::<Result<_, _>>()?;
     let had_idempotency = version >= 4 && skip_idempotency(input)?;
-    Ok(Packed { runs, rest, had_idempotency })
+    Ok(PackedStream { runs, rest, had_idempotency })
 }
 
 fn group<R: Read>(input: &mut Input<R>, version: u8) -> Result<Group, DumpError> {
-    let (name, last_id) = (input.string()?, id(input)?);
+    let name = input.string()?;
+    let last_id = id(input)?;
     let entries_read = if version >= 2 { Some(input.length()?).filter(|read| *read != u64::MAX) } else { None };
     let mut group = Group { name, last_id, entries_read, consumers: Vec::new(), pending: BTreeMap::new() };
     for _ in 0..input.length()? {
-        let (id, delivered_ms) = (raw_id(input.array()?), hash::since_1970(input.signed()?));
+        let id = raw_id(input.array()?);
+        let delivered_ms = hash::since_1970(input.signed()?);
         group.pending.insert(id, Pending { consumer: None, delivered_ms, deliveries: input.length()? });
     }
     for _ in 0..input.length()? {
         let consumer = input.string()?;
-        // When it was seen, later also when it was active.
+        // Skip the consumer's seen time and, from version 3, its active time.
         input.skip(if version >= 3 { 16 } else { 8 })?;
         for _ in 0..input.length()? {
             if let Some(pending) = group.pending.get_mut(&raw_id(input.array()?)) {
@@ -128,15 +130,15 @@ fn group<R: Read>(input: &mut Input<R>, version: u8) -> Result<Group, DumpError>
         group.consumers.push(consumer);
     }
     if version >= 5 {
-        // What consumers gave back.
+        // Skip the ids that consumers released.
         let count = input.length()?;
         input.skip(count.saturating_mul(ID_BYTES))?;
     }
     Ok(group)
 }
 
-/// How long and how many ids of producers are remembered; the producers, each with its ids; two counters.
-/// Returns whether the stream has a producer or a setting other than the default.
+/// Skips the idempotency state: two settings, the producers with their ids, and two counters. Returns whether the
+/// stream has a producer or a non-default setting.
 fn skip_idempotency<R: Read>(input: &mut Input<R>) -> Result<bool, DumpError> {
     let settings = [input.length()?, input.length()?];
     let producers = input.length()?;
@@ -160,15 +162,16 @@ fn raw_id(bytes: [u8; 16]) -> StreamId {
     StreamId((both >> 64) as u64, both as u64)
 }
 
-/// A run begins with two counts and the names that its entries may share. An entry is its flags, its distance from the base, its values
-/// with or without names, and its own length.
+/// Decodes one listpack of entries. It starts with two counts and the shared field names. Each entry has flags, its id
+/// relative to `base`, its values with or without names, and its length.
 fn unpack_run(base: StreamId, run: Vec<Bytes>, entries: &mut Vec<(StreamId, Vec<Bytes>)>) -> Option<()> {
     let mut run = run.into_iter().skip(2);
     let shared = (0..number(run.next())?).map(|_| run.next()).collect::<Option<Vec<_>>>()?;
     run.next()?;
     while let Some(flags) = run.next() {
         let flags = number(Some(flags))?;
-        let (ms, within) = (number(run.next())?, number(run.next())?);
+        let ms = number(run.next())?;
+        let within = number(run.next())?;
         let mut fields = Vec::new();
         if flags & SAME_FIELDS == 0 {
             for _ in 0..number(run.next())? {

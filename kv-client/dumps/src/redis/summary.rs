@@ -1,38 +1,39 @@
-//! What a dump held that its entries do not show.
+//! Counts the parts of a Redis dump that the reader skips, so that an import can report them.
 
 use std::collections::BTreeMap;
 
 use super::skipped::Skipped;
 
-/// What was read so far, and what of it was left out. Whole once the reader has ended.
+/// Counts of the data read and skipped so far. Complete once the reader is exhausted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Whether the dump had a checksum. Redis writes none with `rdbchecksum no`; damage may go unnoticed then.
     pub has_checksum: bool,
-    /// Entries that were given.
+    /// Entries returned.
     pub entries: u64,
     /// Streams that were left out.
     pub streams: u64,
     /// Arrays (Redis 8.8) that were left out.
     pub arrays: u64,
-    /// Values of modules that were left out.
+    /// Skipped module values.
     pub module_values: u64,
-    /// Parts of the dump that modules keep beside keys, like the definitions of indexes, and that were left out.
+    /// Skipped module data other than values, such as index definitions.
     pub module_data: u64,
-    /// Libraries of functions that were left out.
+    /// Skipped function libraries.
     pub functions: u64,
     /// Keys that had expired already.
     pub expired: u64,
-    /// Fields that had expired already, of hashes that had not.
+    /// Expired fields of hashes that are still live.
     pub expired_fields: u64,
-    /// Fields of hashes that were given but will not expire, as they would have in Redis.
+    /// Hash fields returned without their expiry time.
     pub lasting_fields: u64,
-    /// How many keys the databases have that were not asked for.
+    /// Key counts of the databases that were not selected.
     pub other_databases: BTreeMap<u64, u64>,
 }
 
 impl Summary {
-    /// What was left out, one kind a line; empty if the entries are all there was.
+    /// Returns one line per kind of skipped data. The wording is an interface: kvctl matches these lines and reports
+    /// them.
     #[must_use]
     pub fn left_out(&self) -> Vec<String> {
         let kinds = [

@@ -1,6 +1,6 @@
-//! Keys with their types, of all databases.
+//! The keys of a Redis dump with their native types, from all databases.
 //!
-//! Not here: the text that values become for a store without types (json).
+//! Not here: encoding values as JSON (json).
 
 use std::io::Read;
 
@@ -11,23 +11,23 @@ use super::stream::Stream;
 use super::value::Value;
 use crate::error::DumpError;
 
-/// A key as Redis had it, also if it has expired since.
+/// A saved Redis key, which may have expired since.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Key {
-    /// The number of its database.
+    /// The database number.
     pub database: u64,
-    /// Its name.
+    /// The key's name.
     pub name: Bytes,
-    /// What it holds.
+    /// The key's value.
     pub value: Typed,
-    /// When it is to end, in milliseconds since 1970.
+    /// The expiry time in Unix milliseconds.
     pub expires_ms: Option<u64>,
 }
 
-/// What a key holds.
+/// A Redis value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Typed {
-    /// Its bytes.
+    /// A string.
     String(Bytes),
     /// Elements in order.
     List(Vec<Bytes>),
@@ -35,11 +35,11 @@ pub enum Typed {
     Set(Vec<Bytes>),
     /// Members with their scores.
     SortedSet(Vec<(Bytes, f64)>),
-    /// Names, values, and when a field is to end by itself.
+    /// Each field's name, value and optional expiry time.
     Hash(Vec<(Bytes, Bytes, Option<u64>)>),
     /// Entries and groups.
     Stream(Box<Stream>),
-    /// What was read over, in words: "an array", "a value of a module".
+    /// A description of an unsupported value: "an array" or "a value of a module".
     Unread(&'static str),
 }
 
@@ -54,9 +54,9 @@ impl Typed {
             Value::Hash(fields) => {
                 Self::Hash(fields.into_iter().map(|field| (field.name, field.value, field.expires_ms)).collect())
             }
-            Value::Stream(packed) => Self::Stream(Box::new(
-                packed.unpack().ok_or_else(|| input.damaged("a stream whose entries make no sense"))?,
-            )),
+            Value::Stream(packed) => {
+                Self::Stream(Box::new(packed.unpack().ok_or_else(|| input.damaged("invalid stream entries"))?))
+            }
             Value::Skipped(skipped) => Self::Unread(skipped.in_words()),
         })
     }

@@ -1,7 +1,7 @@
-//! Values in every layout that Redis and Valkey have saved them in.
+//! Decodes an RDB value according to its type byte, for every encoding that Redis and Valkey have released.
 //!
-//! Not here: hashes whose fields expire or share names (hash); elements that lie in one string (packed); what is read
-//! over (skipped); the text that values become (json).
+//! Not here: hash field expiry and templates (hash); compact encodings (packed); unsupported types (skipped); JSON
+//! (json).
 
 use std::io::Read;
 
@@ -12,10 +12,10 @@ use super::hash::{self, Field, Templates};
 use super::input::Input;
 use super::packed;
 use super::skipped::{self, Skipped};
-use super::stream::{self, Packed};
+use super::stream::{self, PackedStream};
 use crate::error::DumpError;
 
-/// A value, by what becomes of it.
+/// A decoded value, independent of its encoding.
 #[derive(Debug)]
 pub(super) enum Value {
     String(Bytes),
@@ -23,7 +23,7 @@ pub(super) enum Value {
     Set(Vec<Bytes>),
     SortedSet(Vec<(Bytes, f64)>),
     Hash(Vec<Field>),
-    Stream(Packed),
+    Stream(PackedStream),
     Skipped(Skipped),
 }
 
@@ -34,10 +34,10 @@ impl Value {
     }
 }
 
-/// Reads a value whose record is of this kind.
+/// Reads a value with the type byte `kind`.
 ///
-/// The comments are the kinds' names in the stores' `rdb.h`. Kinds that are missing here were written by trial versions
-/// only, or never to files.
+/// The comments give the types' names in `rdb.h`. The missing types were written only by pre-release versions, or never
+/// to files.
 pub(super) fn read<R: Read>(
     input: &mut Input<R>,
     family: Family,
@@ -72,7 +72,7 @@ pub(super) fn read<R: Read>(
         15 => stream(input, 1),
         19 => stream(input, 2),
         21 => stream(input, 3),
-        // The stores gave the same numbers to different kinds from here on.
+        // Redis and Valkey assign the remaining numbers differently.
         _ => match family {
             Family::Redis => read_of_redis(input, kind, templates),
             Family::Valkey => read_of_valkey(input, kind),
@@ -108,7 +108,7 @@ fn stream<R: Read>(input: &mut Input<R>, version: u8) -> Result<Value, DumpError
     stream::read(input, version).map(Value::Stream)
 }
 
-/// A long list is a list of short ones.
+/// Reads a quicklist, a sequence of nodes that each hold a short list.
 fn nodes<R: Read>(
     input: &mut Input<R>,
     node: impl Fn(&mut Input<R>) -> Result<Vec<Bytes>, DumpError>,
@@ -120,12 +120,12 @@ fn nodes<R: Read>(
     Ok(elements)
 }
 
-/// An element that is long stands alone.
+/// Reads a quicklist node: one large element, or a listpack.
 fn node<R: Read>(input: &mut Input<R>) -> Result<Vec<Bytes>, DumpError> {
     match input.length()? {
         1 => input.string().map(|element| vec![element]),
         2 => input.packed(packed::listpack),
-        _ => Err(input.damaged("a list with a part of an unknown kind")),
+        _ => Err(input.damaged("unknown quicklist node type")),
     }
 }
 
@@ -136,7 +136,7 @@ fn members<R: Read>(
     (0..input.length()?).map(|_| Ok((input.string()?, score(input)?))).collect()
 }
 
-/// The length of the score's text, or what stands for a score that is no number.
+/// Reads a score stored as text. Special lengths encode infinities and NaN.
 fn text_score<R: Read>(input: &mut Input<R>) -> Result<f64, DumpError> {
     match input.byte()? {
         255 => Ok(f64::NEG_INFINITY),
@@ -162,7 +162,7 @@ fn packed_members<R: Read>(
     Ok(members)
 }
 
-const NO_SCORE: &str = "a sorted set with a member that has no score";
+const NO_SCORE: &str = "a sorted set member has no valid score";
 
 fn parse_score(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text).ok()?.parse().ok()
