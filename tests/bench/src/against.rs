@@ -1,8 +1,8 @@
-//! This build beside another one: two clusters on one machine, loaded in short rounds that alternate.
+//! A/B comparison of two kv builds: two clusters on one machine, measured in short alternating rounds.
 //!
-//! Invariants: both builds get the same load from the same program; none is loaded while the other one is measured.
+//! Invariants: both builds get the same load from the same program; only one is under load at a time.
 //!
-//! Not here: the shapes (shapes), how one round is measured (versus).
+//! Not here: workload definitions (shapes), measuring a round (versus).
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use kv_tests::settings::Settings;
 
 use crate::footprint;
-use crate::ours::{Guard, Ours};
+use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, median};
 use crate::shapes::{Keyspace, Shape};
 use crate::versus::{self, Rounds};
@@ -21,11 +21,11 @@ const SHARDS: u32 = 200;
 
 /// Both builds' clusters.
 pub(crate) struct Builds {
-    this: Ours,
-    other: Ours,
+    this: KvCluster,
+    other: KvCluster,
 }
 
-/// One figure of both builds, a pair for each round.
+/// One metric for both builds, with a pair of values per round.
 struct Row {
     what: String,
     /// Whether more is better.
@@ -34,14 +34,17 @@ struct Row {
 }
 
 impl Builds {
-    /// Starts three nodes of the programs beside this one, and three of those in the folder.
-    pub(crate) async fn start(lines: &[String], folder: &Path, guard: Guard) -> Result<Self> {
+    /// Starts a three-node cluster of this build, and one of the build in `directory`.
+    pub(crate) async fn start(lines: &[String], directory: &Path, guard: Guard) -> Result<Self> {
         let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
-        let other = Settings { binaries: Some(folder.to_owned()), ..settings.clone() };
-        Ok(Self { this: Ours::start(settings, guard).await?, other: Ours::start(other, Guard::Open).await? })
+        let other = Settings { binaries: Some(directory.to_owned()), ..settings.clone() };
+        Ok(Self {
+            this: KvCluster::start(settings, guard).await?,
+            other: KvCluster::start(other, Guard::Insecure).await?,
+        })
     }
 
-    /// Measures the shapes, then idle shards if they are asked for; the table for people.
+    /// Measures the workloads, then idle shards if requested. Returns a text table.
     pub(crate) async fn compare(self, shapes: &[Shape], rounds: Rounds, idle: bool) -> Result<String> {
         let mut rows = Vec::new();
         if !shapes.is_empty() {
@@ -61,7 +64,7 @@ impl Builds {
             };
             rows.push(row("keys/s", true, |sample| sample.keys_per_second));
             rows.push(row("p99 us", false, |sample| sample.p99_us));
-            rows.push(row("nodes' processor us", false, |sample| sample.nodes_us));
+            rows.push(row("nodes' CPU us", false, |sample| sample.nodes_us));
         }
         if idle {
             eprintln!("{SHARDS} idle shards");
@@ -100,7 +103,7 @@ impl Builds {
 }
 
 impl Row {
-    /// What the pairs say: a difference counts if every round had it.
+    /// Returns the verdict. A difference counts only if every round shows it.
     fn verdict(&self) -> &'static str {
         let better = |(this, other): &(f64, f64)| if self.more { this > other } else { this < other };
         let worse = |(this, other): &(f64, f64)| if self.more { this < other } else { this > other };
@@ -113,7 +116,7 @@ impl Row {
     }
 }
 
-/// A line for each figure: medians of both, their ratio, and what the rounds say.
+/// Formats one line per metric, with both medians, their ratio and the verdict.
 fn table(rows: &[Row]) -> String {
     let width = rows.iter().map(|row| row.what.chars().count()).max().unwrap_or(0);
     let mut text = format!("{:<width$}  {:>10}  {:>10}  {:>6}\n", "", "this", "other", "ratio");
@@ -121,7 +124,8 @@ fn table(rows: &[Row]) -> String {
         let this = median(row.pairs.iter().map(|(this, _)| *this));
         let other = median(row.pairs.iter().map(|(_, other)| *other));
         let ratio = if other > 0.0 { format!("{:.2}", this / other) } else { "-".to_owned() };
-        let (what, verdict) = (&row.what, row.verdict());
+        let what = &row.what;
+        let verdict = row.verdict();
         let digits = if other < 100.0 { 1 } else { 0 };
         // Writing to a string never fails.
         let _ = writeln!(text, "{what:<width$}  {this:>10.digits$}  {other:>10.digits$}  {ratio:>6}  {verdict}");

@@ -1,10 +1,10 @@
-//! Processors that do not sleep while something is measured.
+//! Disables CPU sleep states during a measurement.
 //!
-//! How long a processor takes to wake is the machine's, on a virtual one often longer than what it is woken for. While the
-//! limit that is held here is zero, the kernel has processors spin that it would put to sleep, if it has a state for that
-//! (Linux, `Documentation/power/pm_qos_interface.rst`).
+//! Waking a CPU can take longer than the work it is woken for, especially in a virtual machine. While the PM QoS
+//! latency limit is zero, idle CPUs poll instead of sleeping, if the kernel has a polling state (Linux,
+//! `Documentation/power/pm_qos_interface.rst`).
 //!
-//! Not here: what is measured meanwhile (versus).
+//! Not here: the measurement (versus).
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -14,18 +14,18 @@ use anyhow::{Context as _, Result, ensure};
 /// Holds the limit for as long as it is open.
 const DEVICE: &str = "/dev/cpu_dma_latency";
 
-/// Names the lightest sleep there is.
+/// Holds the name of the shallowest idle state.
 const LIGHTEST: &str = "/sys/devices/system/cpu/cpu0/cpuidle/state0/name";
 
-/// Processors are awake until this is dropped.
+/// A guard that keeps CPUs from sleeping until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Awake(#[expect(dead_code, reason = "it is open")] File);
+pub(crate) struct Awake(#[expect(dead_code, reason = "the open file holds the limit")] File);
 
 impl Awake {
-    /// Keeps them awake, for everybody on the machine. Needs the right to write the device.
+    /// Disables sleep states for the whole machine. Needs write access to the device.
     pub(crate) fn keep() -> Result<Self> {
         let lightest = std::fs::read_to_string(LIGHTEST).context(LIGHTEST)?;
-        ensure!(lightest.trim() == "POLL", "{LIGHTEST}: {:?} is a sleep", lightest.trim());
+        ensure!(lightest.trim() == "POLL", "{LIGHTEST}: {:?} is not a polling state", lightest.trim());
         let mut device = OpenOptions::new().write(true).open(DEVICE).context(DEVICE)?;
         device.write_all(&0_i32.to_ne_bytes()).context(DEVICE)?;
         Ok(Self(device))

@@ -1,6 +1,6 @@
-//! Backups beside a load: how fast keys are copied and come back, what that costs others meanwhile, and how far behind an archive is.
+//! Benchmarks backup and restore throughput, put latency during backups and archiving, and the change archive's lag.
 //!
-//! Not here: whether all of it is right (`tests/tests/backup.rs`).
+//! Not here: correctness (`tests/tests/backup.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,23 +24,23 @@ use crate::record::{Backups, rounded};
 const KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
 const VALUE_BYTES: usize = 128;
-/// Of one shard, with history.
+/// A keyspace with one shard and history.
 const NAME: &str = "copied";
-/// Together they keep the nodes busy, but none of them waiting for a processor: that would be measured as well.
+/// Enough to keep the nodes busy without saturating the CPUs, which would distort latencies.
 const WRITERS: u64 = 16;
-/// Between two writes of one.
-const BETWEEN: Duration = Duration::from_millis(5);
+/// Each writer's delay between writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 const ROUND: Duration = Duration::from_secs(15);
 /// Rounds alone, during backups, and while changes are archived.
 const ROUNDS: usize = 2;
 
-/// Work on a thread of its own, as another process would do it, until it is told to stop.
-struct Beside<T> {
+/// A task on its own thread, standing in for a separate process. Runs until it is stopped.
+struct BackgroundTask<T> {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<Result<T>>,
 }
 
-impl<T: Send + 'static> Beside<T> {
+impl<T: Send + 'static> BackgroundTask<T> {
     fn start<F: Future<Output = Result<T>>>(
         endpoints: Vec<String>,
         work: impl FnOnce(Client, Arc<AtomicBool>) -> F + Send + 'static,
@@ -57,14 +57,15 @@ impl<T: Send + 'static> Beside<T> {
     async fn end(self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
         let ended = tokio::task::spawn_blocking(|| self.thread.join()).await?;
-        ended.map_err(|_| anyhow::anyhow!("it panicked"))?
+        ended.map_err(|_| anyhow::anyhow!("the background task panicked"))?
     }
 }
 
-/// One run.
+/// Runs the benchmark.
 pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
-    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    let client = cluster.client().await?;
+    let endpoints = cluster.endpoints();
     let request = CreateKeyspaceRequest { name: NAME.into(), shards: 1, retention_seconds: 600, ..Default::default() };
     client.admin().latest().create_keyspace(request).await?;
     let keyspace = client.keyspace(NAME);
@@ -85,12 +86,16 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let came_back = begun.elapsed();
     ensure!(format!("{restored:?}").contains(&KEYS.to_string()), "{restored:?}");
 
-    let (mut alone, mut during, mut archived, mut behind) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut alone = Vec::new();
+    let mut during = Vec::new();
+    let mut archived = Vec::new();
+    let mut behind = Vec::new();
     write(&keyspace, Duration::from_secs(3)).await?;
     for _ in 0..ROUNDS {
         alone.extend(write(&keyspace, ROUND).await?);
-        let (of_backups, options) = (target.clone(), options.clone());
-        let backups = Beside::start(endpoints.clone(), |client, stop| async move {
+        let of_backups = target.clone();
+        let options = options.clone();
+        let backups = BackgroundTask::start(endpoints.clone(), |client, stop| async move {
             while !stop.load(Ordering::Relaxed) {
                 create(&client, &of_backups, &options, &Progress::default()).await?;
             }
@@ -99,7 +104,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
         during.extend(write(&keyspace, ROUND).await?);
         backups.end().await?;
         let of_archive = target.clone();
-        let archiving = Beside::start(endpoints.clone(), |client, stop| follow(client, of_archive, stop));
+        let archiving = BackgroundTask::start(endpoints.clone(), |client, stop| follow(client, of_archive, stop));
         archived.extend(write(&keyspace, ROUND).await?);
         behind.extend(archiving.end().await?);
     }
@@ -110,7 +115,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
         all
     });
     let at = |sorted: &[f64], part: usize| {
-        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("something was measured")
+        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
     };
     let per_second = |took: Duration| rounded(KEYS as f64 / took.as_secs_f64());
     let found = Backups {
@@ -130,7 +135,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     Ok(found)
 }
 
-/// How long one client takes that writes batches one after the other.
+/// Loads the keys in sequential batches, and returns the elapsed time.
 async fn load(keyspace: &Keyspace) -> Result<Duration> {
     let begun = Instant::now();
     for first in (0..KEYS).step_by(usize::try_from(BATCH)?) {
@@ -140,7 +145,7 @@ async fn load(keyspace: &Keyspace) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// How many seconds of writes an archive lacked, each time just before it had more.
+/// Archives changes. Returns the archive's lag in seconds just before each advance.
 async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let behind = std::cell::RefCell::new((None, Vec::new()));
     let told = |told: Told<'_>| {
@@ -164,9 +169,10 @@ async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result
     Ok(behind.into_inner().1)
 }
 
-/// Milliseconds that each write took.
+/// Writes for `time`, and returns each write's latency in milliseconds.
 async fn write(keyspace: &Keyspace, time: Duration) -> Result<Vec<f64>> {
-    let (until, mut writers) = (Instant::now() + time, JoinSet::new());
+    let until = Instant::now() + time;
+    let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let keyspace = keyspace.clone();
         writers.spawn(async move {
@@ -176,7 +182,7 @@ async fn write(keyspace: &Keyspace, time: Duration) -> Result<Vec<f64>> {
                 let begun = Instant::now();
                 keyspace.put(format!("{number:012}"), [b'w'; VALUE_BYTES]).await?;
                 took.push(begun.elapsed().as_secs_f64() * 1e3);
-                tokio::time::sleep(BETWEEN).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
             Ok::<_, kv_client::Error>(took)
         });

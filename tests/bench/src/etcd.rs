@@ -1,8 +1,8 @@
-//! Three etcd processes on loopback, each with a folder of its own.
+//! Runs a three-member etcd cluster on loopback for comparison.
 //!
-//! Invariants: the processes and their data end with the value.
+//! Invariants: dropping the cluster kills its processes and deletes their data.
 //!
-//! Not here: the load on them (`etcd_client`).
+//! Not here: sending load (`etcd_client`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -20,15 +20,15 @@ use crate::etcd_client::{EtcdTarget, connect, grant_lease, status};
 
 /// As many as our own cluster has.
 const MEMBERS: usize = 3;
-/// From the start until all members agree on a leader.
+/// Timeout for all members to agree on a leader.
 const READY_WITHIN: Duration = Duration::from_secs(30);
-/// Where etcd stops taking writes; far above what a run writes, where the default could be reached.
+/// etcd's storage quota. A run could reach the default, but stays far below this.
 const QUOTA_BYTES: u64 = 8 << 30;
 
 /// etcd's default.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// To which members the connections go.
+/// How client connections are distributed over the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Spread {
     /// One to each member.
@@ -42,22 +42,22 @@ pub(crate) enum Spread {
 pub(crate) struct Etcd {
     children: Vec<Child>,
     addresses: Vec<String>,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Etcd {
     /// Starts the members and waits for a leader.
     pub(crate) async fn start(binary: &Path) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("kv-bench-etcd-").tempdir()?;
+        let directory = tempfile::Builder::new().prefix("kv-bench-etcd-").tempdir()?;
         let ports = (0..MEMBERS).map(|_| Ok((free_port()?, free_port()?))).collect::<Result<Vec<_>>>()?;
         let peers: Vec<String> =
             ports.iter().enumerate().map(|(number, (_, peer))| format!("n{number}=http://127.0.0.1:{peer}")).collect();
         let mut children = Vec::new();
         for (number, (client, peer)) in ports.iter().enumerate() {
-            children.push(spawn(binary, folder.path(), number, *client, *peer, &peers.join(","))?);
+            children.push(spawn(binary, directory.path(), number, *client, *peer, &peers.join(","))?);
         }
         let addresses = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
-        let etcd = Self { children, addresses, _folder: folder };
+        let etcd = Self { children, addresses, _directory: directory };
         wait::until("etcd to have a leader", READY_WITHIN, || async { etcd.leader().await.map(|_| ()) }).await?;
         Ok(etcd)
     }
@@ -78,8 +78,8 @@ impl Etcd {
         self.children.iter().filter_map(Child::id).collect()
     }
 
-    /// Lets the members forget the buffers that earlier writes have grown: etcd 3.4 copies them for each read until two commits
-    /// without keys have passed, which would slow reads down threefold for what happened before them.
+    /// Makes the members release their grown write buffers. etcd 3.4 copies them for each read until two commits
+    /// without keys have passed, so earlier writes would make reads three times slower.
     pub(crate) async fn calm(&self) -> Result<()> {
         let leader = connect(&self.leader().await?).await?;
         for _ in 0..2 {
@@ -89,13 +89,13 @@ impl Etcd {
         Ok(())
     }
 
-    /// As many connections as members; the first is to the leader, so that a single client has the shortest way.
+    /// Returns as many connections as members. The first goes to the leader, so that a single client avoids forwarding.
     pub(crate) async fn targets(&self, spread: Spread, serializable: bool) -> Result<Vec<EtcdTarget>> {
         let leader = self.leader().await?;
         let others = self.addresses.iter().filter(|address| **address != leader);
         let mut targets = Vec::new();
         for address in std::iter::once(&leader).chain(others) {
-            // A serializable read is any member's to answer, so it gains nothing from the leader.
+            // Any member can serve a serializable read.
             let to_leader = spread == Spread::Leader && !serializable;
             let channel = connect(if to_leader { &leader } else { address }).await?;
             targets.push(EtcdTarget::new(channel, serializable));
@@ -103,7 +103,7 @@ impl Etcd {
         Ok(targets)
     }
 
-    /// The leader's address, if all members name the same.
+    /// Returns the leader's address if all members agree on it.
     async fn leader(&self) -> Result<String> {
         let mut found = None;
         let mut named = Vec::new();
@@ -122,11 +122,11 @@ impl Etcd {
     }
 }
 
-fn spawn(binary: &Path, folder: &Path, number: usize, client: u16, peer: u16, peers: &str) -> Result<Child> {
-    let log = File::create(folder.join(format!("n{number}.log")))?;
-    let data: PathBuf = folder.join(format!("n{number}"));
+fn spawn(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16, peers: &str) -> Result<Child> {
+    let log = File::create(directory.join(format!("n{number}.log")))?;
+    let data: PathBuf = directory.join(format!("n{number}"));
     let mut command = Command::new(binary);
-    // The settings of whoever runs the benchmark are not etcd's.
+    // Ignore etcd settings in the user's environment.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
         command.env_remove(name);
     }

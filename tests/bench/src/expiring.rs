@@ -1,6 +1,7 @@
-//! A million keys that expire within a minute: how soon they and their space are gone, and what others feel of it.
+//! Benchmarks the expiry of a million keys within a minute: time to removal, disk space freed, and concurrent put
+//! latency.
 //!
-//! Not here: whether they are gone for readers at their time (`tests/tests/expiry.rs`).
+//! Not here: whether reads hide expired keys on time (`tests/tests/expiry.rs`).
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -18,17 +19,17 @@ use crate::record::{Expiring, rounded};
 const KEYS: u64 = 1_000_000;
 const BATCH: u64 = 500;
 const BATCHES_AT_ONCE: usize = 8;
-/// Enough for the load to end before the first key does.
+/// Long enough for loading to finish before the first key expires.
 const LIFE: Duration = Duration::from_secs(60);
-/// Over which the keys end.
+/// The period over which the keys expire.
 const WINDOW: Duration = Duration::from_secs(60);
-/// For what is left to be done once all are removed.
+/// Time for background work after the last key is removed.
 const SETTLE: Duration = Duration::from_secs(30);
-/// Others that write meanwhile.
+/// Concurrent writers.
 const PUTS_AT_ONCE: usize = 16;
 const MEBIBYTE: f64 = 1024.0 * 1024.0;
 
-/// One run.
+/// Runs the benchmark.
 pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
@@ -44,7 +45,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
         }
     });
     stream::iter(loads).buffer_unordered(BATCHES_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
-    ensure!(begun.elapsed() < LIFE, "loading took {:?}: keys ended before", begun.elapsed());
+    ensure!(begun.elapsed() < LIFE, "loading took {:?}, so keys expired before the measurement", begun.elapsed());
     let loaded_mib = mebibytes(&cluster)?;
     let before = puts(&client, begun + LIFE).await?;
     let during = puts(&client, begun + LIFE + WINDOW).await?;
@@ -78,7 +79,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     })
 }
 
-/// Median and 99th percentile of puts until then, in microseconds.
+/// Writes until the deadline, and returns the median and p99 latency in microseconds.
 async fn puts(client: &Client, until: Instant) -> Result<[f64; 2]> {
     let workers = (0..PUTS_AT_ONCE).map(|worker| async move {
         let mut took = Vec::new();
@@ -95,7 +96,7 @@ async fn puts(client: &Client, until: Instant) -> Result<[f64; 2]> {
     Ok([rounded(at(50)?.as_secs_f64() * 1e6), rounded(at(99)?.as_secs_f64() * 1e6)])
 }
 
-/// What the data of a node takes on its disk; of the largest.
+/// Returns the largest node's data size on disk.
 fn mebibytes(cluster: &Cluster) -> Result<f64> {
     let mut most = 0;
     for node in cluster.nodes() {

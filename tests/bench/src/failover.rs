@@ -1,6 +1,6 @@
-//! How long writes stand still when the node that leads their shard is killed.
+//! Benchmarks failover: how long a shard's writes stall after its leader is killed.
 //!
-//! Not here: whether anything acknowledged is lost then (`tests/tests/faults.rs`).
+//! Not here: durability of acknowledged writes (`tests/tests/faults.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use crate::record::{Gap, rounded};
 
 /// Kills, each of the node that leads most shards.
 pub(crate) const KILLS: usize = 20;
-/// Writers of each shard: acknowledgements come close enough together to time a gap, and the nodes have load to carry.
+/// Writers per shard: enough to time a gap precisely and to keep the nodes under load.
 const WRITERS: u32 = 4;
 /// Load before a kill.
 const STEADY: Duration = Duration::from_secs(2);
-/// Load after the last affected shard goes on: an election that has to be repeated falls into it.
+/// How long the load continues after all shards recover, so that a repeated election is included.
 const AFTERWARDS: Duration = Duration::from_secs(1);
-/// Longer would be a fault to look into, not a figure.
-const GOES_ON_WITHIN: Duration = Duration::from_secs(30);
+/// A longer outage indicates a bug, and fails the benchmark.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The acknowledgements of one shard's writers.
+/// A shard's last acknowledged write, and the longest gap between two of them.
 struct Pulse {
     last: Instant,
     longest: Duration,
@@ -57,7 +57,7 @@ pub(crate) async fn measure(lines: &[String], kills: usize) -> Result<Vec<Gap>> 
     Ok(gaps)
 }
 
-/// Writers that go on whatever happens.
+/// Writers that keep running through failures.
 struct Load {
     pulses: Arc<Pulses>,
     stop: Arc<AtomicBool>,
@@ -91,7 +91,7 @@ impl Load {
 
 async fn write(keyspace: Keyspace, key: String, shard: u64, pulses: Arc<Pulses>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
-        // What fails is sent again: only acknowledgements count.
+        // Retry failures: only acknowledgements count.
         if keyspace.put(key.clone(), "value").await.is_err() {
             continue;
         }
@@ -113,12 +113,12 @@ async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<Vec<Gap>> {
     }
     cluster.node_mut(usize::try_from(node)?).kill().await?;
     let killed = Instant::now();
-    wait::until("all shards to go on", GOES_ON_WITHIN, || async {
+    wait::until("all shards to recover", RECOVERY_TIMEOUT, || async {
         for shard in &shards {
             let pulse = pulses.get(shard).context("a shard without writers")?.lock().await;
-            // An answer that was on its way when the node died may still arrive.
+            // A response in flight when the node died may still arrive.
             let goes_on = pulse.last > killed && pulse.longest > Duration::from_millis(50);
-            ensure!(goes_on, "shard {shard} stands still since {:?}", pulse.last.elapsed());
+            ensure!(goes_on, "shard {shard} has been stalled for {:?}", pulse.last.elapsed());
         }
         Ok(())
     })
@@ -133,7 +133,7 @@ async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<Vec<Gap>> {
     Ok(gaps)
 }
 
-/// The node that leads most shards of the default keyspace, and these.
+/// Returns the node that leads the most shards of the default keyspace, and those shards.
 async fn busiest(cluster: &Cluster) -> Result<(u64, Vec<u64>)> {
     let listings = cluster.admin().await?.shards("default").await?;
     let mut led: BTreeMap<u64, Vec<u64>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What nodes hold in memory, and what they spend on doing nothing.
+//! Benchmarks the nodes' memory use and idle CPU use.
 //!
 //! Not here: data larger than memory (large).
 
@@ -19,19 +19,19 @@ use crate::shapes::{KEY_BYTES, VALUE_BYTES};
 
 /// Shards that do nothing, with a replica on each of three nodes.
 const SHARDS: u32 = 1000;
-/// For a thousand shards to be created and to fall asleep.
+/// Timeout for a thousand shards to be created or to hibernate.
 const CREATED_WITHIN: Duration = Duration::from_secs(300);
-/// Over which processor time is counted; the kernel counts in steps of 10 ms.
+/// The period over which CPU time is measured. The kernel counts in 10 ms ticks.
 const WINDOW: Duration = Duration::from_secs(20);
-/// For what a start or a load leaves behind to be done.
+/// Time for background work to finish after a start or a load.
 const SETTLE: Duration = Duration::from_secs(5);
-/// For the leaders of many new shards to be spread evenly: a shard that changes its leader is not idle.
+/// Time for the new shards' leaders to be balanced. A shard is not idle during a leader transfer.
 const SPREAD: Duration = Duration::from_secs(90);
-/// The same for a few hundred.
+/// Time for leader balancing with a few hundred shards.
 const SPREAD_FEW: Duration = Duration::from_secs(20);
 /// Windows in which two clusters are compared, and how long each is.
-const LOOKS: usize = 4;
-const LOOK: Duration = Duration::from_secs(5);
+const SAMPLES: usize = 4;
+const SAMPLE_DURATION: Duration = Duration::from_secs(5);
 /// The load of the memory part.
 const MILLION: u64 = 1_000_000;
 /// As many as a bulk load would use.
@@ -66,7 +66,7 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     })
 }
 
-/// What all nodes of each cluster take of a core, in percent, while they hold so many idle shards: several looks, at both at once.
+/// Creates idle shards on both clusters. Returns simultaneous samples of each cluster's CPU use, in percent of a core.
 pub(crate) async fn idle_together(clusters: [&Cluster; 2], shards: u32) -> Result<Vec<[f64; 2]>> {
     for cluster in clusters {
         create(cluster, shards).await?;
@@ -80,15 +80,15 @@ pub(crate) async fn idle_together(clusters: [&Cluster; 2], shards: u32) -> Resul
     }
     let processor =
         |cluster| -> Result<f64> { Ok(usages(cluster)?.iter().map(|usage| usage.processor.as_secs_f64()).sum()) };
-    let mut looks = Vec::new();
-    for _ in 0..LOOKS {
+    let mut samples = Vec::new();
+    for _ in 0..SAMPLES {
         let began = [processor(clusters[0])?, processor(clusters[1])?];
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SAMPLE_DURATION).await;
         let ended = [processor(clusters[0])?, processor(clusters[1])?];
-        let percent = |began: f64, ended: f64| rounded(100.0 * (ended - began) / LOOK.as_secs_f64());
-        looks.push([percent(began[0], ended[0]), percent(began[1], ended[1])]);
+        let percent = |began: f64, ended: f64| rounded(100.0 * (ended - began) / SAMPLE_DURATION.as_secs_f64());
+        samples.push([percent(began[0], ended[0]), percent(began[1], ended[1])]);
     }
-    Ok(looks)
+    Ok(samples)
 }
 
 async fn create(cluster: &Cluster, shards: u32) -> Result<()> {
@@ -105,7 +105,7 @@ async fn create(cluster: &Cluster, shards: u32) -> Result<()> {
 
 async fn asleep(cluster: &Cluster, count: u32) -> Result<()> {
     wait::until("all of its replicas to hibernate", CREATED_WITHIN, || async {
-        // Rarely enough that the question does not keep the nodes busy.
+        // Poll slowly, so that polling does not keep the nodes busy.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let shards = cluster.admin().await?.shards("wide").await?;
         let replicas: Vec<bool> =
@@ -156,14 +156,14 @@ fn plan() -> Plan {
     }
 }
 
-/// The larger of each pair.
+/// Raises each peak to the current value if that is higher.
 pub(crate) fn raise(peak: &mut [f64], now: Vec<f64>) {
     for (peak, now) in peak.iter_mut().zip(now) {
         *peak = peak.max(now);
     }
 }
 
-/// MiB of each process.
+/// Returns each process's resident memory in MiB.
 pub(crate) fn resident(pids: &[u32]) -> Result<Vec<f64>> {
     pids.iter().map(|pid| Ok(rounded(kibibytes(usage(&pid.to_string())?.resident) / KIBIBYTE))).collect()
 }

@@ -1,10 +1,10 @@
-//! The goals, and whether the figures of a record meet them.
+//! Defines the project's performance goals and checks benchmark results against them.
 //!
-//! Not here: how figures are measured.
+//! Not here: measuring.
 
 use crate::record::{Record, Sample, Served, Versus, median, most};
 
-/// What a node may use by default.
+/// A node's default memory budget.
 const BUDGET_MIB: f64 = 512.0;
 
 /// One row of the table.
@@ -12,7 +12,7 @@ const BUDGET_MIB: f64 = 512.0;
 pub(crate) struct Goal {
     pub(crate) what: &'static str,
     pub(crate) goal: &'static str,
-    /// In words; "not measured".
+    /// The result as text, or "not measured".
     pub(crate) measured: String,
     /// None if not measured.
     pub(crate) met: Option<bool>,
@@ -22,14 +22,21 @@ pub(crate) struct Goal {
 pub(crate) fn goals(record: &Record) -> Vec<Goal> {
     vec![
         throughput(record, "put-256", "durable put, 256 clients, 128 B: throughput", 8.0, "at least 8 x etcd"),
-        latency(record, "put-256", "the same: p99", |sample| sample.p99_us, 1.0 / 3.0, "at most a third of etcd's"),
+        latency(
+            record,
+            "put-256",
+            "durable put, 256 clients, 128 B: p99",
+            |sample| sample.p99_us,
+            1.0 / 3.0,
+            "at most a third of etcd's",
+        ),
         latency(record, "put-1", "durable put, 1 client: median", |sample| sample.p50_us, 0.6, "at most 0.6 x etcd's"),
         throughput(record, "get-256", "linearizable get, 256 clients", 6.0, "at least 6 x etcd"),
         throughput(record, "mixed-256", "90/10 mixed, zipfian, 256 clients", 6.0, "at least 6 x etcd"),
         latency(
             record,
             "put-256",
-            "processor time of all three nodes per put, 256 clients",
+            "CPU time of all three nodes per put, 256 clients",
             |sample| sample.nodes_us,
             1.0 / 6.0,
             "at most a sixth of etcd's",
@@ -47,14 +54,14 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
             "set-256",
             Served::Single,
             "Redis clients: SET, 256 clients",
-            "ahead of one Redis that syncs always",
+            "faster than one Redis with appendfsync always",
         ),
         ahead(
             record,
             "set-pipelined",
             Served::Replicated,
             "Redis clients: SET in pipelines of 16",
-            "ahead of Redis with two replicas and WAIT 2",
+            "faster than Redis with two replicas and WAIT 2",
         ),
     ]
 }
@@ -67,7 +74,8 @@ fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>)
 /// Ratio of medians of both systems, where both were measured.
 fn ratio(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<(f64, f64, f64)> {
     let Versus { kv, etcd } = record.shapes.get(shape)?;
-    let (ours, theirs) = (median(kv.iter().map(&figure)), median(etcd.iter().map(&figure)));
+    let ours = median(kv.iter().map(&figure));
+    let theirs = median(etcd.iter().map(&figure));
     (ours > 0.0 && theirs > 0.0).then(|| (ours / theirs, ours, theirs))
 }
 
@@ -112,18 +120,20 @@ fn batches(record: &Record) -> Goal {
 
 fn gaps(record: &Record) -> Goal {
     let gaps: Vec<f64> = record.failover.iter().map(|gap| gap.ms).collect();
-    let (middle, worst) = (median(gaps.iter().copied()), most(&gaps));
+    let middle = median(gaps.iter().copied());
+    let worst = most(&gaps);
     let measured = (!gaps.is_empty()).then(|| {
         let text = format!("median {middle:.0} ms, worst {worst:.0} ms ({} shards lost their leader)", gaps.len());
         (text, middle < 1000.0 && worst < 2000.0)
     });
-    let what = "leader killed under load: longest gap of acknowledged writes per shard";
+    let what = "leader killed under load: longest gap between acknowledged writes per shard";
     row(what, "median below 1 s, worst of 20 kills below 2 s", measured)
 }
 
 fn idle(record: &Record) -> Goal {
     let measured = record.idle.as_ref().map(|idle| {
-        let (percent, kib) = (most(&idle.node_percent), most(&idle.replica_kib));
+        let percent = most(&idle.node_percent);
+        let kib = most(&idle.replica_kib);
         (format!("{percent:.2}% of a core, {kib:.0} KiB per replica (the worst node)"), percent < 2.0 && kib < 200.0)
     });
     let goal = "below 2% of one core per node, below 200 KiB per replica";
@@ -140,7 +150,8 @@ fn empty(record: &Record) -> Goal {
 
 fn million(record: &Record) -> Goal {
     let measured = record.memory.as_ref().map(|memory| {
-        let (mib, peak) = (most(&memory.million_mib), most(&memory.million_peak_mib));
+        let mib = most(&memory.million_mib);
+        let peak = most(&memory.million_peak_mib);
         (format!("{mib:.0} MiB, {peak:.0} MiB at most (the largest node)"), peak <= BUDGET_MIB)
     });
     row("one million keys of 128 B: resident memory of a node", "within the budget of 512 MiB", measured)
@@ -148,7 +159,8 @@ fn million(record: &Record) -> Goal {
 
 fn large(record: &Record) -> Goal {
     let measured = record.large.as_ref().map(|large| {
-        let (peak, after) = (most(&large.peak_mib), &large.afterwards);
+        let peak = most(&large.peak_mib);
+        let after = &large.afterwards;
         let text = format!(
             "{peak:.0} MiB at most, {:.0} puts and gets/s afterwards, {} failed ({} GiB)",
             after.per_second, after.failed, large.gib
@@ -160,7 +172,8 @@ fn large(record: &Record) -> Goal {
     row("10 GiB of data with a budget of 512 MiB", goal, measured)
 }
 
-/// Throughput of our port for Redis clients by that of another, in words too, and whether all commands of both succeeded.
+/// Returns the Redis port's throughput relative to `other`, its description, and whether all commands succeeded on
+/// both.
 fn resp_ratio(record: &Record, load: &str, other: Served) -> Option<(f64, String, bool)> {
     let redis = record.redis.as_ref()?;
     let both = [Served::Resp, other].map(|served| redis.samples(load, served));
@@ -178,7 +191,7 @@ fn beside_grpc(record: &Record) -> Goal {
     let of = |load| resp_ratio(record, load, Served::Grpc).map(|(ratio, text, clean)| (text, clean && ratio >= 0.95));
     let both = of("set-256").zip(of("get-256"));
     let measured = both.map(|((set, set_met), (get, get_met))| (format!("SET {set}, GET {get}"), set_met && get_met));
-    row("Redis clients: SET and GET, 256 clients", "each at least 95% of the same over gRPC", measured)
+    row("Redis clients: SET and GET, 256 clients", "each at least 95% of the throughput over gRPC", measured)
 }
 
 fn ahead(record: &Record, load: &str, other: Served, what: &'static str, goal: &'static str) -> Goal {

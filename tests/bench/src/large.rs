@@ -1,6 +1,6 @@
-//! Ten gibibytes on nodes with half a gibibyte of memory each.
+//! Benchmarks data much larger than memory: 10 GiB on nodes with a 512 MiB budget.
 //!
-//! Not here: small data (footprint).
+//! Not here: small data sets (footprint).
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -22,13 +22,13 @@ const GIBIBYTE: u64 = 1 << 30;
 /// Replicas, compactions in progress and logs, as a multiple of the data.
 const DISK_FACTOR: u64 = 5;
 const LOAD_BATCH: u64 = 64;
-/// Of puts and gets once all is there.
+/// Duration of the mixed workload after loading.
 const AFTERWARDS: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 64;
 
 /// Loads `gib`, then puts and gets at random; watches the memory all the time.
 pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
-    room(gib)?;
+    check_disk_space(gib)?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
@@ -60,7 +60,7 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     Ok(Large { gib, load_seconds, afterwards, peak_mib: peak.into_inner().unwrap_or_default() })
 }
 
-/// Ends only if a node does.
+/// Tracks peak memory. Returns only on failure, such as a node's exit.
 async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
     let mut look = interval(Duration::from_millis(250));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -69,7 +69,7 @@ async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
         match (resident(pids), peak.lock()) {
             (Ok(now), Ok(mut peak)) => raise(&mut peak, now),
             (Err(error), _) => return error.context("a node ended under the load"),
-            (Ok(_), Err(_)) => return anyhow::anyhow!("the peak is lost"),
+            (Ok(_), Err(_)) => return anyhow::anyhow!("the peak memory lock is poisoned"),
         }
     }
 }
@@ -93,10 +93,17 @@ fn plan(gib: u64) -> Plan {
     }
 }
 
-fn room(gib: u64) -> Result<()> {
-    let folder = std::env::temp_dir();
-    let facts = rustix::fs::statvfs(&folder)?;
-    let (free, needed) = (facts.f_bavail * facts.f_frsize, gib * GIBIBYTE * DISK_FACTOR);
-    ensure!(free >= needed, "{} has {} GiB free of the {} GiB this needs", folder.display(), free >> 30, needed >> 30);
+fn check_disk_space(gib: u64) -> Result<()> {
+    let directory = std::env::temp_dir();
+    let facts = rustix::fs::statvfs(&directory)?;
+    let free = facts.f_bavail * facts.f_frsize;
+    let needed = gib * GIBIBYTE * DISK_FACTOR;
+    ensure!(
+        free >= needed,
+        "{} has {} GiB free of the {} GiB this needs",
+        directory.display(),
+        free >> 30,
+        needed >> 30
+    );
     Ok(())
 }

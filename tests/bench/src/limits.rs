@@ -1,6 +1,6 @@
-//! What the machine could do at most: the disk, the storage engine, an RPC that does nothing.
+//! Measures the machine's upper bounds with microbenchmarks of fsync, RocksDB and a gRPC echo.
 //!
-//! Not here: the systems themselves (versus).
+//! Not here: benchmarks of kv and etcd (versus).
 
 mod disk;
 pub(crate) mod echo;
@@ -13,15 +13,15 @@ use hdrhistogram::Histogram;
 
 use crate::record::{Limit, Record, rounded};
 
-/// What a limit is called and what it is, in the order they are shown.
+/// The name and description of each microbenchmark, in display order.
 pub(crate) const LIMITS: [(&str, &str); 7] = [
     ("fdatasync-append", "fdatasync after an append of 512 B, one file"),
-    ("fdatasync-preallocated", "the same into preallocated space"),
+    ("fdatasync-preallocated", "fdatasync after a write of 512 B into preallocated space"),
     ("rocksdb-64", "RocksDB, synced puts of 128 B from 64 threads of one process"),
     ("rocksdb-batch", "RocksDB, puts in synced batches of 64 from one thread"),
     ("echo-unary-1", "tonic, unary echo of 128 B, one at a time"),
     ("echo-unary-256", "tonic, unary echo of 128 B, 256 at a time over three connections"),
-    ("echo-stream", "tonic, echo over one stream, 256 messages of 128 B on their way"),
+    ("echo-stream", "tonic, echo over one stream, 256 messages of 128 B in flight"),
 ];
 
 /// Measures all limits once, each for this long.
@@ -47,7 +47,7 @@ pub(crate) async fn round(each: Duration, record: &mut Record) -> Result<()> {
 /// No single step takes longer than this.
 const LATENCY_MICROS_MAX: u64 = 100_000_000;
 
-/// Times what is done until the time is up.
+/// Records latencies for a fixed duration.
 struct Watch {
     began: Instant,
     each: Duration,
@@ -67,7 +67,7 @@ impl Watch {
         self.latency.saturating_record(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX).max(1));
     }
 
-    /// `of_each` is how much each recorded one counts.
+    /// Returns the result, counting each recorded step as `of_each` operations.
     #[allow(clippy::cast_precision_loss)]
     fn limit(&self, of_each: u32) -> Limit {
         let count = self.latency.len() as f64 * f64::from(of_each);

@@ -1,11 +1,16 @@
-//! How fast a local cluster is: beside etcd and Redis, beside what the machine could do at most, and against the goals.
+//! Benchmarks a local cluster against etcd, Redis, the machine's limits and the project's goals.
 //!
-//! Invariants: every process it starts ends with it; both systems get the same load from the same code.
+//! Invariants: all child processes exit with this program; compared systems get the same load from the same code.
 //!
-//! Not here: a load on a cluster of one's own (kvctl bench), promises that must hold (`tests/tests`).
+//! Not here: load on an existing cluster (`kvctl bench`), correctness tests (`tests/tests`).
 
-// Modules: wiring, then what is measured, then what becomes of it, then vocabulary.
+// Modules: the command line, reports, benchmarks, then result types.
 mod run;
+
+mod table;
+mod page;
+mod plot;
+mod goals;
 
 mod against;
 mod redis;
@@ -25,17 +30,13 @@ mod etcd;
 mod etcd_client;
 mod shapes;
 
-mod table;
-mod page;
-mod plot;
-mod goals;
 mod record;
 mod machine;
 
 use clap::Parser as _;
 
-/// As the nodes have: what the load generator costs is taken from both systems under it. The limits measured of RocksDB are
-/// those of RocksDB with it.
+/// The nodes' allocator. The load generator must be cheap, since it shares CPUs with the systems under test. The
+/// RocksDB microbenchmarks also use it.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,6 +1,6 @@
-//! A cluster of ours that is measured, and what its clients have to show.
+//! Starts the kv cluster under test and creates its clients, with TLS and an API key if the cluster is secure.
 //!
-//! Not here: the load (versus).
+//! Not here: running workloads (versus).
 
 use std::time::Duration;
 
@@ -17,44 +17,48 @@ use kv_tests::settings::Settings;
 
 use crate::shapes::Keyspace;
 
-/// As etcd's client has it.
+/// Equal to the etcd client's timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whom a cluster serves, and how.
+/// The cluster's security mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Guard {
-    /// Everybody, in the clear.
+    /// No TLS and no authentication (alias: open).
     #[default]
-    Open,
-    /// Users with a key, over TLS.
-    Closed,
-    /// The same, and values are sealed.
-    Sealed,
+    #[value(alias = "open")]
+    Insecure,
+    /// TLS and API keys (alias: closed).
+    #[value(alias = "closed")]
+    Secure,
+    /// TLS, API keys and encryption at rest (alias: sealed).
+    #[value(alias = "sealed")]
+    Encrypted,
 }
 
-/// The cluster.
-pub(crate) struct Ours {
+/// A running kv cluster and its client credentials.
+pub(crate) struct KvCluster {
     pub(crate) cluster: Cluster,
     guard: Guard,
     credentials: Credentials,
 }
 
-impl Ours {
-    /// Starts one.
+impl KvCluster {
+    /// Starts a cluster in the given security mode.
     pub(crate) async fn start(settings: Settings, guard: Guard) -> Result<Self> {
-        if guard == Guard::Open {
+        if guard == Guard::Insecure {
             return Ok(Self { cluster: Cluster::start(settings).await?, guard, credentials: Credentials::default() });
         }
         let cluster = Cluster::start(settings.closed()).await?;
         let admin = cluster.client().await?.admin().latest();
-        let (name, verbs) = ("load".to_owned(), vec![Verb::Read.into(), Verb::Write.into()]);
+        let name = "load".to_owned();
+        let verbs = vec![Verb::Read.into(), Verb::Write.into()];
         let add = vec![NamedGrant { verbs, ..NamedGrant::default() }];
         admin.save_role(SaveRoleRequest { name: name.clone(), create: true, add, remove: Vec::new() }).await?;
         let add_roles = vec![name.clone()];
         let user = SaveUserRequest { name: name.clone(), create: true, add_roles, ..SaveUserRequest::default() };
         admin.save_user(user).await?;
         let key = admin.create_key(CreateKeyRequest { user: name.clone(), ..CreateKeyRequest::default() }).await?.key;
-        if guard == Guard::Sealed {
+        if guard == Guard::Encrypted {
             let tenant = SaveTenantRequest { name: name.clone(), create: true, sealed: true, ..Default::default() };
             admin.save_tenant(tenant).await?;
             let keyspace = CreateKeyspaceRequest { name: "sealed".to_owned(), tenant: name, ..Default::default() };
@@ -63,16 +67,16 @@ impl Ours {
         Ok(Self { cluster, guard, credentials: Credentials::bearer(key) })
     }
 
-    /// One client library, which has one connection to each node.
+    /// Returns a load target with its own client, which has one connection per node.
     pub(crate) fn target(&self, keyspace: Keyspace, stale: bool) -> Result<ClusterTarget> {
         let mut client = Client::builder().endpoints(self.cluster.endpoints()).timeout(CLIENT_TIMEOUT);
-        if self.guard != Guard::Open {
-            let tls = self.cluster.secured().context("it is closed")?.stranger()?;
+        if self.guard != Guard::Insecure {
+            let tls = self.cluster.secured().context("the secure cluster has no TLS configuration")?.stranger()?;
             client = client.tls(tls).credentials(self.credentials.clone());
         }
         let name = match (self.guard, keyspace) {
-            (Guard::Sealed, Keyspace::Default) => "sealed",
-            (Guard::Open | Guard::Closed | Guard::Sealed, keyspace) => keyspace.name(),
+            (Guard::Encrypted, Keyspace::Default) => "sealed",
+            (Guard::Insecure | Guard::Secure | Guard::Encrypted, keyspace) => keyspace.name(),
         };
         let consistency = if stale { Consistency::Stale { max: Duration::ZERO } } else { Consistency::Linearizable };
         Ok(ClusterTarget::new(client.build_lazy()?.keyspace(name), consistency))

@@ -1,8 +1,8 @@
-//! docs/performance.md and its plot, from the kept figures.
+//! Generates the tables of docs/performance.md and docs/profiling.md from the saved benchmark results.
 //!
-//! Invariants: only what stands between the two marks is written; the rest of the page belongs to people.
+//! Invariants: only the text between a page's two markers is replaced.
 //!
-//! Not here: the drawing (plot).
+//! Not here: drawing the chart (plot).
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,23 +13,28 @@ use anyhow::{Context as _, Result};
 use crate::goals::goals;
 use crate::limits::LIMITS;
 use crate::plot;
-use crate::record::{Limit, Record, Run, Sample, Served, WatchedSystem, median};
+use crate::record::{Limit, Record, Run, Sample, Served, WatchedSystem, median, whole};
 use crate::redis::loads::LOADS;
 use crate::shapes::SHAPES;
 
 const BEGIN: &str = "<!-- figures: written by scripts/bench -->";
 const END: &str = "<!-- end of figures -->";
 
-/// Writes the page and the plot below `docs`.
+/// Updates both pages and the chart in `docs`.
 pub(crate) fn publish(record: &Record, docs: &Path) -> Result<()> {
     fs::write(docs.join("images/performance.svg"), plot::svg(record))?;
-    let page = docs.join("performance.md");
-    let text = fs::read_to_string(&page).with_context(|| format!("reading {}", page.display()))?;
-    let text = replaced(&text, &figures(record)).with_context(|| format!("{} has lost its marks", page.display()))?;
+    write_figures(&docs.join("performance.md"), &figures(record))?;
+    write_figures(&docs.join("profiling.md"), &goal_table(record))
+}
+
+fn write_figures(page: &Path, figures: &str) -> Result<()> {
+    let text = fs::read_to_string(page).with_context(|| format!("reading {}", page.display()))?;
+    let text = replaced(&text, figures)
+        .with_context(|| format!("{} lacks the markers around its generated figures", page.display()))?;
     Ok(fs::write(page, text)?)
 }
 
-/// The page with other figures; None without the marks.
+/// Returns the page with new figures, or `None` if a marker is missing.
 fn replaced(text: &str, figures: &str) -> Option<String> {
     let (before, rest) = text.split_once(BEGIN)?;
     let (_, after) = rest.split_once(END)?;
@@ -39,7 +44,6 @@ fn replaced(text: &str, figures: &str) -> Option<String> {
 fn figures(record: &Record) -> String {
     let sections = [
         runs(record),
-        goal_table(record),
         shape_table(record),
         transaction_table(record),
         expiry_table(record),
@@ -54,7 +58,7 @@ fn figures(record: &Record) -> String {
     measured.join("\n\n")
 }
 
-/// The last run first; an earlier one with what of it still stands.
+/// Lists the runs, newest first, each with the benchmarks that no later run replaced.
 fn runs(record: &Record) -> String {
     let mut text = String::new();
     for Run { machine, parts } in record.runs.iter().rev() {
@@ -80,7 +84,7 @@ fn runs(record: &Record) -> String {
 }
 
 fn goal_table(record: &Record) -> String {
-    let mut text = "### Goals\n\n| measure | goal | measured | met |\n|---|---|---|---|\n".to_owned();
+    let mut text = "| measure | goal | measured | met |\n|---|---|---|---|\n".to_owned();
     for goal in goals(record) {
         let met = match goal.met {
             Some(true) => "yes",
@@ -93,10 +97,11 @@ fn goal_table(record: &Record) -> String {
 }
 
 fn shape_table(record: &Record) -> String {
-    let mut text = "### Beside etcd\n\n![Throughput of kv and etcd under the same loads](images/performance.svg)\n\n\
-        Latencies in microseconds; processor time in microseconds an operation, of all three nodes and of the load \
-        generator. kv's nodes are compiled with profile-guided optimisation, by runs of these loads among others; etcd is as \
-        Debian builds it ([what that makes](adr/0022-production-builds-are-guided-by-a-profile.md)).\n\n\
+    let mut text = "### Compared with etcd\n\n![Throughput of kv and etcd under the same loads](images/performance.svg)\n\n\
+        Latencies are in microseconds. The last four columns are CPU microseconds per operation, for all three nodes \
+        together and for the load generator. kv is built with profile-guided optimisation, trained on these \
+        workloads among others; etcd is Debian's build ([effect of the \
+        optimisation](adr/0022-production-builds-are-guided-by-a-profile.md)).\n\n\
         | load | kv /s | etcd /s | ratio | kv p50 | etcd p50 | kv p99 | etcd p99 | kv nodes | etcd nodes | kv client | etcd client |\n\
         |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n"
         .to_owned();
@@ -123,8 +128,7 @@ fn transaction_table(record: &Record) -> String {
     if record.transactions.is_empty() {
         return String::new();
     }
-    let mut text = "### Transactions\n\nOf an ordinary release build, on a keyspace of eight shards; latencies in microseconds. Runs say how often a \
-        transaction ran on average until it was committed.\n\n| what | clients | /s | p50 | p99 | runs |\n|---|--:|--:|--:|--:|--:|\n"
+    let mut text = "### Transactions\n\nMeasured on an ordinary release build with a keyspace of eight shards. Latencies are in microseconds. The runs column is the mean number of attempts per commit.\n\n| load | clients | /s | p50 | p99 | runs |\n|---|--:|--:|--:|--:|--:|\n"
         .to_owned();
     for row in &record.transactions {
         let figures = [row.per_second, row.p50_us, row.p99_us].map(whole);
@@ -139,8 +143,7 @@ fn transaction_table(record: &Record) -> String {
 fn expiry_table(record: &Record) -> String {
     let Some(found) = &record.expiring else { return String::new() };
     let mut text = format!(
-        "### Keys that expire\n\n{} keys of 128 B expired within a minute. The last were removed {} s after; the data of a node took {} MiB with \
-         them and {} MiB half a minute later. Puts of 16 others, in microseconds:\n\n| | p50 | p99 |\n|---|--:|--:|\n",
+        "### Key expiry\n\n{} keys of 128 B expired within a minute. The last were removed {} s later. A node's data took {} MiB before expiry and {} MiB half a minute after removal. Put latency of 16 concurrent clients, in microseconds:\n\n| | p50 | p99 |\n|---|--:|--:|\n",
         whole(found.keys as f64),
         tenth(found.gone_after_seconds),
         whole(found.loaded_mib),
@@ -157,7 +160,8 @@ fn expiry_table(record: &Record) -> String {
 fn splitting_table(record: &Record) -> String {
     let Some(found) = &record.splitting else { return String::new() };
     let mut text = format!(
-        "### Shards that are cut in two\n\nA shard was cut {} times while 16 clients wrote {} keys a second. The longest write during each cut, in \
+        "### Shard splits\n\nA shard was split {} times while 16 clients wrote {} keys per second. Latency of the \
+        slowest write during each split, in \
          milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
         found.cuts,
         whole(found.writes_per_second)
@@ -165,7 +169,7 @@ fn splitting_table(record: &Record) -> String {
     let rows = [
         ("keys that move to the new shard", [found.moved_p50_ms, found.moved_p99_ms]),
         ("keys that stay", [found.stayed_p50_ms, found.stayed_p99_ms]),
-        ("in as much time without a cut", [found.calm_p50_ms, found.calm_p99_ms]),
+        ("equally long period without a split", [found.calm_p50_ms, found.calm_p99_ms]),
     ];
     named(&mut text, rows, tenth);
     text
@@ -174,8 +178,7 @@ fn splitting_table(record: &Record) -> String {
 fn backups_table(record: &Record) -> String {
     let Some(found) = &record.backups else { return String::new() };
     let mut text = format!(
-        "### Backups\n\n{} keys of 128 B in one shard: one client wrote {} a second in batches of 100, a backup copied {} and a restore wrote {}. An archive \
-         lacked the writes of {} s at most. Puts of 16 others, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
+        "### Backups\n\n{} keys of 128 B in one shard: one client wrote {} keys per second in batches of 100, a backup copied {} and a restore wrote {}. The change archive lagged by {} s at most. Put latency of 16 concurrent clients, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
         whole(found.keys as f64),
         whole(found.loaded_per_second),
         whole(found.copied_per_second),
@@ -183,8 +186,8 @@ fn backups_table(record: &Record) -> String {
         tenth(found.behind_seconds)
     );
     let rows = [
-        ("alone", [found.alone_p50_ms, found.alone_p99_ms]),
-        ("while one backup follows the other", [found.during_p50_ms, found.during_p99_ms]),
+        ("no backup", [found.alone_p50_ms, found.alone_p99_ms]),
+        ("during back-to-back backups", [found.during_p50_ms, found.during_p99_ms]),
         ("while changes are archived", [found.archived_p50_ms, found.archived_p99_ms]),
     ];
     named(&mut text, rows, tenth);
@@ -194,7 +197,8 @@ fn backups_table(record: &Record) -> String {
 fn watched_table(record: &Record) -> String {
     let Some(found) = &record.watched else { return String::new() };
     let mut text = format!(
-        "### Watches\n\nKeys were written while {} watches were open, {} of which nobody read. In milliseconds:\n\n\
+        "### Watches\n\nKeys were written while {} watches were open, {} of them stalled (never read). Latency in \
+        milliseconds:\n\n\
          | | kv median | kv p99 | etcd median | etcd p99 |\n|---|--:|--:|--:|--:|\n",
         whole(found.watches as f64),
         whole(found.stalled as f64),
@@ -204,35 +208,38 @@ fn watched_table(record: &Record) -> String {
         let cells = [figures(&found.kv), etcd].concat().into_iter().map(show);
         line(&mut text, &[name.to_owned()].into_iter().chain(cells).collect::<Vec<_>>());
     };
-    row("a put without watches", |found| [found.alone_p50_ms, found.alone_p99_ms], tenth);
-    row("a put with them", |found| [found.watched_p50_ms, found.watched_p99_ms], tenth);
-    row("from the begin of a put until its watch is told", |found| [found.told_p50_ms, found.told_p99_ms], tenth);
+    row("put without watches", |found| [found.alone_p50_ms, found.alone_p99_ms], tenth);
+    row("put with watches", |found| [found.watched_p50_ms, found.watched_p99_ms], tenth);
+    row("from sending a put to event delivery", |found| [found.told_p50_ms, found.told_p99_ms], tenth);
     let each = |system: &WatchedSystem| (whole(system.writes_per_second), whole(system.node_mib));
     let (writes, memory) = each(&found.kv);
-    let _ = write!(text, "\nkv took {writes} puts a second meanwhile, and a node {memory} MiB for the watches");
+    let _ = write!(
+        text,
+        "\nWith the watches open, kv served {writes} puts per second and used {memory} MiB more memory per node"
+    );
     if let Some(etcd) = &found.etcd {
         let (writes, memory) = each(etcd);
-        let _ = write!(text, "; etcd {writes} puts and {memory} MiB");
+        let _ = write!(text, "; etcd served {writes} and used {memory} MiB more");
     }
     text + ".\n"
 }
 
 fn redis_table(record: &Record) -> String {
     let Some(found) = &record.redis else { return String::new() };
-    let mut text = "### Redis\n\nKeys of 16 B and values of 128 B, a connection for each client. kv is a cluster of three, and clients go to the \
-        node that leads unless the load says otherwise."
+    let mut text = "### Redis\n\nKeys are 16 B and values 128 B, with one connection per client. kv runs as a three-node cluster, and clients connect to the leader unless the row says otherwise."
         .to_owned();
     if !found.version.is_empty() {
         let _ = write!(
             text,
-            " Every server of Redis {} has `appendonly yes` and `appendfsync always`. With replicas, each SET or pipeline ends with \
+            " Every instance of Redis {} has `appendonly yes` and `appendfsync always`. With replicas, each SET or \
+        pipeline ends with \
              `WAIT 2 0`, which is not counted as an operation.",
             found.version
         );
     }
-    text += " Latencies in microseconds, of a whole pipeline where there is one; processor time in microseconds an operation, of all \
-        servers (without the processes that Redis forks to rewrite its log) and of the load generator. Figures are medians of the rounds; \
-        failures are those of all.\n\n\
+    text += " Latencies are in microseconds and cover a whole pipeline. The servers and client columns are CPU \
+        microseconds per operation, for all servers together (excluding Redis's AOF rewrite processes) and for the \
+        load generator. Figures are medians across rounds; failures are totals.\n\n\
         | load | served by | /s | p50 | p99 | servers | client | failed |\n|---|---|--:|--:|--:|--:|--:|--:|\n";
     for (load, served) in LOADS.iter().flat_map(|load| Served::ALL.map(|served| (load, served))) {
         let samples = found.samples(load.name, served);
@@ -252,8 +259,7 @@ fn redis_table(record: &Record) -> String {
 }
 
 fn limit_table(record: &Record) -> String {
-    let mut text =
-        "### What the machine could do at most\n\n| limit | /s | p50 us | p99 us |\n|---|--:|--:|--:|\n".to_owned();
+    let mut text = "### Machine limits\n\n| limit | /s | p50 us | p99 us |\n|---|--:|--:|--:|\n".to_owned();
     for (name, title) in LIMITS {
         let Some(limits) = record.limits.get(name) else { continue };
         let of = |figure: fn(&Limit) -> f64| whole(median(limits.iter().map(figure)));
@@ -273,22 +279,6 @@ fn line<T: AsRef<str>>(text: &mut String, cells: &[T]) {
     let cells: Vec<&str> = cells.iter().map(AsRef::as_ref).collect();
     // Writing to a string cannot fail.
     let _ = writeln!(text, "| {} |", cells.join(" | "));
-}
-
-/// `12,345`; empty for nothing.
-pub(crate) fn whole(figure: f64) -> String {
-    if figure <= 0.0 {
-        return String::new();
-    }
-    let digits = format!("{figure:.0}");
-    let mut grouped = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            grouped.push(',');
-        }
-        grouped.push(digit);
-    }
-    grouped
 }
 
 fn tenth(figure: f64) -> String {
@@ -316,6 +306,16 @@ mod tests {
         assert!(page.contains("| put, 256 clients | 90,000 | 10,000 | 9.0 x |") && !page.contains("old"), "{page}");
         assert_eq!(replaced(&page, &figures(&record())).unwrap(), page, "writing twice changes nothing");
         assert_eq!(replaced("no marks", ""), None);
+    }
+
+    #[test]
+    fn the_published_pages_match_the_saved_results() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+        let record = Record::load(&docs.join("bench/latest.json")).unwrap();
+        for (name, figures) in [("performance.md", figures(&record)), ("profiling.md", goal_table(&record))] {
+            let page = fs::read_to_string(docs.join(name)).unwrap();
+            assert_eq!(replaced(&page, &figures).unwrap(), page, "run scripts/bench --render --publish docs");
+        }
     }
 
     #[test]
@@ -347,14 +347,16 @@ mod tests {
         let mut record = record();
         record.watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd: None });
         let alone = watched_table(&record);
-        assert!(alone.contains("its watch is told | 5.0 | 6.0 |  |  |"), "{alone}");
+        assert!(alone.contains("event delivery | 5.0 | 6.0 |  |  |"), "{alone}");
         assert!(
-            alone.ends_with("kv took 5,000 puts a second meanwhile, and a node 70 MiB for the watches.\n"),
+            alone.ends_with(
+                "With the watches open, kv served 5,000 puts per second and used 70 MiB more memory per node.\n"
+            ),
             "{alone}"
         );
         record.watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd: Some(system(60.0)) });
         let both = watched_table(&record);
-        assert!(both.contains("its watch is told | 5.0 | 6.0 | 5.0 | 60.0 |"), "{both}");
+        assert!(both.contains("event delivery | 5.0 | 6.0 | 5.0 | 60.0 |"), "{both}");
     }
 
     #[test]

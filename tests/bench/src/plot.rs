@@ -1,11 +1,10 @@
-//! The plot of the page: throughput of both systems under each load.
+//! Draws the SVG bar chart of kv's and etcd's throughput for docs/performance.md.
 //!
 //! Not here: tables (page).
 
 use std::fmt::Write as _;
 
-use crate::page::whole;
-use crate::record::{Record, median};
+use crate::record::{Record, median, whole};
 use crate::shapes::SHAPES;
 
 const WIDTH: f64 = 860.0;
@@ -16,7 +15,7 @@ const BAR: f64 = 15.0;
 const GROUP: f64 = 44.0;
 const TOP: f64 = 56.0;
 
-/// On white, so that it reads on dark pages as well.
+/// Returns the chart. Its white background keeps it readable on dark pages.
 pub(crate) fn svg(record: &Record) -> String {
     let groups: Vec<(&str, f64, f64)> = SHAPES
         .iter()

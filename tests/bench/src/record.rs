@@ -1,6 +1,6 @@
-//! What runs measured, as it is kept in a file. Parts are measured and replaced one by one.
+//! Benchmark results, as saved in docs/bench/latest.json. A run replaces only the results that it measured.
 //!
-//! Not here: what follows from the figures (goals).
+//! Not here: evaluating results (goals).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,11 +16,11 @@ use crate::machine::Machine;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Record {
-    /// Who measured it, the last one last.
+    /// The contributing runs, oldest first.
     pub(crate) runs: Vec<Run>,
     /// Load shapes on both systems, by the shape's name.
     pub(crate) shapes: BTreeMap<String, Versus>,
-    /// What the machine could do at most, by the limit's name.
+    /// Machine limits, by name.
     pub(crate) limits: BTreeMap<String, Vec<Limit>>,
     /// One for each shard whose leader was killed.
     pub(crate) failover: Vec<Gap>,
@@ -35,12 +35,12 @@ pub(crate) struct Record {
     pub(crate) large: Option<Large>,
 }
 
-/// Where and with what some parts were measured.
+/// A run's environment and benchmarks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Run {
     pub(crate) machine: Machine,
-    /// Those of its parts that no later run measured.
+    /// The benchmarks that no later run has replaced.
     pub(crate) parts: Vec<String>,
 }
 
@@ -61,14 +61,14 @@ pub(crate) struct Sample {
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) max_us: f64,
-    /// Processor time of all three nodes per operation.
+    /// CPU time of all three nodes per operation.
     pub(crate) nodes_us: f64,
-    /// Processor time of the load generator per operation.
+    /// CPU time of the load generator per operation.
     pub(crate) own_us: f64,
     pub(crate) failed: u64,
 }
 
-/// One look at a limit of the machine.
+/// One sample of a machine limit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Limit {
@@ -85,7 +85,7 @@ pub(crate) struct Gap {
     pub(crate) ms: f64,
 }
 
-/// One kind of transaction, or what runs beside.
+/// Results of one workload of the transaction benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Transactions {
@@ -94,20 +94,20 @@ pub(crate) struct Transactions {
     pub(crate) per_second: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
-    /// How often each ran on average until it was committed.
+    /// Mean attempts per commit.
     pub(crate) runs: f64,
 }
 
-/// Many keys that expire within a minute, and puts of others before and meanwhile.
+/// Results of the expiry benchmark, with put latency before and during expiry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expiring {
     pub(crate) keys: u64,
-    /// After the last of them has expired.
+    /// Time from the last key's expiry until all keys were removed.
     pub(crate) gone_after_seconds: f64,
-    /// Of a node's data on disk, with all of them.
+    /// A node's data size on disk before expiry.
     pub(crate) loaded_mib: f64,
-    /// The same half a minute after they are gone.
+    /// A node's data size on disk 30 s after removal.
     pub(crate) left_mib: f64,
     pub(crate) before_p50_us: f64,
     pub(crate) before_p99_us: f64,
@@ -115,19 +115,19 @@ pub(crate) struct Expiring {
     pub(crate) during_p99_us: f64,
 }
 
-/// A shard that is cut in two under load. Of each cut the longest write counts.
+/// Results of the split benchmark. Percentiles are over the slowest write during each split.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Splitting {
     pub(crate) cuts: u64,
     pub(crate) writes_per_second: f64,
-    /// Of keys that are in the new shard afterwards.
+    /// Keys that move to the new shard.
     pub(crate) moved_p50_ms: f64,
     pub(crate) moved_p99_ms: f64,
-    /// Of the others.
+    /// Keys that stay.
     pub(crate) stayed_p50_ms: f64,
     pub(crate) stayed_p99_ms: f64,
-    /// In as much time without a cut.
+    /// Baseline: an equally long period without a split.
     pub(crate) calm_p50_ms: f64,
     pub(crate) calm_p99_ms: f64,
 }
@@ -141,31 +141,31 @@ pub(crate) struct Backups {
     pub(crate) loaded_per_second: f64,
     pub(crate) copied_per_second: f64,
     pub(crate) restored_per_second: f64,
-    /// Of puts without a backup, ...
+    /// Put latency without a backup.
     pub(crate) alone_p50_ms: f64,
     pub(crate) alone_p99_ms: f64,
-    /// ... while one follows the other, ...
+    /// Put latency during back-to-back backups.
     pub(crate) during_p50_ms: f64,
     pub(crate) during_p99_ms: f64,
-    /// ... and while changes are archived.
+    /// Put latency while changes are archived.
     pub(crate) archived_p50_ms: f64,
     pub(crate) archived_p99_ms: f64,
-    /// Of writes that an archive lacked at most.
+    /// The archive's maximum lag.
     pub(crate) behind_seconds: f64,
 }
 
-/// Puts while thousands watch, and without them.
+/// Results of the watch benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Watched {
     pub(crate) watches: u64,
-    /// Of these nobody reads what they are told.
+    /// Watches whose events are never read.
     pub(crate) stalled: u64,
     pub(crate) kv: WatchedSystem,
     pub(crate) etcd: Option<WatchedSystem>,
 }
 
-/// The same of one system.
+/// One system's results in the watch benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct WatchedSystem {
@@ -174,31 +174,31 @@ pub(crate) struct WatchedSystem {
     pub(crate) alone_p99_ms: f64,
     pub(crate) watched_p50_ms: f64,
     pub(crate) watched_p99_ms: f64,
-    /// Changes, each from when its write was sent until its watch was told.
+    /// Events delivered. Their latency counts from when the write was sent.
     pub(crate) told: u64,
     pub(crate) told_p50_ms: f64,
     pub(crate) told_p99_ms: f64,
-    /// Memory that a node took for it at most.
+    /// The largest memory growth of any node.
     pub(crate) node_mib: f64,
 }
 
-/// The port for Redis clients, and what it is compared with.
+/// Results of the Redis benchmark.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Redis {
-    /// Of redis-server; empty if it was left out.
+    /// redis-server's version, or empty if it was skipped.
     pub(crate) version: String,
     /// By the load's name: one sample a round.
     pub(crate) loads: BTreeMap<String, BTreeMap<Served, Vec<Sample>>>,
 }
 
-/// Who serves a load of [`Redis`], and how.
+/// A system in the Redis benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Served {
     /// Our cluster, through its port for Redis clients.
     Resp,
-    /// The same cluster, to our own client.
+    /// The kv cluster, through kv-client.
     Grpc,
     /// One redis-server.
     Single,
@@ -241,7 +241,7 @@ pub(crate) struct Large {
 }
 
 impl Record {
-    /// Takes over the parts that a later run measured.
+    /// Merges in the results of a later run.
     pub(crate) fn update(&mut self, measured: Self) {
         for later in measured.runs {
             for run in &mut self.runs {
@@ -268,19 +268,19 @@ impl Record {
         self.large = measured.large.or(self.large.take());
     }
 
-    /// Reads what was kept; nothing if there is no file.
+    /// Reads saved results. Returns an empty record if the file does not exist.
     pub(crate) fn load(file: &Path) -> Result<Self> {
         if !file.exists() {
             return Ok(Self::default());
         }
         let text = fs::read_to_string(file)?;
-        serde_json::from_str(&text).with_context(|| format!("{} is not a record of ours", file.display()))
+        serde_json::from_str(&text).with_context(|| format!("{} is not a valid benchmark results file", file.display()))
     }
 
-    /// Writes it whole.
+    /// Writes all results to `file`.
     pub(crate) fn save(&self, file: &Path) -> Result<()> {
-        if let Some(folder) = file.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(directory) = file.parent() {
+            fs::create_dir_all(directory)?;
         }
         fs::write(file, serde_json::to_string_pretty(self)? + "\n").with_context(|| format!("{}", file.display()))
     }
@@ -297,7 +297,7 @@ impl Served {
     /// In the order they are shown.
     pub(crate) const ALL: [Self; 4] = [Self::Resp, Self::Grpc, Self::Single, Self::Replicated];
 
-    /// In a line of progress.
+    /// Returns the short name for progress output.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Resp => "kv",
@@ -307,7 +307,7 @@ impl Served {
         }
     }
 
-    /// As people read it.
+    /// Returns the name for tables.
     pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Resp => "kv",
@@ -336,17 +336,17 @@ impl From<&Report> for Sample {
     }
 }
 
-/// The largest; 0 of none.
+/// Returns the maximum, or 0 for no values.
 pub(crate) fn most(figures: &[f64]) -> f64 {
     figures.iter().copied().fold(0.0, f64::max)
 }
 
-/// Two digits are more than the noise leaves.
+/// Rounds to two decimals, which is finer than the noise.
 pub(crate) fn rounded(figure: f64) -> f64 {
     (figure * 100.0).round() / 100.0
 }
 
-/// The middle one; 0 of none.
+/// Returns the median, or 0 for no values.
 pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     let mut figures: Vec<f64> = figures.into_iter().collect();
     figures.sort_by(f64::total_cmp);
@@ -356,6 +356,22 @@ pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
         Some(upper) if figures.len() % 2 == 1 => *upper,
         Some(upper) => f64::midpoint(figures.get(middle - 1).copied().unwrap_or(*upper), *upper),
     }
+}
+
+/// Formats a figure as `12,345`. Returns an empty string for 0, which means "not measured".
+pub(crate) fn whole(figure: f64) -> String {
+    if figure <= 0.0 {
+        return String::new();
+    }
+    let digits = format!("{figure:.0}");
+    let mut grouped = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            grouped.push(',');
+        }
+        grouped.push(digit);
+    }
+    grouped
 }
 
 #[cfg(test)]
@@ -400,8 +416,8 @@ mod tests {
 
     #[test]
     fn a_record_is_read_as_it_was_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("deep/record.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("deep/record.json");
         assert!(Record::load(&file).unwrap().shapes.is_empty());
         let mut record = Record::default();
         record.shapes.insert("put-1".to_owned(), Versus { kv: vec![Sample::default()], etcd: vec![] });

@@ -1,8 +1,8 @@
-//! The port for Redis clients beside gRPC on the same cluster and beside Redis itself, in short rounds that alternate.
+//! Compares kv's Redis port with its gRPC port and with Redis, in short alternating rounds.
 //!
-//! Invariants: every server of RESP gets the same keys and values from the same code.
+//! Invariants: every RESP server gets the same keys and values from the same code.
 //!
-//! Not here: whether the answers are those of Redis (`tests/redis`), what the figures say (goals).
+//! Not here: Redis compatibility (`tests/redis`), evaluating results (goals).
 
 pub(crate) mod servers;
 mod generator;
@@ -14,11 +14,11 @@ use kv_tests::ports::free_port;
 use kv_tests::settings::Settings;
 
 use self::connection::Connection;
-use self::generator::Aim;
+use self::generator::RespTarget;
 use self::loads::{Command, LIST, LOADS, Load};
 use self::servers::{Program, Servers};
 use crate::footprint::pids;
-use crate::ours::{Guard, Ours};
+use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
 use crate::shapes::{Keyspace, SHAPES, Shape};
 use crate::versus::{self, Rounds, SETTLE};
@@ -28,27 +28,27 @@ const KEYSPACE: &str = "redis0";
 /// So that there are as many copies as our cluster has.
 const REPLICAS: usize = 2;
 
-/// All that is measured; without a program of Redis only our cluster.
+/// The systems under test. The Redis servers are optional.
 struct Systems<'o> {
-    ours: &'o Ours,
+    ours: &'o KvCluster,
     /// Where each node serves RESP, by its number.
-    doors: Vec<String>,
+    redis_addresses: Vec<String>,
     single: Option<Servers>,
     replicated: Option<Servers>,
 }
 
-/// One run; all systems are there all the time and are asked in turns.
+/// Runs the benchmark. All systems stay up and receive load in turn.
 pub(crate) async fn measure(lines: &[String], rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
-    let mut ours = Ours::start(settings, Guard::Open).await?;
+    let mut ours = KvCluster::start(settings, Guard::Insecure).await?;
     let found = compare(&mut ours, rounds, program).await;
     ours.cluster.discard().await?;
     found
 }
 
-async fn compare(ours: &mut Ours, rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
-    let doors = open_doors(ours).await?;
-    let mut systems = Systems { ours, doors, single: None, replicated: None };
+async fn compare(ours: &mut KvCluster, rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
+    let redis_addresses = enable_redis_ports(ours).await?;
+    let mut systems = Systems { ours, redis_addresses, single: None, replicated: None };
     let mut found = Redis::default();
     if let Some(program) = program {
         found.version.clone_from(&program.version);
@@ -68,17 +68,17 @@ async fn compare(ours: &mut Ours, rounds: Rounds, program: Option<&Program>) -> 
     Ok(found)
 }
 
-/// Each node needs a port of its own, so the line cannot be among those that all begin with.
-async fn open_doors(ours: &mut Ours) -> Result<Vec<String>> {
-    let mut doors = Vec::new();
+/// Restarts the nodes with Redis ports. Each needs its own port, so the shared settings cannot enable them.
+async fn enable_redis_ports(ours: &mut KvCluster) -> Result<Vec<String>> {
+    let mut redis_addresses = Vec::new();
     for node in ours.cluster.nodes() {
         let address = format!("127.0.0.1:{}", free_port()?);
         node.add_line(format!("redis_listen = {address:?}"))?;
-        doors.push(address);
+        redis_addresses.push(address);
     }
     ours.cluster.kill_all().await?;
     ours.cluster.start_all().await?;
-    Ok(doors)
+    Ok(redis_addresses)
 }
 
 fn grpc_shape(load: &Load) -> Option<Shape> {
@@ -90,8 +90,11 @@ impl Systems<'_> {
     async fn fill(&self, rounds: Rounds) -> Result<()> {
         let shape = LOADS.iter().find_map(grpc_shape).context("some load is compared with gRPC")?;
         versus::load(self.ours, Keyspace::Default, &shape.plan(rounds.warm_up, rounds.duration, 0)).await?;
-        // The first command makes the keyspace, which has no leader to ask for before.
-        Connection::open(self.doors.first().context("there are nodes")?).await?.ask(&["SET", LIST, ""]).await?;
+        // The first command creates the keyspace, which must exist before its leader can be looked up.
+        Connection::open(self.redis_addresses.first().context("there are nodes")?)
+            .await?
+            .ask(&["SET", LIST, ""])
+            .await?;
         self.ours.cluster.ready().await?;
         generator::fill(&self.leader().await?, 0).await?;
         for servers in self.single.iter().chain(&self.replicated) {
@@ -100,12 +103,12 @@ impl Systems<'_> {
         Ok(())
     }
 
-    /// The door of the node that leads database 0 now.
+    /// Returns the Redis address of database 0's leader.
     async fn leader(&self) -> Result<String> {
         let mut admin = self.ours.cluster.admin().await?;
         let shard = *admin.shard_ids(KEYSPACE).await?.first().context("database 0 has no shard")?;
         let node = usize::try_from(admin.leader(shard).await?)?;
-        self.doors.get(node.saturating_sub(1)).cloned().context("the leader is none of our nodes")
+        self.redis_addresses.get(node.saturating_sub(1)).cloned().context("the leader is none of our nodes")
     }
 
     /// Runs one round of a load on each system that takes it; every other round goes through them backwards.
@@ -123,31 +126,31 @@ impl Systems<'_> {
         Ok(())
     }
 
-    /// None if this system is not there, or the load is not for it.
+    /// Measures one round. Returns `None` if the system is absent or the workload does not apply to it.
     async fn sample(&self, served: Served, load: &Load, rounds: Rounds, round: u64) -> Result<Option<Sample>> {
         if let (Served::Grpc, Some(shape)) = (served, grpc_shape(load)) {
             let plan = shape.plan(rounds.warm_up, rounds.duration, round);
             return versus::measure_kv(served.name(), self.ours, &shape, plan).await.map(Some);
         }
-        let Some(aim) = self.aim(served, load).await? else { return Ok(None) };
+        let Some(target) = self.target(served, load).await? else { return Ok(None) };
         if load.command == Command::Push {
             // Every round begins with an empty list.
-            Connection::open(aim.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
+            Connection::open(target.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
         }
         tokio::time::sleep(SETTLE).await;
-        let report = generator::run(load, &aim, rounds, round).await?;
-        Ok(Some(versus::told(served.name(), load.name, &report)))
+        let report = generator::run(load, &target, rounds, round).await?;
+        Ok(Some(versus::print_sample(served.name(), load.name, &report)))
     }
 
-    async fn aim(&self, served: Served, load: &Load) -> Result<Option<Aim>> {
-        let ours = |addresses| Aim { addresses, pids: pids(&self.ours.cluster), replicas: 0 };
-        let theirs = |servers: &Servers| Aim {
+    async fn target(&self, served: Served, load: &Load) -> Result<Option<RespTarget>> {
+        let ours = |addresses| RespTarget { addresses, pids: pids(&self.ours.cluster), replicas: 0 };
+        let theirs = |servers: &Servers| RespTarget {
             addresses: vec![servers.address().to_owned()],
             pids: servers.pids(),
             replicas: servers.replicas(),
         };
         Ok(match served {
-            Served::Resp if load.spread => Some(ours(self.doors.clone())),
+            Served::Resp if load.spread => Some(ours(self.redis_addresses.clone())),
             Served::Resp => Some(ours(vec![self.leader().await?])),
             Served::Single if !load.spread => self.single.as_ref().map(theirs),
             Served::Replicated if !load.spread && load.command == Command::Set => self.replicated.as_ref().map(theirs),

@@ -1,6 +1,6 @@
-//! The command line, and what is measured in which order.
+//! Parses the command line and runs the selected benchmarks in order.
 //!
-//! Not here: how each part is measured.
+//! Not here: the individual benchmarks.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::goals::goals;
 use crate::large;
 use crate::limits;
 use crate::machine::Machine;
-use crate::ours::{Guard, Ours};
+use crate::ours::{Guard, KvCluster};
 use crate::page;
 use crate::record::{Record, Run};
 use crate::redis;
@@ -33,19 +33,19 @@ use crate::versus::{Rounds, Systems};
 use crate::watched;
 use crate::watched::Extent;
 
-/// What can be selected beside the shapes, and what it is.
+/// Names and descriptions of the benchmarks other than the workloads in [`SHAPES`].
 const PARTS: [(&str, &str); 11] = [
-    (LIMITS, "what the machine could do at most"),
+    (LIMITS, "machine limits: fsync, RocksDB and gRPC on their own"),
     (FAILOVER, "the leader is killed under load, 20 times"),
-    (TRANSACTIONS, "transactions over one shard and several, few accounts that all want, snapshots"),
+    (TRANSACTIONS, "single-shard, cross-shard and contended transactions, and snapshots"),
     (EXPIRY, "a million keys that expire within a minute"),
-    (BACKUPS, "backups and an archive beside puts, and a restore"),
-    (SPLITS, "a shard that is cut in two a hundred times under load"),
-    (WATCHES, "10,000 watches, some of which nobody reads, while keys are written"),
-    (REDIS, "the port for Redis clients beside gRPC, one Redis that syncs always, and one with two replicas"),
+    (BACKUPS, "backup and restore speed, and put latency during backups and archiving"),
+    (SPLITS, "100 shard splits under load"),
+    (WATCHES, "puts with 10,000 open watches, some of them stalled"),
+    (REDIS, "the Redis port compared with gRPC, one Redis with appendfsync always, and Redis with two replicas"),
     (IDLE, "1,000 idle shards on each of three nodes"),
     (MEMORY, "nodes without data, then with a million keys"),
-    (LARGE, "10 GiB of data; only with --all or by name: it takes long and 50 GiB of disk"),
+    (LARGE, "10 GiB of data; slow and needs 50 GiB of disk, so it runs only with --all or --only"),
 ];
 const LIMITS: &str = "limits";
 const FAILOVER: &str = "failover";
@@ -59,67 +59,67 @@ const IDLE: &str = "idle";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
 
-/// What to measure.
+/// Command-line arguments.
 #[derive(Debug, clap::Parser)]
-#[command(name = "kv-bench", about = "Measures a fresh local cluster beside etcd and the limits of the machine")]
+#[command(name = "kv-bench", about = "Benchmark a new local cluster against etcd, Redis and the machine's limits")]
 pub(crate) struct Arguments {
-    /// Two to three minutes: fewer shapes, shorter rounds
+    /// Run fewer workloads in shorter rounds (two to three minutes)
     #[arg(long)]
     quick: bool,
-    /// Everything, also what takes long
+    /// Include the slow benchmarks
     #[arg(long, conflicts_with = "quick")]
     all: bool,
-    /// Only these parts, by commas; --list names them
+    /// Run only these benchmarks, comma-separated (see --list)
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Names the parts
+    /// List the benchmarks
     #[arg(long)]
     list: bool,
-    /// Rounds of each shape on each system
+    /// Rounds per workload and system
     #[arg(long)]
     rounds: Option<u64>,
-    /// Seconds of a round
+    /// Duration of a round in seconds
     #[arg(long)]
     seconds: Option<f64>,
-    /// The folder of another build's kv-node: measures both instead of etcd, puts, gets, batches and idle shards, in five minutes
-    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["quick", "all", "publish", "render"])]
+    /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes)
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "all", "publish", "render"])]
     against: Option<PathBuf>,
-    /// With --against: this build's cluster is closed, or its values sealed as well; the other one is open
-    #[arg(long, default_value = "open", requires = "against")]
+    /// With --against: the security mode of this build's cluster; the other cluster is insecure
+    #[arg(long, default_value = "insecure", requires = "against")]
     guard: Guard,
-    /// The etcd to compare with; "none" leaves it out
+    /// The etcd binary to compare with; "none" skips etcd
     #[arg(long, default_value = "etcd")]
     etcd: String,
     /// Where etcd's client sends puts and linearizable gets
     #[arg(long, default_value = "members")]
     etcd_connections: Spread,
-    /// The server of Redis to compare with; "none" leaves it out
+    /// The Redis server to compare with; "none" skips Redis
     #[arg(long, value_name = "BINARY", default_value = "redis-server")]
     redis: String,
-    /// A line of every node's configuration file, as in 'data_cache = "64MiB"'
+    /// Add a line to every node's configuration file, such as 'data_cache = "64MiB"'
     #[arg(long = "set")]
     lines: Vec<String>,
-    /// Kills of the failover part
+    /// Number of leader kills in the failover benchmark
     #[arg(long, default_value_t = failover::KILLS)]
     kills: usize,
-    /// Streams of the watches part, with a hundred watches each
+    /// Number of streams in the watches benchmark, with 100 watches each
     #[arg(long, default_value_t = 100)]
     streams: u64,
-    /// GiB of the large part
+    /// Data size of the large benchmark in GiB
     #[arg(long, default_value_t = 10)]
     gib: u64,
-    /// The folder of documents whose page, plot and kept figures are replaced; parts that are not measured stay as they are
+    /// Update the pages, plot and saved results in this docs directory; results of other benchmarks are kept
     #[arg(long)]
     publish: Option<PathBuf>,
-    /// Measures nothing: writes the page and the plot again from the kept figures
+    /// Regenerate the pages and plot from the saved results, without measuring
     #[arg(long, requires = "publish")]
     render: bool,
-    /// Sends back what it gets (for the limits)
+    /// Run the echo server for the limits benchmark
     #[arg(long, hide = true)]
     echo_server: Option<String>,
 }
 
-/// Runs the command line; a signal ends it and all it started.
+/// Runs the command. SIGINT or SIGTERM stops it and its child processes.
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     if let Some(address) = &arguments.echo_server {
         return limits::echo::serve(address).await;
@@ -128,7 +128,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         list();
         return Ok(());
     }
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         done = measure(&arguments) => done,
         _ = interrupt.recv() => bail!("interrupted"),
@@ -142,7 +143,7 @@ fn list() {
     }
 }
 
-/// Everything that can be selected, with what it is.
+/// Returns the name and description of every benchmark.
 fn parts() -> impl Iterator<Item = (&'static str, &'static str)> {
     SHAPES.into_iter().map(|shape| (shape.name, shape.title)).chain(PARTS)
 }
@@ -150,19 +151,19 @@ fn parts() -> impl Iterator<Item = (&'static str, &'static str)> {
 async fn measure(arguments: &Arguments) -> Result<()> {
     let known: Vec<&str> = parts().map(|(name, _)| name).collect();
     for name in &arguments.only {
-        ensure!(known.contains(&name.as_str()), "no part {name:?}; there are {}", known.join(", "));
+        ensure!(known.contains(&name.as_str()), "unknown benchmark {name:?}: choose from {}", known.join(", "));
     }
-    if let Some(folder) = &arguments.against {
-        return against(arguments, folder).await;
+    if let Some(directory) = &arguments.against {
+        return against(arguments, directory).await;
     }
     let mut record = Record::default();
     if !arguments.render {
         let shapes = arguments.shapes()?;
-        // Before anything is measured, which would be lost if it is missing.
+        // Look for Redis first, so that a missing binary does not waste a run.
         let redis = arguments.find_redis().await?;
         let others = PARTS.into_iter().map(|(name, _)| name).filter(|name| arguments.measures(name));
         let parts = shapes.iter().map(|shape| shape.name).chain(others).map(str::to_owned).collect();
-        record.runs.push(Run { machine: Machine::look(), parts });
+        record.runs.push(Run { machine: Machine::detect(), parts });
         versus(arguments, &shapes, &mut record).await?;
         alone(arguments, redis.as_ref(), &mut record).await?;
         println!("\n{}", table::text(&goals(&record)));
@@ -170,13 +171,13 @@ async fn measure(arguments: &Arguments) -> Result<()> {
     arguments.publish.as_ref().map_or(Ok(()), |docs| publish(arguments, record, docs))
 }
 
-/// This build beside another one.
-async fn against(arguments: &Arguments, folder: &Path) -> Result<()> {
+/// Compares this build with another build.
+async fn against(arguments: &Arguments, directory: &Path) -> Result<()> {
     let asked = |name: &str, usual| if arguments.only.is_empty() { usual } else { arguments.measures(name) };
     let shapes: Vec<_> = SHAPES.into_iter().filter(|shape| asked(shape.name, shape.against)).collect();
     let duration = Duration::from_secs_f64(arguments.seconds.unwrap_or(2.0));
     let rounds = Rounds { count: arguments.rounds.unwrap_or(6), warm_up: duration / 4, duration };
-    let builds = Builds::start(&arguments.lines, folder, arguments.guard).await?;
+    let builds = Builds::start(&arguments.lines, directory, arguments.guard).await?;
     println!("\n{}", builds.compare(&shapes, rounds, asked(IDLE, true)).await?);
     Ok(())
 }
@@ -191,7 +192,7 @@ fn publish(arguments: &Arguments, measured: Record, docs: &Path) -> Result<()> {
     page::publish(&kept, docs)
 }
 
-/// The parts that need a cluster of their own.
+/// Runs the benchmarks that need their own cluster.
 async fn alone(arguments: &Arguments, program: Option<&Program>, record: &mut Record) -> Result<()> {
     let lines = &arguments.lines;
     if arguments.measures(FAILOVER) {
@@ -239,7 +240,7 @@ async fn alone(arguments: &Arguments, program: Option<&Program>, record: &mut Re
     Ok(())
 }
 
-/// Which version it was, if there was one.
+/// Records etcd's version, if etcd takes part.
 async fn note_etcd(record: &mut Record, etcd: Option<&Etcd>) -> Result<()> {
     let Some(etcd) = etcd else { return Ok(()) };
     let version = etcd.version().await?;
@@ -247,7 +248,7 @@ async fn note_etcd(record: &mut Record, etcd: Option<&Etcd>) -> Result<()> {
     Ok(())
 }
 
-/// Shapes and limits, interleaved.
+/// Runs the workloads and the limits benchmark in interleaved rounds.
 async fn versus(arguments: &Arguments, shapes: &[Shape], record: &mut Record) -> Result<()> {
     let limits = arguments.measures(LIMITS);
     let rounds = arguments.rounds();
@@ -278,7 +279,7 @@ async fn versus(arguments: &Arguments, shapes: &[Shape], record: &mut Record) ->
 }
 
 impl Arguments {
-    /// Whether a part is asked for.
+    /// Returns whether a benchmark is selected.
     fn measures(&self, part: &str) -> bool {
         let is_quick = part == LIMITS || SHAPES.iter().any(|shape| shape.name == part && shape.quick);
         match part {
@@ -288,16 +289,17 @@ impl Arguments {
         }
     }
 
-    /// Those asked for that this machine can measure: what is not asked for by name is left out otherwise.
+    /// Returns the selected workloads. One that this machine cannot run is skipped, or is an error if `--only` names
+    /// it.
     fn shapes(&self) -> Result<Vec<Shape>> {
         let mut shapes: Vec<_> = SHAPES.into_iter().filter(|shape| self.measures(shape.name)).collect();
         if shapes.iter().any(|shape| shape.awake)
-            && let Err(error) = Awake::keep().context("processors cannot be kept awake")
+            && let Err(error) = Awake::keep().context("cannot disable CPU sleep states")
         {
             if !self.only.is_empty() {
                 return Err(error);
             }
-            eprintln!("without the rows of processors awake: {error:#}");
+            eprintln!("skipping the workloads with CPU sleep off: {error:#}");
             shapes.retain(|shape| !shape.awake);
         }
         Ok(shapes)
@@ -316,7 +318,7 @@ impl Arguments {
 
     async fn start(&self) -> Result<Systems> {
         let settings = Settings { lines: self.lines.clone(), ..Settings::default().shards(0) };
-        let kv = Ours::start(settings, Guard::Open).await?;
+        let kv = KvCluster::start(settings, Guard::Insecure).await?;
         let etcd = self.start_etcd().await?.map(|etcd| (etcd, self.etcd_connections));
         Ok(Systems { kv, etcd })
     }

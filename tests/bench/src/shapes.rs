@@ -1,6 +1,6 @@
-//! The load shapes that are compared: the same for every system.
+//! Defines the workloads ("shapes") that run on both kv and etcd: operation, client count and key distribution.
 //!
-//! Not here: how a shape is run (versus).
+//! Not here: running them (versus).
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ pub(crate) const SPREAD_SHARDS: u32 = 3;
 /// Reads of the mixed shape, in percent.
 const READS: u32 = 90;
 
-/// A keyspace of our own cluster; etcd has but one.
+/// The kv keyspace that a workload uses. etcd has only one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Keyspace {
-    /// The one that is there, with as many shards as a cluster chooses by itself.
+    /// The default keyspace, with the default shard count.
     Default,
     /// One with [`SPREAD_SHARDS`].
     Spread,
@@ -41,18 +41,18 @@ impl Keyspace {
 /// A load on a cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Shape {
-    /// As it is selected and kept.
+    /// The name for `--only` and in saved results.
     pub(crate) name: &'static str,
-    /// As people read it.
+    /// The name in tables.
     pub(crate) title: &'static str,
     workload: Workload,
     clients: usize,
     distribution: Distribution,
     /// Whether any replica may answer reads.
     pub(crate) stale: bool,
-    /// Whether processors are kept awake.
+    /// Whether CPU sleep states are disabled.
     pub(crate) awake: bool,
-    /// Whose keys; both have the same.
+    /// The keyspace to use. Both hold the same keys.
     pub(crate) keyspace: Keyspace,
     /// Whether it is part of the short run.
     pub(crate) quick: bool,
@@ -92,8 +92,8 @@ pub(crate) const SHAPES: [Shape; 16] = [
         ..shape("mixed-256", "90% get, 10% put, zipfian, 256 clients", Workload::Mixed, 256)
     },
     Shape { quick: true, against: true, ..shape("batch-1", "batches of 100 puts, 1 client", Workload::Batch, 1) },
-    Shape { awake: true, ..shape("put-1-awake", "put, 1 client, processors awake", Workload::Put, 1) },
-    Shape { awake: true, ..shape("batch-1-awake", "batches of 100, 1 client, processors awake", Workload::Batch, 1) },
+    Shape { awake: true, ..shape("put-1-awake", "put, 1 client, CPU sleep off", Workload::Put, 1) },
+    Shape { awake: true, ..shape("batch-1-awake", "batches of 100, 1 client, CPU sleep off", Workload::Batch, 1) },
     Shape {
         keyspace: Keyspace::Spread,
         ..shape("put-256-spread", "put, 256 clients, three shards", Workload::Put, 256)

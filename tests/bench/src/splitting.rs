@@ -1,6 +1,6 @@
-//! A shard that is cut in two again and again: how long those wait whose keys move to the new one, and those whose keys stay.
+//! Benchmarks write latency during repeated shard splits, for keys that move to the new shard and keys that stay.
 //!
-//! Not here: whether anything is lost by it (`tests/tests/splits.rs`).
+//! Not here: correctness (`tests/tests/splits.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,26 +14,26 @@ use kv_tests::settings::Settings;
 
 use crate::record::{Splitting, rounded};
 
-/// How often it is cut.
-const CUTS: u64 = 100;
-/// Keys between two cuts.
+/// The number of splits.
+const SPLITS: u64 = 100;
+/// Keys between two split points.
 const KEYS: u64 = 1_000;
-/// Half of them write keys that move, half those that stay. Together they keep the nodes busy, but none of them waiting for a processor:
-/// that would be measured as well.
+/// Half write keys that move, and half keys that stay. They keep the nodes busy without saturating the CPUs, which
+/// would distort latencies.
 const WRITERS: u64 = 16;
-/// Between two writes of one.
-const BETWEEN: Duration = Duration::from_millis(5);
-/// Before each cut, and after it until its end counts.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Each writer's delay between writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
+/// The delay before each split.
+const SPLIT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A write: whether its key moves with the next cut, when it began, and how long it took.
+/// A write: whether its key moves with the next split, when it began, and how long it took.
 type Write = (bool, Instant, Duration);
 
 fn key(number: u64) -> String {
     format!("{number:012}")
 }
 
-/// One run.
+/// Runs the benchmark.
 pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
@@ -41,16 +41,17 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     let admin = client.admin().latest();
     let kind = KeyspaceKind::Range.into();
     admin.create_keyspace(CreateKeyspaceRequest { name: "cut".into(), kind, ..Default::default() }).await?;
-    let (round, stop) = (Arc::new(AtomicU64::new(1)), Arc::new(AtomicBool::new(false)));
+    let round = Arc::new(AtomicU64::new(1));
+    let stop = Arc::new(AtomicBool::new(false));
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(write(client.keyspace("cut"), writer, Arc::clone(&round), Arc::clone(&stop)));
     }
     let mut shard_id = client.keyspace("cut").routes().await?.shards().first().context("it has a shard")?.shard().0;
     let mut cuts = Vec::new();
-    for number in 1..=CUTS {
+    for number in 1..=SPLITS {
         round.store(number, Ordering::Relaxed);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(SPLIT_INTERVAL).await;
         let begun = Instant::now();
         let at = key(number * KEYS).into();
         let action = admin.split_shard(SplitShardRequest { shard_id, at, epoch: 0 }).await?.action;
@@ -74,20 +75,21 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     }
     client.close().await;
     cluster.discard().await?;
-    // What a write takes at most in as much time without a cut.
-    let calm: Vec<_> = cuts.iter().map(|(begun, ended)| (*begun - (*ended - *begun).min(PAUSE), *begun)).collect();
+    // Baseline: an equally long period just before each split.
+    let calm: Vec<_> =
+        cuts.iter().map(|(begun, ended)| (*begun - (*ended - *begun).min(SPLIT_INTERVAL), *begun)).collect();
     let [moved, stayed, calm] = [(&cuts, true), (&cuts, false), (&calm, true)].map(|(times, moves)| {
         let mut longest: Vec<f64> = times.iter().map(|cut| longest(&writes, *cut, moves)).collect();
         longest.sort_unstable_by(f64::total_cmp);
         longest
     });
     let at = |sorted: &[f64], part: usize| {
-        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("there were cuts")
+        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no splits were recorded")
     };
     let found = Splitting {
-        cuts: CUTS,
+        cuts: SPLITS,
         writes_per_second: rounded(
-            writes.len() as f64 / cuts.first().context("there were cuts")?.0.elapsed().as_secs_f64(),
+            writes.len() as f64 / cuts.first().context("no splits were recorded")?.0.elapsed().as_secs_f64(),
         ),
         moved_p50_ms: at(&moved, 50)?,
         moved_p99_ms: at(&moved, 99)?,
@@ -100,20 +102,21 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     Ok(found)
 }
 
-/// The longest of the writes that were under way during a cut, in milliseconds.
+/// Returns the latency in milliseconds of the slowest write in flight during a period.
 fn longest(writes: &[Write], (begun, ended): (Instant, Instant), moves: bool) -> f64 {
     let during = writes.iter().filter(|(moved, at, took)| *moved == moves && *at < ended && *at + *took > begun);
     during.map(|(_, _, took)| took.as_secs_f64() * 1e3).fold(0.0, f64::max)
 }
 
 async fn write(keys: Keyspace, writer: u64, round: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Result<Vec<Write>> {
-    let (moves, mut written) = (writer.is_multiple_of(2), Vec::new());
+    let moves = writer.is_multiple_of(2);
+    let mut written = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let first = (round.load(Ordering::Relaxed) - u64::from(!moves)) * KEYS;
         let begun = Instant::now();
         keys.put(key(first + (written.len() as u64 * 37 + writer) % KEYS), [b'v'; 128]).await?;
         written.push((moves, begun, begun.elapsed()));
-        tokio::time::sleep(BETWEEN).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
     Ok(written)
 }

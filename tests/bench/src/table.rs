@@ -1,13 +1,14 @@
-//! The goals as a table on a terminal.
+//! Formats the performance goals and their results for a terminal.
 //!
-//! Not here: the page that is published.
+//! Not here: the Markdown tables (page).
 
 use crate::goals::Goal;
 
 /// One line a goal.
 pub(crate) fn text(goals: &[Goal]) -> String {
     let width = |of: fn(&Goal) -> usize| goals.iter().map(of).max().unwrap_or(0);
-    let (what, goal) = (width(|goal| goal.what.chars().count()), width(|goal| goal.goal.chars().count()));
+    let what = width(|goal| goal.what.chars().count());
+    let goal = width(|goal| goal.goal.chars().count());
     let line = |row: &Goal| {
         let met = match row.met {
             Some(true) => "met",

@@ -1,6 +1,6 @@
-//! Transactions: over one shard and several, over few accounts that all want, and snapshots beside writers.
+//! Benchmarks single-shard, cross-shard and contended transactions, and snapshots under write load.
 //!
-//! Not here: whether they are serializable (`tests/tests/transactions.rs`).
+//! Not here: serializability (`tests/tests/transactions.rs`).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,8 +24,8 @@ const VALUE: &str = "a value of thirty-two characters";
 const ACCOUNTS: u64 = 10;
 const WARM_UP: Duration = Duration::from_millis(500);
 const DURATION: Duration = Duration::from_secs(3);
-/// Between two snapshots beside writers.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay between snapshots.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Every row, in the order of the page.
 pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
@@ -41,9 +41,11 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
             ("two keys in two shards", 2, 1),
             ("eight keys in eight shards", 8, 1),
         ] {
-            let (client, keys) = (client.clone(), Arc::clone(&keys));
+            let client = client.clone();
+            let keys = Arc::clone(&keys);
             let write = move || {
-                let (client, chosen) = (client.clone(), choose(&keys, shards, each));
+                let client = client.clone();
+                let chosen = choose(&keys, shards, each);
                 async move {
                     if let [only] = chosen.as_slice() {
                         client.put(only.clone(), VALUE).await?;
@@ -74,7 +76,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
 
 type Keys = Arc<Vec<Vec<String>>>;
 
-/// By shard.
+/// Returns keys grouped by shard.
 async fn keys(client: &Client) -> Result<Keys> {
     let routes = client.keyspace("default").routes().await?;
     let mut by_shard: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -88,7 +90,7 @@ async fn keys(client: &Client) -> Result<Keys> {
     Ok(Arc::new(by_shard.into_values().collect()))
 }
 
-/// So many keys of so many shards.
+/// Returns `each` random keys from each of `shards` shards.
 fn choose(keys: &Keys, shards: usize, each: usize) -> Vec<String> {
     let mut random = rand::rng();
     let first = random.random_range(0..keys.len());
@@ -101,7 +103,7 @@ fn choose(keys: &Keys, shards: usize, each: usize) -> Vec<String> {
     chosen
 }
 
-/// Moves something between two accounts; how often it ran.
+/// Transfers one unit between two random accounts. Returns the number of attempts.
 async fn pay(bank: Client) -> Result<u64, Error> {
     let runs = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&runs);
@@ -126,9 +128,11 @@ async fn pay(bank: Client) -> Result<u64, Error> {
 /// Writers alone, then beside snapshots, and the snapshots.
 async fn snapshots(client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
     let put = || {
-        let (client, keys) = (client.clone(), Arc::clone(keys));
+        let client = client.clone();
+        let keys = Arc::clone(keys);
         move || {
-            let (client, chosen) = (client.clone(), choose(&keys, 1, 1));
+            let client = client.clone();
+            let chosen = choose(&keys, 1, 1);
             async move {
                 for key in chosen {
                     client.put(key, VALUE).await?;
@@ -144,13 +148,13 @@ async fn snapshots(client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
         async move { taker.snapshot().keep(Duration::from_secs(1)).await.map(|_| 1) }
     };
     let (writers, snapshots) = tokio::join!(
-        run("put of one key, beside snapshots", 256, put()),
-        run_every(PAUSE, "snapshot of eight shards", 1, take)
+        run("put of one key, during snapshots", 256, put()),
+        run_every(SNAPSHOT_INTERVAL, "snapshot of eight shards", 1, take)
     );
     Ok(vec![alone, writers?, snapshots?])
 }
 
-/// So many clients do one thing again and again. It tells how often it had to run.
+/// Runs `one` in a closed loop on each client. `one` returns its number of attempts.
 async fn run<F>(what: &str, clients: usize, one: impl Fn() -> F + Clone + Send + 'static) -> Result<Transactions>
 where
     F: Future<Output = Result<u64, Error>> + Send,
@@ -158,7 +162,7 @@ where
     run_every(Duration::ZERO, what, clients, one).await
 }
 
-/// The same with a pause after each.
+/// Like [`run`], with a pause after each operation.
 async fn run_every<F>(
     pause: Duration,
     what: &str,
@@ -174,7 +178,8 @@ where
     for _ in 0..clients {
         let one = one.clone();
         working.spawn(async move {
-            let (mut took, mut runs) = (Vec::new(), 0);
+            let mut took = Vec::new();
+            let mut runs = 0;
             while begin.elapsed() < DURATION {
                 let begun = Instant::now();
                 let ran = one().await?;
@@ -189,7 +194,8 @@ where
             Ok::<_, Error>((took, runs))
         });
     }
-    let (mut took, mut runs) = (Vec::new(), 0);
+    let mut took = Vec::new();
+    let mut runs = 0;
     while let Some(done) = working.join_next().await {
         let (of_client, ran) = done??;
         took.extend(of_client);

@@ -1,6 +1,6 @@
-//! The load shapes on both systems, in short rounds that alternate, so that what else the machine does hits both alike.
+//! Runs workloads on kv and etcd in short alternating rounds, so that background noise affects both equally.
 //!
-//! Not here: the shapes (shapes), what the figures say (goals).
+//! Not here: workload definitions (shapes), evaluating results (goals).
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use kv_tests::node::NodeProcess;
 
 use crate::awake::Awake;
 use crate::etcd::{Etcd, Spread};
-use crate::ours::Ours;
+use crate::ours::KvCluster;
 use crate::record::{Record, Sample};
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
 
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
 const LOAD_BATCH: u64 = 100;
-/// Between two measurements, so that what one system still has to write is not the other's cost.
+/// The delay between measurements, so that one system's pending writes do not slow the other.
 pub(crate) const SETTLE: Duration = Duration::from_millis(500);
-/// How long and how often.
+/// The number and duration of rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rounds {
     pub(crate) count: u64,
@@ -29,12 +29,12 @@ pub(crate) struct Rounds {
 
 /// The systems of a run; without etcd only our own is measured.
 pub(crate) struct Systems {
-    pub(crate) kv: Ours,
+    pub(crate) kv: KvCluster,
     pub(crate) etcd: Option<(Etcd, Spread)>,
 }
 
 impl Systems {
-    /// Writes all keys to a keyspace of ours, which is created if it is not there, and if it is the default one to etcd.
+    /// Preloads a kv keyspace, creating it if necessary. For the default keyspace, also preloads etcd.
     pub(crate) async fn load(&self, keyspace: Keyspace, plan: &Plan) -> Result<()> {
         load(&self.kv, keyspace, plan).await?;
         if let (Keyspace::Default, Some((etcd, spread))) = (keyspace, &self.etcd) {
@@ -61,7 +61,7 @@ impl Systems {
         Ok(())
     }
 
-    /// Not again what another shape measured.
+    /// Measures etcd, except for three-shard workloads, which would repeat an earlier measurement.
     async fn etcd(&self, shape: &Shape, plan: Plan, record: &mut Record) -> Result<()> {
         if let (Keyspace::Default, Some((etcd, spread))) = (shape.keyspace, &self.etcd) {
             if shape.only_reads() {
@@ -76,7 +76,7 @@ impl Systems {
 }
 
 /// Writes all keys to a keyspace of a cluster of ours, which is created if it is not there.
-pub(crate) async fn load(ours: &Ours, keyspace: Keyspace, plan: &Plan) -> Result<()> {
+pub(crate) async fn load(ours: &KvCluster, keyspace: Keyspace, plan: &Plan) -> Result<()> {
     if keyspace == Keyspace::Spread {
         let name = keyspace.name().to_owned();
         let request = CreateKeyspaceRequest { name, shards: SPREAD_SHARDS, ..CreateKeyspaceRequest::default() };
@@ -87,7 +87,7 @@ pub(crate) async fn load(ours: &Ours, keyspace: Keyspace, plan: &Plan) -> Result
 }
 
 /// Runs one round of a shape on a cluster of ours.
-pub(crate) async fn measure_kv(name: &str, ours: &Ours, shape: &Shape, plan: Plan) -> Result<Sample> {
+pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan: Plan) -> Result<Sample> {
     let pids: Vec<u32> = ours.cluster.nodes().filter_map(NodeProcess::pid).collect();
     measure(name, shape, plan, &[ours.target(shape.keyspace, shape.stale)?], &pids).await
 }
@@ -95,11 +95,11 @@ pub(crate) async fn measure_kv(name: &str, ours: &Ours, shape: &Shape, plan: Pla
 async fn measure<T: Target>(system: &str, shape: &Shape, plan: Plan, targets: &[T], pids: &[u32]) -> Result<Sample> {
     tokio::time::sleep(SETTLE).await;
     let report = kv_load::run(plan, targets, pids, |_, _| ()).await?;
-    Ok(told(system, shape.name, &report))
+    Ok(print_sample(system, shape.name, &report))
 }
 
-/// What is kept of a report, after it was printed.
-pub(crate) fn told(system: &str, load: &str, report: &Report) -> Sample {
+/// Prints a report's summary and returns it as a sample.
+pub(crate) fn print_sample(system: &str, load: &str, report: &Report) -> Sample {
     if let Some(failure) = report.all().failure {
         eprintln!("  {system} {load}: {} failed, the first: {failure}", report.all().failed);
     }

@@ -1,6 +1,6 @@
-//! Puts while thousands watch: what that costs them, and how soon the watches are told. On a cluster of ours and on etcd in turns.
+//! Benchmarks put latency and event delivery latency with thousands of open watches, on kv and etcd in turn.
 //!
-//! Not here: whether all is told (`tests/tests/watch.rs`).
+//! Not here: completeness of events (`tests/tests/watch.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,27 +29,27 @@ use crate::etcd_client;
 use crate::footprint::{pids, raise, resident};
 use crate::record::{Watched, WatchedSystem, rounded};
 
-/// Of each stream.
+/// Watches per stream.
 const WATCHES: u64 = 100;
-/// One stream in so many is read by nobody. Its watches are of all keys.
+/// One stream in this many is never read. Its watches cover all keys.
 const STALLED_ONE_IN: u64 = 10;
 const PREFIX: &str = "watched/";
-/// The first key behind all of them.
+/// The exclusive end of the prefix's range.
 const BEHIND: &str = "watched0";
 const WRITERS: usize = 64;
-/// Between two writes of one: the nodes are busy, and nobody waits for a processor.
-const BETWEEN: Duration = Duration::from_millis(10);
+/// Each writer's delay between writes. Keeps the nodes busy without saturating the CPUs.
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const VALUE_BYTES: usize = 128;
 
-/// The values that a stream of watches is told, which goes on for as long as this is kept.
-type Told = BoxStream<'static, Result<Vec<Bytes>>>;
+/// The changed values from a stream of watches. Dropping it cancels the watches.
+type EventStream = BoxStream<'static, Result<Vec<Bytes>>>;
 
-/// How much is measured.
+/// The size of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extent {
-    /// There is a key for each watch, and most are of one.
+    /// The number of watch streams. There is one key per watch, and most watches cover a single key.
     pub(crate) streams: u64,
-    /// Without watches and with them in turn.
+    /// Each round measures without watches, then with them.
     pub(crate) rounds: u64,
     pub(crate) round: Duration,
 }
@@ -64,14 +64,14 @@ impl Extent {
     }
 }
 
-/// Which keys a watch is of.
+/// The keys that a watch covers.
 #[derive(Clone, Debug)]
-enum Which {
+enum WatchScope {
     One(String),
     All,
 }
 
-/// Whose protocol.
+/// The watch protocol.
 #[derive(Clone, Copy)]
 enum Protocol {
     Kv,
@@ -86,11 +86,11 @@ struct System<T> {
     targets: Vec<T>,
     addresses: Vec<String>,
     pids: Vec<u32>,
-    /// Milliseconds of writes without watches, ...
+    /// Write latencies without watches, in milliseconds.
     alone: Vec<f64>,
-    /// ... of writes with them, ...
+    /// Write latencies with watches, in milliseconds.
     watched: Vec<f64>,
-    /// ... and from when a write was sent until its watch was told.
+    /// Milliseconds from sending a write to receiving its event.
     told: Vec<f64>,
     /// Memory of each node, in MiB.
     before: Vec<f64>,
@@ -101,7 +101,7 @@ fn key(number: u64) -> String {
     format!("{PREFIX}{number:06}")
 }
 
-/// One run; both systems are there all the time and are asked in turns.
+/// Runs the benchmark. Both systems stay up and receive load in turn.
 pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd>) -> Result<Watched> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let client = cluster.client().await?;
@@ -138,7 +138,9 @@ impl<T: Target> System<T> {
         pids: Vec<u32>,
         began: Instant,
     ) -> Result<Self> {
-        let (alone, watched, told) = (Vec::new(), Vec::new(), Vec::new());
+        let alone = Vec::new();
+        let watched = Vec::new();
+        let told = Vec::new();
         let mut system = Self {
             protocol,
             extent,
@@ -160,7 +162,8 @@ impl<T: Target> System<T> {
     async fn round(&mut self, began: Instant) -> Result<()> {
         self.alone.extend(self.write(began, self.extent.round).await?);
         let ended = Arc::new(AtomicBool::new(false));
-        let (mut readers, mut stalled) = (JoinSet::new(), Vec::new());
+        let mut readers = JoinSet::new();
+        let mut stalled = Vec::new();
         for number in 0..self.extent.streams {
             let told = self.open(number).await?;
             if number < self.extent.stalled() {
@@ -172,7 +175,7 @@ impl<T: Target> System<T> {
         self.watched.extend(self.write(began, self.extent.round).await?);
         raise(&mut self.most, resident(&self.pids)?);
         ended.store(true, Ordering::Relaxed);
-        // One more change for each wakes those that read.
+        // A final write to each key wakes the readers.
         let last = stream::iter(0..self.extent.keys())
             .map(|number| self.put(usize::try_from(number).unwrap_or(0), key(number), vec![0; 8]));
         last.buffer_unordered(WRITERS).try_collect::<Vec<()>>().await?;
@@ -182,7 +185,7 @@ impl<T: Target> System<T> {
         Ok(())
     }
 
-    /// By one of the targets in turn.
+    /// Writes through the targets round-robin.
     fn put(&self, turn: usize, key: String, value: Vec<u8>) -> impl Future<Output = Result<()>> + Send + use<T> {
         let target = self.targets.get(turn % self.targets.len().max(1)).cloned();
         async move {
@@ -205,26 +208,31 @@ impl<T: Target> System<T> {
                 let number = rand::rng().random_range(0..self.extent.keys());
                 self.put(writer, key(number), value).await?;
                 took.push(sent.elapsed().as_secs_f64() * 1e3);
-                tokio::time::sleep(BETWEEN).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
             Ok::<_, anyhow::Error>(took)
         });
         Ok(futures::future::try_join_all(writers).await?.concat())
     }
 
-    /// Begins the watches of a stream, and waits until they have.
-    async fn open(&self, number: u64) -> Result<Told> {
+    /// Creates a stream's watches and waits for their confirmation.
+    async fn open(&self, number: u64) -> Result<EventStream> {
         let node = usize::try_from(number)? % self.addresses.len().max(1);
         let address = self.addresses.get(node).context("there are nodes")?;
-        let which =
-            |watch| if number < self.extent.stalled() { Which::All } else { Which::One(key(number * WATCHES + watch)) };
+        let which = |watch| {
+            if number < self.extent.stalled() {
+                WatchScope::All
+            } else {
+                WatchScope::One(key(number * WATCHES + watch))
+            }
+        };
         let watches: Vec<_> = (0..WATCHES).map(which).collect();
         match self.protocol {
             Protocol::Kv => open_kv(address, watches).await,
             Protocol::Etcd => {
                 let range = |which| match which {
-                    Which::One(key) => (key.into(), Bytes::new()),
-                    Which::All => (PREFIX.into(), BEHIND.into()),
+                    WatchScope::One(key) => (key.into(), Bytes::new()),
+                    WatchScope::All => (PREFIX.into(), BEHIND.into()),
                 };
                 etcd_client::watch(address, watches.into_iter().map(range).collect()).await
             }
@@ -238,7 +246,7 @@ impl<T: Target> System<T> {
         };
         let [alone, watched, told] = [self.alone, self.watched, self.told].map(sorted);
         let at = |sorted: &[f64], part: usize| {
-            sorted.get(sorted.len() * part / 100).copied().map(rounded).context("something was measured")
+            sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
         };
         let grown = self.before.iter().zip(&self.most).map(|(before, most)| rounded(most - before));
         Ok(WatchedSystem {
@@ -257,14 +265,14 @@ impl<T: Target> System<T> {
     }
 }
 
-async fn open_kv(address: &str, watches: Vec<Which>) -> Result<Told> {
+async fn open_kv(address: &str, watches: Vec<WatchScope>) -> Result<EventStream> {
     let mut client = KvServiceClient::connect(format!("http://{address}")).await?;
     let (requests, sent) = mpsc::channel(watches.len());
     let mut waiting = watches.len();
     for (watch_id, which) in (1..).zip(watches) {
         let keys = Some(match which {
-            Which::One(key) => Keys::Key(key.into()),
-            Which::All => Keys::Prefix(PREFIX.into()),
+            WatchScope::One(key) => Keys::Key(key.into()),
+            WatchScope::All => Keys::Prefix(PREFIX.into()),
         });
         let start = Some(Request::Start(StartWatch { keys, ..Default::default() }));
         requests.try_send(WatchRequest { watch_id, request: start })?;
@@ -277,7 +285,7 @@ async fn open_kv(address: &str, watches: Vec<Which>) -> Result<Told> {
             Response::Ended(failure) => anyhow::bail!("{}", failure.message),
         }
     }
-    // The stream ends once there can be no more requests.
+    // Keep the request sender alive, or the stream ends.
     let told = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
         let Some(answer) = answers.message().await? else { return Ok(None) };
         let changes = if let Some(Response::Changes(changes)) = answer.response { changes.changes } else { Vec::new() };
@@ -287,9 +295,10 @@ async fn open_kv(address: &str, watches: Vec<Which>) -> Result<Told> {
     Ok(told.boxed())
 }
 
-/// Milliseconds from when each write was sent until the watch was told, until there is nothing more to come.
-async fn read(mut told: Told, began: Instant, ended: Arc<AtomicBool>) -> Result<Vec<f64>> {
-    let (mut took, mut last) = (Vec::new(), 0);
+/// Reads events up to the final writes, and returns their delivery latencies in milliseconds.
+async fn read(mut told: EventStream, began: Instant, ended: Arc<AtomicBool>) -> Result<Vec<f64>> {
+    let mut took = Vec::new();
+    let mut last = 0;
     while let Some(values) = told.try_next().await? {
         for value in values {
             let nanos = value.first_chunk().map_or(0, |sent| u64::from_be_bytes(*sent));

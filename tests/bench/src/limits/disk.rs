@@ -1,6 +1,6 @@
-//! How often a second a small write can be made durable.
+//! Measures the rate and latency of small writes followed by fdatasync.
 //!
-//! Not here: what an engine makes of it (rocks).
+//! Not here: RocksDB's synced writes (rocks).
 
 use std::fs::File;
 use std::io::Write as _;
@@ -13,15 +13,15 @@ use crate::record::Limit;
 
 use super::Watch;
 
-/// About what one put costs in a log.
+/// About the size of one put in the log.
 const RECORD: [u8; 512] = [7; 512];
-/// Written over again and again.
+/// Size of the file that is overwritten cyclically.
 const PREALLOCATED_BYTES: usize = 64 << 20;
 
 /// The file grows with each record, so its length is synced as well.
 pub(super) fn append(each: Duration) -> Result<Limit> {
-    let folder = tempfile::tempdir()?;
-    let mut file = File::create(folder.path().join("log"))?;
+    let directory = tempfile::tempdir()?;
+    let mut file = File::create(directory.path().join("log"))?;
     let mut watch = Watch::start(each)?;
     while watch.goes_on() {
         let began = Instant::now();
@@ -32,10 +32,10 @@ pub(super) fn append(each: Duration) -> Result<Limit> {
     Ok(watch.limit(1))
 }
 
-/// The blocks are there already.
+/// Overwrites preallocated blocks.
 pub(super) fn overwrite(each: Duration) -> Result<Limit> {
-    let folder = tempfile::tempdir()?;
-    let mut file = File::create(folder.path().join("log"))?;
+    let directory = tempfile::tempdir()?;
+    let mut file = File::create(directory.path().join("log"))?;
     file.write_all(&vec![0; PREALLOCATED_BYTES])?;
     file.sync_all()?;
     let mut watch = Watch::start(each)?;

@@ -1,6 +1,6 @@
-//! What RocksDB alone makes durable: one process, no network, no replication.
+//! Measures RocksDB's synced writes in one process, without network or replication.
 //!
-//! Not here: how our engines are set up (kv-raft).
+//! Not here: the node's RocksDB configuration (kv-raft).
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ const THREADS: u64 = 64;
 const BATCH: u32 = 64;
 const VALUE: [u8; VALUE_BYTES] = [7; VALUE_BYTES];
 
-/// Each thread waits for its own write; RocksDB joins those that wait into one sync.
+/// Measures group commit: each thread waits for its own write, and RocksDB syncs concurrent writes together.
 pub(super) fn threads(each: Duration) -> Result<Limit> {
-    let (_folder, db) = open()?;
+    let (_directory, db) = open()?;
     let mut all = Watch::start(each)?;
     thread::scope(|scope| {
         let db = &db;
@@ -47,9 +47,9 @@ fn write(db: &DB, thread: u64, each: Duration) -> Result<Watch> {
     Ok(watch)
 }
 
-/// One thread that has always a batch to write.
+/// Measures back-to-back batches from one thread.
 pub(super) fn batches(each: Duration) -> Result<Limit> {
-    let (_folder, db) = open()?;
+    let (_directory, db) = open()?;
     let synced = synced();
     let mut watch = Watch::start(each)?;
     for number in 0_u64.. {
@@ -68,13 +68,13 @@ pub(super) fn batches(each: Duration) -> Result<Limit> {
 }
 
 fn open() -> Result<(tempfile::TempDir, DB)> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let mut options = Options::default();
     options.create_if_missing(true);
-    // As our log does: written blocks are used again, which spares the sync the file's metadata.
+    // Recycle WAL files as the Raft log does, so that a sync need not write file metadata.
     options.set_recycle_log_file_num(2);
-    let db = DB::open(&options, folder.path().join("db"))?;
-    Ok((folder, db))
+    let db = DB::open(&options, directory.path().join("db"))?;
+    Ok((directory, db))
 }
 
 fn synced() -> WriteOptions {

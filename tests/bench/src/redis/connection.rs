@@ -1,6 +1,6 @@
-//! One connection to a server of RESP: commands are gathered, sent at once, and their replies judged.
+//! A pipelining RESP connection for benchmarks: buffers commands, sends them in one write, and checks the replies.
 //!
-//! Not here: which commands, and how long they take (generator).
+//! Not here: choosing and timing commands (generator).
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use crate::shapes::VALUE_BYTES;
 
-/// A server that is silent for so long is taken for broken: `WAIT 2 0` would wait for a dead replica for ever.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+/// Without a timeout, `WAIT 2 0` would wait forever for a dead replica.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Holds the replies to a pipeline, so that one read takes them, and tokio sees that no second one is needed.
 const READ_BYTES: usize = 4096;
 
@@ -23,16 +23,16 @@ const VALUE_HEAD: &[u8] = b"$128\r\n";
 const VALUE_REPLY_BYTES: usize = VALUE_HEAD.len() + VALUE_BYTES + b"\r\n".len();
 const _: () = assert!(VALUE_BYTES == 128, "VALUE_HEAD spells it out");
 
-/// The reply of a command that did its work.
+/// The expected reply of a successful command.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expected {
     Ok,
-    /// One of the length that all have.
+    /// A bulk string of the benchmark's value size.
     Value,
     AtLeast(i64),
 }
 
-/// What came instead, if it was not what was expected.
+/// The result of checking a reply. The error describes an unexpected reply.
 pub(super) type Verdict = Result<(), String>;
 
 /// A client.
@@ -50,7 +50,7 @@ impl Connection {
         Ok(Self { stream, unsent: BytesMut::new(), unread: BytesMut::new() })
     }
 
-    /// One command and its reply, which is no error.
+    /// Sends one command and returns its reply. Fails on an error reply.
     pub(super) async fn ask(&mut self, words: &[&str]) -> Result<Reply> {
         encode_command(words, &mut self.unsent);
         let asked = async {
@@ -63,9 +63,9 @@ impl Connection {
                 self.read().await?;
             }
         };
-        let reply = timeout(PATIENCE, asked).await.with_context(|| format!("{words:?} is not answered"))??;
+        let reply = timeout(REPLY_TIMEOUT, asked).await.with_context(|| format!("{words:?} timed out"))??;
         if let Reply::Error(text) = &reply {
-            bail!("{words:?} is answered with {text}");
+            bail!("{words:?} failed: {text}");
         }
         Ok(reply)
     }
@@ -81,10 +81,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Of the next reply; fails if the connection does.
+    /// Reads and checks the next reply. The outer error is a connection failure.
     pub(super) async fn verdict(&mut self, expected: Expected) -> Result<Verdict> {
         loop {
-            if let Some((verdict, length)) = judge(&self.unread, expected)? {
+            if let Some((verdict, length)) = check_reply(&self.unread, expected)? {
                 self.unread.advance(length);
                 return Ok(verdict);
             }
@@ -99,8 +99,8 @@ impl Connection {
     }
 }
 
-/// Of the first reply, with its length; None if it has not come whole. The usual ones are known without an allocation.
-fn judge(bytes: &[u8], expected: Expected) -> Result<Option<(Verdict, usize)>> {
+/// Checks the first reply and returns its length, or `None` if it is incomplete. Common replies need no allocation.
+fn check_reply(bytes: &[u8], expected: Expected) -> Result<Option<(Verdict, usize)>> {
     let usual = match expected {
         Expected::Ok => bytes.starts_with(OK).then_some(OK.len()),
         Expected::Value => {
@@ -134,8 +134,8 @@ mod tests {
             (":1\r\n", Expected::AtLeast(2), false),
         ] {
             let bytes = format!("{reply}+OK\r\n").into_bytes();
-            assert!((0..reply.len()).all(|cut| judge(&bytes[..cut], expected).unwrap().is_none()), "{reply}");
-            let (verdict, length) = judge(&bytes, expected).unwrap().unwrap();
+            assert!((0..reply.len()).all(|cut| check_reply(&bytes[..cut], expected).unwrap().is_none()), "{reply}");
+            let (verdict, length) = check_reply(&bytes, expected).unwrap().unwrap();
             assert_eq!((verdict.is_ok(), length), (is_success, reply.len()), "{reply}");
         }
     }

@@ -1,11 +1,12 @@
-//! Sends a load to servers of RESP and times it. It shares the processors with them, so a pipeline costs it one write, as a rule
-//! one read, one look at the clock, and neither a timer nor an allocation.
+//! A load generator for RESP servers. It shares CPUs with them, so a pipeline costs only one write, usually one read,
+//! and one clock reading, with no timer or allocation.
 //!
 //! Invariants:
-//! - a client sends its next pipeline when the last one is answered; each command took as long as its whole pipeline;
-//! - throughput and latencies count as in kv-load; a failure counts during the warm-up too.
+//! - a client sends its next pipeline when the previous one completes; a command's latency is that of its whole
+//!   pipeline;
+//! - throughput and latency are counted as in kv-load; failures also count during the warm-up.
 //!
-//! Not here: what a reply must be (connection).
+//! Not here: checking replies (connection).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::connection::{Connection, Expected, PATIENCE};
+use super::connection::{Connection, Expected, REPLY_TIMEOUT};
 use super::loads::{Command, LIST, Load};
 use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
 use crate::versus::Rounds;
@@ -29,23 +30,23 @@ const POOL_BYTES: usize = 1 << 20;
 const FILL_PIPELINE: u64 = 500;
 const _: () = assert!(KEYS.is_multiple_of(FILL_PIPELINE));
 
-/// Whom a load is sent to.
+/// The servers that receive a load.
 #[derive(Debug)]
-pub(super) struct Aim {
-    /// The clients take them in turn.
+pub(super) struct RespTarget {
+    /// Assigned to clients round-robin.
     pub(super) addresses: Vec<String>,
-    /// Whose processor time counts.
+    /// The processes whose CPU time is measured.
     pub(super) pids: Vec<u32>,
-    /// Unless it is 0, each pipeline ends with a `WAIT` for so many.
+    /// If nonzero, each pipeline ends with a `WAIT` for this many replicas.
     pub(super) replicas: usize,
 }
 
-/// What the clients share while they run.
+/// State shared by all clients of a round.
 struct Shared {
     load: Load,
     measured_from: Instant,
     end: Instant,
-    /// Of all clients: histograms of their own would not fit into the processor's caches together.
+    /// Shared, because one histogram per client would not fit in the CPU caches.
     stats: Mutex<Stats>,
 }
 
@@ -53,7 +54,7 @@ struct Client {
     connection: Connection,
     pool: Arc<[u8]>,
     random: SmallRng,
-    /// What `WAIT` is told and must answer.
+    /// The argument and expected reply of `WAIT`.
     wait: Option<(String, i64)>,
 }
 
@@ -62,7 +63,7 @@ pub(super) async fn fill(address: &str, replicas: usize) -> Result<()> {
     let mut client = Client::open(address, replicas, pool(0), 0).await?;
     for pipeline in 0..KEYS / FILL_PIPELINE {
         (0..FILL_PIPELINE).for_each(|at| client.push(Command::Set, pipeline * FILL_PIPELINE + at));
-        let answered = timeout(PATIENCE, client.exchange(Command::Set, FILL_PIPELINE)).await;
+        let answered = timeout(REPLY_TIMEOUT, client.exchange(Command::Set, FILL_PIPELINE)).await;
         if let Some((_, failure)) = answered.with_context(|| format!("{address} does not answer"))?? {
             return Err(anyhow!("{address} answers {failure}"));
         }
@@ -71,18 +72,21 @@ pub(super) async fn fill(address: &str, replicas: usize) -> Result<()> {
 }
 
 /// One round of a load; rounds draw different keys. Fails if a connection does.
-pub(super) async fn run(load: &Load, aim: &Aim, rounds: Rounds, round: u64) -> Result<Report> {
+pub(super) async fn run(load: &Load, target: &RespTarget, rounds: Rounds, round: u64) -> Result<Report> {
     let seed = 1_000_000 * round;
-    let (pool, mut clients) = (pool(seed), Vec::new());
-    for (seed, address) in (seed..).zip(aim.addresses.iter().cycle().take(load.clients)) {
-        clients.push(Client::open(address, aim.replicas, Arc::clone(&pool), seed).await?);
+    let pool = pool(seed);
+    let mut clients = Vec::new();
+    for (seed, address) in (seed..).zip(target.addresses.iter().cycle().take(load.clients)) {
+        clients.push(Client::open(address, target.replicas, Arc::clone(&pool), seed).await?);
     }
     let measured_from = Instant::now() + rounds.warm_up;
     let end = measured_from + rounds.duration;
     let shared = Arc::new(Shared { load: *load, measured_from, end, stats: Mutex::default() });
     let mut tasks: JoinSet<_> = clients.into_iter().map(|client| client.run(Arc::clone(&shared))).collect();
-    let cost = cost(&shared, &aim.pids).await?;
-    while let Some(ended) = timeout_at(end + PATIENCE, tasks.join_next()).await.context("a client has no answer")? {
+    let cost = cost(&shared, &target.pids).await?;
+    while let Some(ended) =
+        timeout_at(end + REPLY_TIMEOUT, tasks.join_next()).await.context("a client has no answer")?
+    {
         ended??;
     }
     let kind = if load.command == Command::Get { Kind::Get } else { Kind::Put };
@@ -90,7 +94,7 @@ pub(super) async fn run(load: &Load, aim: &Aim, rounds: Rounds, round: u64) -> R
     Ok(Report { seconds: rounds.duration.as_secs_f64(), results, cost, unsent: 0, keys: KEYS })
 }
 
-/// Follows the measured time to its end.
+/// Returns the CPU time used during the measurement period.
 async fn cost(shared: &Shared, pids: &[u32]) -> Result<Cost> {
     sleep_until(shared.measured_from).await;
     let (own_before, servers_before) = spent(pids)?;
@@ -100,7 +104,7 @@ async fn cost(shared: &Shared, pids: &[u32]) -> Result<Cost> {
     Ok(Cost { own: own.saturating_sub(own_before), nodes, resident: Vec::new() })
 }
 
-/// Processor time of this process, and of the others together.
+/// Returns the CPU time of this process, and the total of `pids`.
 fn spent(pids: &[u32]) -> Result<(Duration, Duration)> {
     let servers = pids.iter().map(|pid| Ok(usage(&pid.to_string())?.processor)).sum::<Result<_>>()?;
     Ok((usage("self")?.processor, servers))
@@ -153,7 +157,7 @@ impl Client {
         }
     }
 
-    /// Sends the `count` commands that were pushed; how many of them failed and why the first, if any did.
+    /// Sends the `count` buffered commands. If any fail, returns their number and the first error.
     async fn exchange(&mut self, command: Command, count: u64) -> Result<Option<(u64, String)>> {
         if let Some((replicas, _)) = &self.wait {
             self.connection.push(&[b"WAIT", replicas.as_bytes(), b"0"]);
@@ -186,7 +190,8 @@ impl Shared {
 
     /// Adds one pipeline.
     fn record(&self, failed: Option<(u64, String)>, sent: Instant, now: Instant) {
-        let (mut stats, mut done) = (self.stats(), self.load.pipeline);
+        let mut stats = self.stats();
+        let mut done = self.load.pipeline;
         if let Some((count, failure)) = failed {
             done -= count;
             stats.failed += count;

@@ -1,11 +1,11 @@
-//! The loads that servers of RESP are compared by.
+//! The workloads of the Redis benchmark.
 //!
-//! Not here: how they are sent (generator).
+//! Not here: sending them (generator).
 
 /// The one key that all push to.
 pub(super) const LIST: &str = "list000000000000";
 
-/// What is sent.
+/// The command that a workload sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     /// `SET` of any key.
@@ -19,9 +19,9 @@ pub(super) enum Command {
 /// A load on a server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
-    /// As it is kept.
+    /// The name in saved results.
     pub(crate) name: &'static str,
-    /// As people read it.
+    /// The name in tables.
     pub(crate) title: &'static str,
     pub(super) command: Command,
     /// Each has a connection of its own.

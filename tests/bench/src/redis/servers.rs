@@ -1,8 +1,8 @@
-//! A redis-server on loopback and its replicas, each with a folder of its own and a log that is synced before every answer.
+//! Runs redis-server and its replicas on loopback with `appendfsync always`, each in its own directory.
 //!
-//! Invariants: the processes and their data end with the value.
+//! Invariants: dropping the servers kills their processes and deletes their data.
 //!
-//! Not here: the load on them (generator).
+//! Not here: sending load (generator).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use kv_tests::wait;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use super::connection::{Connection, PATIENCE};
+use super::connection::{Connection, REPLY_TIMEOUT};
 use super::loads::LIST;
 
 const HOST: &str = "127.0.0.1";
-/// No snapshots beside the log, and a replica gets its first copy at once; all else is as Redis comes.
+/// AOF without RDB snapshots, and no delay before a replica's first sync. Other settings are Redis's defaults.
 const SETTINGS: [[&str; 2]; 5] = [
     ["--bind", HOST],
     ["--appendonly", "yes"],
@@ -35,31 +35,32 @@ pub(crate) struct Program {
     pub(super) version: String,
 }
 
-/// One that takes writes, and its replicas.
+/// A primary and its replicas.
 #[derive(Debug)]
 pub(super) struct Servers {
     children: Vec<Child>,
     address: String,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Program {
-    /// Asks it for its version.
+    /// Checks that the binary runs, and reads its version.
     pub(crate) async fn find(binary: &str) -> Result<Self> {
         let advice = "install Redis, name its server with --redis BINARY, or leave it out with --redis none";
         let output = Command::new(binary).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output().await;
         let output = output.with_context(|| format!("{binary} cannot be run: {advice}"))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let version = said.split_whitespace().find_map(|word| word.strip_prefix("v="));
-        let version = version.with_context(|| format!("{binary} tells no version but {:?}: {advice}", said.trim()))?;
+        let version =
+            version.with_context(|| format!("{binary} printed {:?} instead of a version: {advice}", said.trim()))?;
         Ok(Self { binary: binary.into(), version: version.to_owned() })
     }
 
-    fn spawn(&self, folder: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
-        fs::create_dir(folder)?;
-        let log = File::create(folder.join("log"))?;
+    fn spawn(&self, directory: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
+        fs::create_dir(directory)?;
+        let log = File::create(directory.join("log"))?;
         let mut command = Command::new(&self.binary);
-        command.args(["--port", &port.to_string()]).arg("--dir").arg(folder).args(SETTINGS.as_flattened());
+        command.args(["--port", &port.to_string()]).arg("--dir").arg(directory).args(SETTINGS.as_flattened());
         if let Some(first) = replica_of {
             command.args(["--replicaof", HOST, &first.to_string()]);
         }
@@ -71,14 +72,14 @@ impl Program {
 impl Servers {
     /// Starts them and waits until a write reaches all.
     pub(super) async fn start(program: &Program, replicas: usize) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("kv-bench-redis-").tempdir()?;
+        let directory = tempfile::Builder::new().prefix("kv-bench-redis-").tempdir()?;
         let port = free_port()?;
-        let mut children = vec![program.spawn(&folder.path().join("0"), port, None)?];
+        let mut children = vec![program.spawn(&directory.path().join("0"), port, None)?];
         for number in 1..=replicas {
-            children.push(program.spawn(&folder.path().join(number.to_string()), free_port()?, Some(port))?);
+            children.push(program.spawn(&directory.path().join(number.to_string()), free_port()?, Some(port))?);
         }
-        let servers = Self { children, address: format!("{HOST}:{port}"), folder };
-        let ready = wait::until("Redis to serve", PATIENCE, || servers.serves()).await;
+        let servers = Self { children, address: format!("{HOST}:{port}"), directory };
+        let ready = wait::until("Redis to serve", REPLY_TIMEOUT, || servers.serves()).await;
         ready.with_context(|| format!("the log of Redis:\n{}", servers.log()))?;
         Ok(servers)
     }
@@ -92,10 +93,10 @@ impl Servers {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("0/log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("0/log")).unwrap_or_default()
     }
 
-    /// HOST:PORT of the one that takes writes.
+    /// Returns the primary's HOST:PORT.
     pub(super) fn address(&self) -> &str {
         &self.address
     }
@@ -108,7 +109,7 @@ impl Servers {
         self.children.iter().filter_map(Child::id).collect()
     }
 
-    /// Waits for their end, so that none writes to the folder while it is removed.
+    /// Kills the servers and waits, so that none writes to the directory during its removal.
     pub(super) async fn stop(mut self) -> Result<()> {
         for child in &mut self.children {
             child.kill().await?;
