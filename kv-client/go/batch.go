@@ -1,4 +1,4 @@
-// Writes that are applied together, if conditions hold.
+// Atomic batches of writes, and their conditions.
 
 package kv
 
@@ -11,17 +11,17 @@ import (
 	"example.com/kv/internal/pb"
 )
 
-// Result is what a write did. A condition that does not hold is a result, not an error.
+// Result describes a completed write. A failed condition is reported here, not as an error.
 type Result struct {
-	// Applied tells whether all conditions held. Otherwise nothing has changed.
+	// Applied reports whether all conditions held. If false, nothing was written.
 	Applied bool
-	// Version is that of every key that was written.
+	// Version is the new version of all written keys.
 	Version Version
-	// Deleted is how many deletes found a key, of Delete and Batch.
+	// Deleted is the number of keys that Delete or Batch removed.
 	Deleted int
-	// FailedCondition is the position, among the conditions, of the first that did not hold.
+	// FailedCondition is the index, among the conditions, of the first that failed.
 	FailedCondition int
-	// Current is the key of that condition as it is; nil if it does not exist.
+	// Current is the current entry of the failed condition's key, or nil if the key does not exist.
 	Current *Entry
 }
 
@@ -37,7 +37,7 @@ type batch struct {
 	keys, written []string
 }
 
-// Condition is what a key must be for a write to be applied.
+// Condition is a precondition of a write.
 type Condition struct {
 	message *pb.Condition
 }
@@ -63,7 +63,7 @@ func IfVersion(key string, version Version) Condition {
 }
 
 func errNoCondition() error {
-	return invalid("condition", "is empty: make one with IfAbsent, IfExists, IfValue or IfVersion")
+	return invalid("condition", "is empty: create it with IfAbsent, IfExists, IfValue or IfVersion")
 }
 
 func (c Condition) addTo(b *batch) error {
@@ -100,14 +100,15 @@ func Delete(key string) Operation {
 
 func (o Operation) addTo(b *batch) error {
 	if o.message == nil {
-		return invalid("operations", "one is empty: make it with Put or Delete")
+		return invalid("operations", "an operation is empty: create it with Put or Delete")
 	}
 	b.operations, b.written = append(b.operations, o.message), append(b.written, o.key)
 	return o.err
 }
 
-// Batch applies all operations at one moment if all conditions hold, and none otherwise. It takes 4,096 of each, with
-// 4 MiB of keys and values in 64 shards. Within one shard it costs least: keys with the same {tag} share one.
+// Batch applies all operations atomically if all conditions hold, and none otherwise. The limits are 4,096 operations,
+// 4,096 conditions, 4 MiB of keys and values, and 64 shards. A single-shard batch is cheapest; keys with the same {tag}
+// share a shard.
 func (c *Client) Batch(ctx context.Context, steps ...Step) (Result, error) {
 	return c.batch(ctx, 0, steps)
 }
@@ -124,7 +125,7 @@ func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Resul
 	}
 	keys := append(b.keys, b.written...)
 	if len(keys) == 0 {
-		return Result{}, invalid("operations", "a batch holds at least one operation")
+		return Result{}, invalid("operations", "a batch needs at least one operation")
 	}
 	target := execute.Target{Key: keys[0], Others: keys[1:]}
 	response, err := ask(ctx, c, execute.Write, target, (*pb.PipelineReply).GetBatchWrite, func(header *pb.RequestHeader) *pb.PipelineCall {

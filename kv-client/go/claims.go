@@ -1,5 +1,5 @@
-// Who holds a lock and who waits, by the keys that say so. The version of a claim is its place in the queue: whoever came
-// first is served first, and nobody holds a lock beside an exclusive holder.
+// Derives a lock's holders and waiters from its claim keys. Claims are granted in FIFO order, by key version, and an
+// exclusive holder excludes all others.
 
 package kv
 
@@ -17,13 +17,13 @@ const (
 	modeAmong     = "among:"
 )
 
-// Claim is somebody who holds a lock or waits for it.
+// Claim describes a holder of a lock, or a client that is waiting for it.
 type Claim struct {
 	Owner Owner
-	// Mode is "exclusive", "shared", or as in "among:3".
+	// Mode is "exclusive", "shared", or "among:N" for a semaphore.
 	Mode  string
 	Token Version
-	// Holds is false while it waits.
+	// Holds is true for a holder and false for a waiter.
 	Holds bool
 
 	key string
@@ -38,7 +38,7 @@ func claimKeys(name string) Keys {
 	return Prefix(lockKey(name) + ":")
 }
 
-// Claims tells who holds a lock and who waits for it, the first first.
+// Claims returns the holders and waiters of a lock in queue order.
 func (c *Client) Claims(ctx context.Context, name string) ([]Claim, error) {
 	var entries []Entry
 	for entry, err := range c.Scan(ctx, claimKeys(name)) {

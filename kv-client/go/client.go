@@ -1,13 +1,13 @@
-// Package kv is the client of the kv store: data, transactions, watches, leases and locks.
+// Package kv is the Go client for the kv store: reads, writes, transactions, watches, leases and locks.
 //
-// A [Client] finds the leader of each shard, follows elections and splits, and sends a request again until it succeeds
-// or its time is up. A write is applied once, however often it is sent.
+// A [Client] routes each request to its shard's leader, follows elections and splits, and retries until the request
+// succeeds or times out. A write is never applied twice, however often it is retried.
 //
-// Keys are strings and values are byte slices; both may hold any bytes. The client keeps no slice that it is given, and
-// those that it returns are the caller's.
+// Keys are strings and values are byte slices; both may hold any bytes. The client does not retain slices passed to it,
+// and the caller owns the slices that it returns.
 //
-// A request ends at the deadline of its context, after a minute at most; without a deadline it has 5 s, see
-// [WithTimeout]. Failures are of the type [*Error], which tells whether a write may have been applied.
+// A request ends at its context's deadline, or after one minute at most. Without a deadline, the timeout is 5 s; see
+// [WithTimeout]. Errors have the type [*Error], which reports whether a write may have been applied.
 package kv
 
 import (
@@ -19,14 +19,14 @@ import (
 	"example.com/kv/internal/pb"
 )
 
-// Client works on one keyspace of a cluster. It is safe for concurrent use, and a program needs only one: calls that
-// wait together share a message.
+// Client accesses one keyspace of a cluster. It is safe for concurrent use. A program needs only one, because
+// concurrent calls are batched over shared connections.
 type Client struct {
 	scope *execute.Scope
 }
 
-// Connect makes a client and waits until it has reached the cluster. Endpoints are host:port of nodes, also several in
-// one string with commas; any one that answers is enough. The context is for connecting alone.
+// Connect creates a client and waits until it has reached the cluster. Each endpoint is a node's host:port, or a
+// comma-separated list of them; one reachable node is enough. The context applies only to connecting.
 func Connect(ctx context.Context, endpoints []string, options ...Option) (*Client, error) {
 	c, err := New(endpoints, options...)
 	if err != nil {
@@ -39,7 +39,7 @@ func Connect(ctx context.Context, endpoints []string, options ...Option) (*Clien
 	return c, nil
 }
 
-// New makes a client that connects when it is first used, for programs that may start before their cluster.
+// New creates a client that connects on first use, for programs that may start before their cluster.
 func New(endpoints []string, options ...Option) (*Client, error) {
 	s, err := configure(endpoints, options)
 	if err != nil {
@@ -48,8 +48,8 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	return &Client{execute.NewCore(s.Options).Keyspace(execute.DefaultKeyspace)}, nil
 }
 
-// Keyspace gives a client for another keyspace, which need not exist yet. Both share their connections, and closing
-// either closes both.
+// Keyspace returns a client for another keyspace, which need not exist yet. The two clients share their connections,
+// and closing either closes both.
 func (c *Client) Keyspace(name string) *Client {
 	if name == "" {
 		name = execute.DefaultKeyspace
@@ -57,13 +57,13 @@ func (c *Client) Keyspace(name string) *Client {
 	return &Client{c.scope.Keyspace(name)}
 }
 
-// ClusterID is the id of the cluster, once a node has told it.
+// ClusterID returns the cluster's id, or "" if it is not known yet.
 func (c *Client) ClusterID() string {
 	return c.scope.Cluster()
 }
 
-// Close fails what is in flight with [ErrClosed], and waits until connections and goroutines have ended. Leases and
-// locks that are still held expire by themselves. It may be called again.
+// Close fails pending calls with [ErrClosed], and waits for all connections and goroutines to end. Leases and locks
+// that are still held are left to expire. Close is idempotent.
 func (c *Client) Close() {
 	c.scope.Pool.Close()
 }

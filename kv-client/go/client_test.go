@@ -104,15 +104,15 @@ func TestBadSettingsAreRefusedWithWhatIsWrong(t *testing.T) {
 		{[]string{" , "}, nil, "at least one"},
 		{[]string{"http://" + here[0]}, nil, "is a URL"},
 		{[]string{"localhost"}, nil, "has no port"},
-		{[]string{"localhost:70000"}, nil, "no port from 1 to 65535"},
+		{[]string{"localhost:70000"}, nil, "no port in the range 1 to 65535"},
 		{[]string{here[0] + " " + here[0]}, nil, "put commas"},
-		{[]string{"ann:secret@" + here[0]}, nil, "has an @"},
-		{here, kv.WithTimeout(0), "timeout: must be more than zero"},
+		{[]string{"ann:secret@" + here[0]}, nil, "contains @"},
+		{here, kv.WithTimeout(0), "timeout: must be positive"},
 		{here, kv.WithConnectTimeout(-1), "connect timeout"},
 		{here, kv.WithCA([]byte("ca.pem")), "holds no certificate"},
 		{here, kv.WithBearer("a secret"), "one word"},
 		// New connects to nothing.
-		{[]string{"node.invalid:1"}, kv.WithBearer("secret"), "others could read them"},
+		{[]string{"node.invalid:1"}, kv.WithBearer("secret"), "cannot be sent in plaintext"},
 	} {
 		options := slices.DeleteFunc([]kv.Option{c.option}, func(o kv.Option) bool { return o == nil })
 		err := errorOf(kv.New(c.endpoints, options...))

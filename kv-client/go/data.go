@@ -1,4 +1,4 @@
-// What goes in and comes out: entries, versions, and sets of keys.
+// Basic data types: entries, versions and key selections.
 
 package kv
 
@@ -9,15 +9,14 @@ import (
 	"example.com/kv/internal/pb"
 )
 
-// Version is the timestamp of a commit: milliseconds since 1970 << 16, and a counter. Later writes of a key have higher
-// ones.
+// Version is a commit timestamp: Unix milliseconds << 16, plus a counter. A key's version increases with each write.
 type Version uint64
 
 // Entry is a key with its value.
 type Entry struct {
 	Key   string
 	Value []byte
-	// Version is that of the write which left it.
+	// Version is the commit timestamp of the key's last write.
 	Version Version
 }
 
@@ -28,7 +27,7 @@ func entryOf(told *pb.KeyValue) *Entry {
 	return &Entry{string(told.GetKey()), told.GetValue(), Version(told.GetCommitTimestamp())}
 }
 
-// Keys are what a scan or a watch is of. The zero value is all keys of the keyspace.
+// Keys selects the keys of a scan or watch. The zero value selects the whole keyspace.
 type Keys struct {
 	form       form
 	first, end string
@@ -42,22 +41,22 @@ const (
 	formKey
 )
 
-// All is every key of the keyspace.
+// All selects the whole keyspace.
 func All() Keys {
 	return Keys{}
 }
 
-// Key is this one alone.
+// Key selects a single key.
 func Key(key string) Keys {
 	return Keys{formKey, key, key + "\x00"}
 }
 
-// Prefix is the keys that begin so.
+// Prefix selects all keys with a prefix.
 func Prefix(prefix string) Keys {
 	return Keys{formPrefix, prefix, keys.PrefixEnd(prefix)}
 }
 
-// Range is the keys from start on and before end. An empty end is no bound.
+// Range selects the keys in [start, end). An empty end means no upper bound.
 func Range(start, end string) Keys {
 	return Keys{formRange, start, end}
 }

@@ -1,4 +1,4 @@
-// What a caller sees of a failure.
+// The error type that callers see, with its reasons and outcomes.
 
 package kv
 
@@ -10,22 +10,22 @@ import (
 	"example.com/kv/internal/fault"
 )
 
-// Error is why a call failed for good. [errors.Is] matches it with its [Reason], and with [context.DeadlineExceeded] or
-// [context.Canceled] where that is what happened.
+// Error is the final error of a call, after any retries. [errors.Is] matches it against its [Reason], and against
+// [context.DeadlineExceeded] or [context.Canceled] where they apply.
 type Error struct {
-	// Reason is empty if the answer was of something in between, such as a proxy.
+	// Reason is empty if the error came from an intermediary, such as a proxy.
 	Reason Reason
-	// Outcome is what became of the write, over all attempts. That of a read is always NotApplied.
+	// Outcome reports whether any attempt of a write may have been applied. It is always NotApplied for a read.
 	Outcome Outcome
-	// Attempts is how often it was tried.
+	// Attempts is the number of attempts made.
 	Attempts int
-	// Fields are those of the request that are at fault, with ErrInvalidRequest.
+	// Fields lists the invalid request fields if Reason is ErrInvalidRequest.
 	Fields []string
-	// Message is for people.
+	// Message is a human-readable description.
 	Message string
 }
 
-// Error is the message, with a warning if the write may have been applied.
+// Error returns the message, with a warning if the write may have been applied.
 func (e *Error) Error() string {
 	if e.Outcome == Unknown {
 		return "kv: " + e.Message + " (the write may have been applied)"
@@ -33,7 +33,7 @@ func (e *Error) Error() string {
 	return "kv: " + e.Message
 }
 
-// Is is for [errors.Is].
+// Is supports [errors.Is].
 func (e *Error) Is(target error) bool {
 	switch target {
 	case context.DeadlineExceeded:
@@ -45,40 +45,40 @@ func (e *Error) Is(target error) bool {
 	}
 }
 
-// Outcome is what became of a write that failed.
+// Outcome reports whether a failed write may have been applied.
 type Outcome string
 
 const (
-	// NotApplied is a write that was not applied and never will be.
+	// NotApplied means that the write was not applied and never will be.
 	NotApplied Outcome = "NOT_APPLIED"
-	// Unknown is a write that may be applied, now or later, but not twice.
+	// Unknown means that the write may have been applied or may be applied later, but at most once.
 	Unknown Outcome = "UNKNOWN"
 )
 
-// Reason is what happened, in a word that the clients of all languages share. Nodes have more of them than are named
-// here; docs/clients.md lists all.
+// Reason is a stable error code that the clients of all languages share. Not all reasons have a constant here;
+// docs/clients.md has the full list.
 type Reason string
 
-// Error is the word.
+// Error returns the reason as a string.
 func (r Reason) Error() string {
 	return string(r)
 }
 
-// The reasons that the client gives by itself.
+// Reasons that originate in the client.
 const (
-	// ErrDeadlineExceeded says that the time is up, or too short for another attempt.
+	// ErrDeadlineExceeded means that the deadline passed, or left too little time for another attempt.
 	ErrDeadlineExceeded Reason = fault.DeadlineExceeded
-	// ErrCancelled says that the context was cancelled.
+	// ErrCancelled means that the context was cancelled.
 	ErrCancelled Reason = fault.Cancelled
-	// ErrUnreachable says that Connect found no node, or that a watch found only servers of an unknown CA.
+	// ErrUnreachable means that Connect found no node, or that a watch found only servers of an unknown CA.
 	ErrUnreachable Reason = fault.NoNode
-	// ErrClosed says that the client, the watcher or the run of a transaction has ended.
+	// ErrClosed means that the client, the watcher or the run of a transaction has ended.
 	ErrClosed Reason = fault.ClientClosed
-	// ErrLockHeld says that others held a lock for all the time of WaitAtMost.
+	// ErrLockHeld means that the lock was not acquired within the WaitAtMost duration.
 	ErrLockHeld Reason = "LOCK_HELD"
 )
 
-// The reasons of nodes that reach callers most often. No further attempt helps with them.
+// Common reasons returned by nodes. Retrying does not help with these.
 const (
 	ErrInvalidRequest      Reason = fault.InvalidRequest
 	ErrKeyspaceNotFound    Reason = fault.KeyspaceNotFound

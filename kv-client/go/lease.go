@@ -1,5 +1,5 @@
-// Leases: keys that live as long as whoever wrote them. A lease is a key that its owner renews, and other keys name it.
-// It counts as lost here once it may be over for the cluster.
+// Leases, which tie the lifetime of keys to a process. A lease is a key that its owner renews and that other keys refer
+// to. The client considers a lease lost as soon as it may have expired in the cluster.
 
 package kv
 
@@ -20,29 +20,29 @@ const (
 	ttlMin = time.Second
 )
 
-// LeaseID is the number by which keys name a lease.
+// LeaseID identifies a lease.
 type LeaseID uint64
 
-// String gives 16 hexadecimal digits, as kvctl shows them.
+// String returns 16 hexadecimal digits, as kvctl displays them.
 func (id LeaseID) String() string {
 	return fmt.Sprintf("%016x", uint64(id))
 }
 
-// Owner says whose a lease or the claim of a lock is, for people who look. It is the number of the process unless set.
+// Owner is a human-readable label for the holder of a lease or lock. By default, it names the process id.
 type Owner string
 
 func thisProcess() Owner {
 	return Owner(fmt.Sprint("process ", os.Getpid()))
 }
 
-// Lease is renewed until it is revoked, or the client is closed. It is safe for concurrent use.
+// Lease is renewed in the background until it is revoked or the client is closed. It is safe for concurrent use.
 type Lease struct {
 	id   LeaseID
 	kept *kept
 }
 
-// Lease begins one that ends when the cluster has not heard of this process for so long, and a second at least. The
-// context is for beginning alone. Keys are put under it with [Leased].
+// Lease grants a lease that expires if it is not renewed within ttl, which is at least one second. The context applies
+// only to the grant. Attach keys with [Leased].
 func (c *Client) Lease(ctx context.Context, ttl time.Duration, owner ...Owner) (*Lease, error) {
 	if err := positive("ttl", ttl); err != nil {
 		return nil, err
@@ -64,23 +64,25 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration, owner ...Owner) (
 	}
 }
 
-// ID is for [Leased], also in other processes.
+// ID returns the id to pass to [Leased], in this or another process.
 func (l *Lease) ID() LeaseID {
 	return l.id
 }
 
-// Guard has a batch applied only while the lease lives: by the cluster's time, whatever this process believes.
+// Guard returns a condition that holds only while the lease is alive. The cluster evaluates it, so it is safe even if
+// this process was paused.
 func (l *Lease) Guard() Condition {
 	return IfExists(l.kept.key)
 }
 
-// Lost gives a channel that is closed once the lease has ended, or nobody can tell any more that it has not. If it turns
-// out to have outlasted an outage, later calls give a new channel.
+// Lost returns a channel that is closed when the lease has ended or may have expired. If the lease turns out to have
+// survived an outage, later calls return a new channel.
 func (l *Lease) Lost() <-chan struct{} {
 	return l.kept.lostChannel()
 }
 
-// Revoke ends the lease, and within about a second its keys. If it fails they end once the lease has expired.
+// Revoke ends the lease, and its keys are deleted within about a second. If Revoke fails, they are deleted when the
+// lease expires.
 func (l *Lease) Revoke(ctx context.Context) error {
 	return l.kept.remove(ctx)
 }

@@ -1,7 +1,7 @@
-// Locks: held by one at a time, by many that share them, or by so many at once, in the order in which they came.
+// Distributed locks: exclusive, shared or counting (semaphores), granted in FIFO order.
 //
-// A lock is a queue of claims, each a lease of its own. A holder that was only paused does not know yet that its claim
-// has expired, so what the lock guards is written on its guard, which then does not hold. Who holds it is in claims.go.
+// A lock is a queue of claims, each of which is a lease. A paused holder may not know that its claim has expired, so
+// protected writes must be conditional on the lock's guard. claims.go determines the holders.
 
 package kv
 
@@ -23,7 +23,7 @@ const (
 	withdrawal = time.Second
 )
 
-// LockOption is for [Client.Lock]: [Shared], [Among], [Owner], [ClaimTTL] or [WaitAtMost].
+// LockOption configures [Client.Lock]: [Shared], [Among], [Owner], [ClaimTTL] or [WaitAtMost].
 type LockOption interface {
 	applyToLock(*lockRequest) error
 }
@@ -45,7 +45,7 @@ func (o Owner) applyToLock(r *lockRequest) error {
 	return nil
 }
 
-// Shared holds a lock together with others that share it.
+// Shared acquires the lock in shared (read) mode.
 func Shared() LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.mode = modeShared
@@ -53,7 +53,7 @@ func Shared() LockOption {
 	})
 }
 
-// Among holds a lock together with others, so many in all: a semaphore.
+// Among acquires the lock as a semaphore with the given maximum number of holders.
 func Among(most int) LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.mode = fmt.Sprint(modeAmong, most)
@@ -64,7 +64,7 @@ func Among(most int) LockOption {
 	})
 }
 
-// ClaimTTL is how long a lock stays with a holder of which nothing is heard: 10 s unless set, and a second at least.
+// ClaimTTL sets how long a holder keeps the lock after its last renewal. The default is 10 s and the minimum is 1 s.
 func ClaimTTL(ttl time.Duration) LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.ttl = max(ttl, ttlMin)
@@ -72,7 +72,7 @@ func ClaimTTL(ttl time.Duration) LockOption {
 	})
 }
 
-// WaitAtMost gives up with [ErrLockHeld] if others hold the lock for so long. With zero it looks once.
+// WaitAtMost makes Lock fail with [ErrLockHeld] if the lock is not acquired in time. Zero tries once without waiting.
 func WaitAtMost(wait time.Duration) LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.wait = max(wait, 0)
@@ -81,7 +81,7 @@ func WaitAtMost(wait time.Duration) LockOption {
 	})
 }
 
-// Lock is held until it is released, or lost because the cluster did not hear of its holder in time. It is safe for
+// Lock is a distributed lock that is held until it is released or its renewal fails for too long. It is safe for
 // concurrent use.
 type Lock struct {
 	name  string
@@ -89,8 +89,8 @@ type Lock struct {
 	kept  *kept
 }
 
-// Lock claims a lock, exclusively unless told otherwise, and waits for its turn for as long as the context lasts. The
-// claim keeps its place while the cluster cannot be asked. Once the lock is held the context has no bearing on it.
+// Lock acquires a lock, exclusively by default, and waits until it is granted or the context ends. The claim keeps its
+// queue position while the cluster is unavailable. The context has no effect once the lock is held.
 func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
 	request := lockRequest{mode: modeExclusive, owner: thisProcess(), ttl: defaultClaimTTL, wait: Forever}
 	for _, option := range options {
@@ -150,7 +150,7 @@ func (l *Lock) await(ctx context.Context, wait time.Duration) error {
 		case err != nil && (!passes || c.over(ctx) != nil):
 			return err
 		case waiting.Err() != nil && ctx.Err() == nil:
-			return foreseen(ErrLockHeld, fmt.Sprintf("others held the lock %q for all of %v", l.name, wait))
+			return foreseen(ErrLockHeld, fmt.Sprintf("the lock %q was not acquired within %v", l.name, wait))
 		case err != nil:
 			c.scope.Pool.Sleep(waiting, lookPause)
 		}
@@ -195,25 +195,25 @@ func (l *Lock) holds(ctx context.Context) (bool, error) {
 	return claims[own].Holds, nil
 }
 
-// Token proves that the lock is held: later holders have higher ones. Systems outside of the cluster keep the highest
-// that they have seen, and refuse lower ones.
+// Token returns the fencing token, which is higher for each later holder. External systems should remember the highest
+// token they have seen and reject lower ones.
 func (l *Lock) Token() Version {
 	return l.token
 }
 
-// Guard has a batch in the lock's keyspace applied only while the lock is held: by the cluster's time, whatever this
-// process believes.
+// Guard returns a condition, for batches in the lock's keyspace, that holds only while the lock is held. The cluster
+// evaluates it, so it is safe even if this process was paused.
 func (l *Lock) Guard() Condition {
 	return IfVersion(l.kept.key, l.token)
 }
 
-// Lost gives a channel that is closed once the lock is lost or released, or nobody can tell any more that it is not. If
-// it turns out to have outlasted an outage, later calls give a new channel.
+// Lost returns a channel that is closed when the lock is released, is lost or may have expired. If the lock turns out
+// to have survived an outage, later calls return a new channel.
 func (l *Lock) Lost() <-chan struct{} {
 	return l.kept.lostChannel()
 }
 
-// Release gives the lock to the next. If it fails, that one has it once the claim has expired.
+// Release passes the lock to the next waiter. If Release fails, the lock is freed when its claim expires.
 func (l *Lock) Release(ctx context.Context) error {
 	return l.kept.remove(ctx)
 }

@@ -1,4 +1,4 @@
-// How a client connects.
+// Client options: timeouts, TLS and authentication.
 
 package kv
 
@@ -15,7 +15,7 @@ import (
 	"example.com/kv/internal/execute"
 )
 
-// Option is for [Connect] and [New].
+// Option configures [Connect] and [New].
 type Option func(*settings) error
 
 type settings struct {
@@ -50,7 +50,7 @@ func configure(endpoints []string, options []Option) (*settings, error) {
 	s.Endpoints = checked
 	for _, address := range checked {
 		if s.Exposes(address) {
-			return nil, invalid("credentials", "others could read them on their way to %s: add WithCA or WithTLS", address)
+			return nil, invalid("credentials", "cannot be sent in plaintext to %s: add WithCA or WithTLS", address)
 		}
 	}
 	return s, nil
@@ -58,7 +58,7 @@ func configure(endpoints []string, options []Option) (*settings, error) {
 
 func positive(field string, duration time.Duration) error {
 	if duration <= 0 {
-		return invalid(field, "must be more than zero, is %v", duration)
+		return invalid(field, "must be positive, is %v", duration)
 	}
 	return withUnit(field, duration)
 }
@@ -71,8 +71,8 @@ func withUnit(field string, duration time.Duration) error {
 	return nil
 }
 
-// WithTimeout is the time of a request whose context has no deadline, with all its attempts. It is 5 s unless set; more
-// than a minute counts as one.
+// WithTimeout sets the timeout, including retries, of requests whose context has no deadline. The default is 5 s, and
+// values are capped at one minute.
 func WithTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.Timeout = timeout
@@ -80,7 +80,7 @@ func WithTimeout(timeout time.Duration) Option {
 	}
 }
 
-// WithAttemptTimeout is the time of one attempt, after which another node is asked. It is 2 s unless set.
+// WithAttemptTimeout sets the timeout of one attempt, after which another node is tried. The default is 2 s.
 func WithAttemptTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.AttemptTimeout = timeout
@@ -88,7 +88,7 @@ func WithAttemptTimeout(timeout time.Duration) Option {
 	}
 }
 
-// WithConnectTimeout is the time that a node has to accept a connection. It is 1 s unless set.
+// WithConnectTimeout sets the timeout for connecting to a node. The default is 1 s.
 func WithConnectTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.ConnectTimeout = timeout
@@ -96,8 +96,8 @@ func WithConnectTimeout(timeout time.Duration) Option {
 	}
 }
 
-// WithKeepalive is after how much silence a node that is waited for is asked for a sign of life, and how long that may
-// take. They are 500 ms and 1 s unless set.
+// WithKeepalive sets how long a node with pending calls may be silent before it is pinged, and the timeout of that
+// ping. The defaults are 500 ms and 1 s.
 func WithKeepalive(silence, timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.PingAfter, s.PingTimeout = silence, timeout
@@ -105,18 +105,18 @@ func WithKeepalive(silence, timeout time.Duration) Option {
 	}
 }
 
-// WithClusterID refuses any other cluster. Without it the first answer tells which one is meant.
+// WithClusterID rejects nodes of any other cluster. By default, the client adopts the cluster id of the first response.
 func WithClusterID(id string) Option {
 	return func(s *settings) error {
 		s.Cluster = id
 		if !utf8.ValidString(id) {
-			return invalid("cluster id", "is no UTF-8")
+			return invalid("cluster id", "is not valid UTF-8")
 		}
 		return nil
 	}
 }
 
-// WithTLS connects over TLS. With nil it trusts the authorities of the system.
+// WithTLS enables TLS. A nil config trusts the system's CAs.
 func WithTLS(config *tls.Config) Option {
 	return func(s *settings) error {
 		if s.TLS = config.Clone(); s.TLS == nil {
@@ -126,18 +126,18 @@ func WithTLS(config *tls.Config) Option {
 	}
 }
 
-// WithCA connects over TLS, and trusts these authorities alone.
+// WithCA enables TLS and trusts only the given CA certificates.
 func WithCA(pem []byte) Option {
 	return func(s *settings) error {
 		s.authorities = x509.NewCertPool()
 		if !s.authorities.AppendCertsFromPEM(pem) {
-			return invalid("ca", "holds no certificate as PEM: give what the file holds, not its name")
+			return invalid("ca", "holds no certificate as PEM: pass the file's content, not its name")
 		}
 		return nil
 	}
 }
 
-// WithClientCertificate connects over TLS, and shows this certificate. Its key must not be encrypted.
+// WithClientCertificate enables mutual TLS with the given certificate. Its key must not be encrypted.
 func WithClientCertificate(certificatePEM, keyPEM []byte) Option {
 	return func(s *settings) error {
 		if bytes.Contains(keyPEM, []byte("BEGIN ENCRYPTED PRIVATE KEY")) || bytes.Contains(keyPEM, []byte("4,ENCRYPTED")) {
@@ -152,12 +152,12 @@ func WithClientCertificate(certificatePEM, keyPEM []byte) Option {
 	}
 }
 
-// WithBearer says who the client is by a key that `kvctl key create` made, or by a token of a login.
+// WithBearer authenticates with an API key from `kvctl api-key create`, or with a login token.
 func WithBearer(keyOrToken string) Option {
 	return func(s *settings) error {
 		text := strings.TrimSpace(keyOrToken)
 		if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {
-			return invalid("bearer", "a key or token is one word of printable ASCII")
+			return invalid("bearer", "an API key or token must be one word of printable ASCII")
 		}
 		s.Credentials = connection.Bearer(text)
 		return nil
@@ -189,11 +189,11 @@ func WithTokenProvider(provider func(context.Context) (string, error)) Option {
 	}
 }
 
-// WithPassword logs in when the client first connects, and again when its token ends.
+// WithPassword logs in when the client first connects, and again when its token expires.
 func WithPassword(user, password string) Option {
 	return func(s *settings) error {
 		if user == "" || !utf8.ValidString(user) || !utf8.ValidString(password) {
-			return invalid("user", "is empty, or it or the password is no UTF-8")
+			return invalid("user", "is empty, or the name or password is not valid UTF-8")
 		}
 		s.Credentials = connection.Password(user, password)
 		return nil

@@ -1,4 +1,4 @@
-// Reading keys that are named, and what a read promises.
+// Point reads, snapshots and consistency levels.
 
 package kv
 
@@ -26,7 +26,7 @@ const (
 	fanOutMax = 16
 )
 
-// ReadMode is what a read promises. Without one it is [Linearizable]; of several the last counts.
+// ReadMode is the consistency level of a read. The default is [Linearizable]. If several are passed, the last applies.
 type ReadMode struct {
 	consistency pb.Consistency
 	staleness   time.Duration
@@ -38,18 +38,17 @@ func Linearizable() ReadMode {
 	return ReadMode{}
 }
 
-// LeaderLease promises the same as [Linearizable] while clocks drift less than the cluster's bound, and saves the round
-// to a quorum.
+// LeaderLease is linearizable as long as clock drift stays within the cluster's bound, and saves a quorum round trip.
 func LeaderLease() ReadMode {
 	return ReadMode{consistency: pb.Consistency_CONSISTENCY_LEASE}
 }
 
-// Stale reads from any replica, and sees every write that was acknowledged so long before. Zero is however old.
+// Stale reads from any replica, and sees every write acknowledged more than atMost ago. Zero allows any staleness.
 func Stale(atMost time.Duration) ReadMode {
 	return ReadMode{consistency: pb.Consistency_CONSISTENCY_STALE, staleness: atMost}
 }
 
-// At reads the keyspace as it was at a moment that [Client.Snapshot] gave, or at any version within its retention.
+// At reads the keyspace as of a timestamp from [Client.Snapshot], or as of any version within its retention.
 func At(moment Version) ReadMode {
 	return ReadMode{consistency: pb.Consistency_CONSISTENCY_SNAPSHOT, at: moment}
 }
@@ -103,7 +102,7 @@ func (c *Client) get(ctx context.Context, key string, mode ReadMode, reserve uin
 // Forever is the time to live of a key that exists until it is deleted.
 const Forever time.Duration = math.MaxInt64
 
-// TimeToLive tells whether a key exists, and for how much longer, which may be [Forever].
+// TimeToLive returns a key's remaining TTL, which may be [Forever], and whether the key exists.
 func (c *Client) TimeToLive(ctx context.Context, key string, mode ...ReadMode) (left time.Duration, exists bool, err error) {
 	found, err := c.get(ctx, key, lastMode(mode), 0)
 	switch {
@@ -117,8 +116,8 @@ func (c *Client) TimeToLive(ctx context.Context, key string, mode ...ReadMode) (
 	}
 }
 
-// GetMany reads keys of any shards, and gives an entry or nil for each, in the order asked. Keys of one shard are read at
-// one moment as far as one answer holds them (4,096 keys, 3.3 MiB); all are with [At].
+// GetMany reads keys from any shards, and returns an entry or nil for each, in request order. The keys of one shard are
+// read atomically if they fit into one response (4,096 keys, 3.3 MiB). Use [At] for a consistent read of all keys.
 func (c *Client) GetMany(ctx context.Context, keys []string, mode ...ReadMode) ([]*Entry, error) {
 	if err := lastMode(mode).check(); err != nil {
 		return nil, err
@@ -214,8 +213,8 @@ func asBytes(keys []string) [][]byte {
 	return all
 }
 
-// Snapshot gives a moment at which all shards of the keyspace can be read with [At], for so long and an hour at most.
-// It needs no retention. Writes wait for it for about two commits.
+// Snapshot returns a timestamp at which [At] reads all shards of the keyspace consistently. It stays readable for keep,
+// at most one hour, even without retention. Taking it blocks writes for about the duration of two commits.
 func (c *Client) Snapshot(ctx context.Context, keep time.Duration) (Version, error) {
 	if err := positive("keep", keep); err != nil {
 		return 0, err

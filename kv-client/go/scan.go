@@ -1,5 +1,6 @@
-// Reading ranges of keys, shard after shard. A key that exists during the whole scan comes exactly once, also if shards
-// are split or merged meanwhile.
+// Paginated range scans across shards.
+//
+// Invariant: a key that exists throughout the scan is returned exactly once, even if shards split or merge.
 
 package kv
 
@@ -19,18 +20,18 @@ const (
 	pageSizeMax     = 10_000
 )
 
-// ScanOption is for [Client.Scan]: a [ReadMode], [Limit], [PageSize] or [KeysOnly].
+// ScanOption configures [Client.Scan]: a [ReadMode], [Limit], [PageSize] or [KeysOnly].
 type ScanOption interface {
 	applyToScan(*scan)
 }
 
-// Limit is the most entries of a scan.
+// Limit is the maximum number of entries that a scan returns.
 type Limit int
 
-// PageSize is the most entries that a scan asks for at once, from 1 to 10,000. It is 1,000 unless set.
+// PageSize is the maximum number of entries per request, from 1 to 10,000. The default is 1,000.
 type PageSize int
 
-// ScanOrWatchOption is of use to both.
+// ScanOrWatchOption configures either a scan or a watch.
 type ScanOrWatchOption interface {
 	ScanOption
 	WatchOption
@@ -38,7 +39,7 @@ type ScanOrWatchOption interface {
 
 type keysOnly struct{}
 
-// KeysOnly leaves the values out.
+// KeysOnly omits values.
 func KeysOnly() ScanOrWatchOption {
 	return keysOnly{}
 }
@@ -65,11 +66,11 @@ type scan struct {
 	done   bool
 }
 
-// Scan reads keys page by page, as the loop takes them; an error is the last thing that it gives. Each page is a request
-// of its own, so they are of one moment only with [At].
+// Scan returns an iterator that fetches pages on demand and stops after yielding an error. Each page is a separate
+// request, so use [At] for a consistent view.
 //
-// A range keyspace gives keys in order. A hash keyspace, as the default one is, gives those with the same {tag} in
-// order, and others by their slots.
+// A range keyspace returns keys in order. A hash keyspace, such as the default one, orders them by slot, so only keys
+// with the same {tag} are in key order.
 func (c *Client) Scan(ctx context.Context, of Keys, options ...ScanOption) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		s := scan{client: c, of: of, limit: math.MaxInt, pageSize: defaultPageSize}

@@ -1,7 +1,10 @@
-// Reads and writes that take effect together: running the function, committing, and running it again.
+// Serializable transactions with optimistic concurrency control.
 //
-// A transaction reads as it goes and keeps its writes to itself. To commit it sends them on the condition that all it
-// read is as it was. Nothing is written unless that holds, and an error of the caller is told only if it does as well.
+// A transaction records its reads and buffers its writes. It commits by sending the writes as one batch, conditional on
+// the reads being unchanged. On a conflict, the function runs again until the deadline.
+//
+// Invariants: nothing is written unless all reads are valid at commit; an error from the caller's function is
+// propagated only if its reads were consistent.
 
 package kv
 
@@ -28,13 +31,13 @@ const (
 	heldMax = 32
 )
 
-// Transact runs a function whose reads and writes take effect together, as if nobody else did anything meanwhile. It
-// gives the version of every key that was written, or 0 if there is none.
+// Transact runs a function as a serializable transaction. It returns the version of the written keys, or 0 if nothing
+// was written.
 //
-// The function is run again if what it read has changed, so it should do nothing but read, compute and write; what it
-// leaves in variables counts once Transact has returned nil. If it returns an error nothing is written, and Transact
-// returns that error, provided that the reads it went by were true. All runs together have the time of one request,
-// at which the function's context ends.
+// The function is retried on a conflict, so it should have no side effects, and variables that it sets are valid only
+// after Transact succeeds. If the function returns an error, nothing is written, and Transact returns that error
+// provided that the reads were consistent. All retries share one request timeout, which also ends the function's
+// context.
 func (c *Client) Transact(ctx context.Context, run func(context.Context, *Tx) error) (Version, error) {
 	if run == nil {
 		return 0, invalid("function", "is nil")
@@ -57,7 +60,7 @@ func (c *Client) Transact(ctx context.Context, run func(context.Context, *Tx) er
 		}
 		tx.endTurn()
 		if tx, err = tx.again(ctx); errors.Is(err, ErrDeadlineExceeded) {
-			message := fmt.Sprintf("the transaction's time was up after %d runs, in each of which others changed what it read", runs)
+			message := fmt.Sprintf("the transaction timed out after %d runs, each of which conflicted with concurrent writes", runs)
 			return 0, &Error{Reason: ErrDeadlineExceeded, Outcome: NotApplied, Attempts: runs, Message: message}
 		} else if err != nil {
 			return 0, err

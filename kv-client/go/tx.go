@@ -1,4 +1,4 @@
-// What one run of a transaction reads and writes. When it commits is in transaction.go.
+// The read set and write buffer of one transaction attempt. Commit and retry are in transaction.go.
 
 package kv
 
@@ -18,10 +18,10 @@ import (
 // scannedMax is the most keys of one scan: as many conditions as a request may hold, less some for other keys.
 const scannedMax = 4000
 
-// Tx is one run of the function of [Client.Transact]. It may find keys as they were at different moments; then it does
-// not commit, and the function runs again.
+// Tx is one attempt of a [Client.Transact] function. Its reads may be mutually inconsistent, in which case it does not
+// commit and the function is retried.
 //
-// It is safe for concurrent use until the function returns. After that reads fail and writes are of no effect.
+// It is safe for concurrent use until the function returns. After that, reads fail and writes have no effect.
 type Tx struct {
 	client *Client
 	mode   ReadMode
@@ -71,8 +71,8 @@ func (tx *Tx) write(operation Operation) {
 	}
 }
 
-// Get reads a key as it will be after what the transaction wrote before, which has version 0. A key that is read again
-// is as it was the first time. The entry is nil if the key does not exist.
+// Get reads a key, and returns nil if it does not exist. Reads are repeatable and see the transaction's own writes,
+// which have version 0.
 func (tx *Tx) Get(ctx context.Context, key string) (*Entry, error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
@@ -123,9 +123,9 @@ func (tx *Tx) see(key string) *Entry {
 	return nil
 }
 
-// Scan reads up to 4,000 keys in order, as they will be after what the transaction wrote before. It then goes by what was
-// in the range and by what was not, so nobody adds a key unseen; with a limit only up to the last key that it gives. In
-// a hash keyspace all of them must have one {tag}.
+// Scan reads up to 4,000 keys in order, including the transaction's own writes. A concurrent insert into the range is a
+// conflict (no phantoms); with a limit, the protected range ends at the last returned key. In a hash keyspace, the
+// range must be within one {tag}.
 func (tx *Tx) Scan(ctx context.Context, of Keys, limit ...Limit) ([]Entry, error) {
 	most := math.MaxInt32
 	for _, n := range limit {
@@ -144,7 +144,7 @@ func (tx *Tx) Scan(ctx context.Context, of Keys, limit ...Limit) ([]Entry, error
 		return nil, err
 	}
 	if _, together := s.layout.EncodeRange(of.bounds()); !together {
-		const why = "in a hash keyspace a transaction scans keys of one hash tag, as of the prefix {user1}:; a snapshot, or a range keyspace, has no such bound"
+		const why = "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix {user1}:; otherwise use a snapshot or a range keyspace"
 		return nil, invalid("prefix", why)
 	}
 	var found []*pb.KeyValue
@@ -155,7 +155,7 @@ func (tx *Tx) Scan(ctx context.Context, of Keys, limit ...Limit) ([]Entry, error
 			return nil, err
 		}
 		if found = append(found, page...); min(len(found), wanted) > scannedMax {
-			return nil, invalid("limit", "a transaction reads at most %d keys of a range; a snapshot reads any number", scannedMax)
+			return nil, invalid("limit", "a transaction reads at most %d keys of a range; use a snapshot to read more", scannedMax)
 		}
 	}
 	read := of.bounds()

@@ -1,5 +1,8 @@
-// Being told of changes as they are committed. Each change of a key comes once and in order, whatever node or connection
-// breaks meanwhile, or the watch ends with an error. What one request changed in a shard comes together.
+// Watches, which stream changes as they are committed.
+//
+// Invariants: the changes of a key arrive exactly once and in order, even across node and connection failures, or the
+// watch ends with an error; the changes that one request made in a shard arrive together; the position covers only the
+// changes that the caller has consumed.
 
 package kv
 
@@ -14,26 +17,26 @@ import (
 	"example.com/kv/internal/pb"
 )
 
-// Commit is what one request changed, as far as the watch is of it and one shard holds it.
+// Commit holds the changes that one request made to the watched keys in one shard.
 type Commit struct {
-	// Events have each key once.
+	// Events has one element per changed key.
 	Events []Event
 }
 
-// Event is what became of a key.
+// Event is a change to one key.
 type Event struct {
-	// Entry is the key as it is now. If it is gone it has no value, and the version at which it went.
+	// Entry is the key's new state. For a deletion, it has no value, and its version is that of the deletion.
 	Entry
-	// Deleted tells that it was deleted or has expired.
+	// Deleted reports whether the key was deleted or has expired.
 	Deleted bool
-	// Previous is what it held before, if the watch asked for that; nil if it did not exist.
+	// Previous is the prior entry if the watch requested it and the key existed, and otherwise nil.
 	Previous *Entry
 }
 
-// Position is where a watch has come to. It may be stored, and the clients of all languages can go on from it.
+// Position is a watch's resume position. It can be stored, and a client in any language can resume from it.
 type Position []byte
 
-// WatchOption is for [Client.Watch]: [After], [Previous] or [KeysOnly].
+// WatchOption configures [Client.Watch]: [After], [Previous] or [KeysOnly].
 type WatchOption interface {
 	applyToWatch(*Watcher) error
 }
@@ -49,7 +52,7 @@ func (keysOnly) applyToWatch(w *Watcher) error {
 	return nil
 }
 
-// Previous tells what keys held before as well. It needs a keyspace with retention.
+// Previous includes each key's previous entry in events. It requires a keyspace with retention.
 func Previous() WatchOption {
 	return watchOption(func(w *Watcher) error {
 		w.previous = true
@@ -57,21 +60,21 @@ func Previous() WatchOption {
 	})
 }
 
-// After goes on where an earlier watch of the same keys had come to.
+// After resumes from the position of an earlier watch of the same keys.
 func After(position Position) WatchOption {
 	return watchOption(func(w *Watcher) error {
 		var ok bool
 		if w.positions, ok = keys.ParsePositions(position); !ok {
-			return invalid("after", "is no position of a watch")
+			return invalid("after", "is not a valid watch position")
 		}
 		return nil
 	})
 }
 
-// Watcher gives the changes of some keys, commit after commit. When its node is lost it goes on at another, for as long
-// as that takes. It fails with [ErrPositionCollected] if what changed meanwhile is not known any more: start a new one,
-// then read the keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with
-// [ErrUnreachable] if that cluster has another CA.
+// Watcher delivers changes one commit at a time. If its node fails, it retries indefinitely to resume on another. It
+// fails with [ErrPositionCollected] if the changes that it missed have been compacted: start a new watch, then read the
+// keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with [ErrUnreachable] if
+// that cluster has another CA.
 //
 // It is safe for concurrent use; each commit goes to one caller.
 type Watcher struct {
@@ -110,8 +113,8 @@ type progress struct {
 	place uint64
 }
 
-// Watch starts a watch: whatever is written after it has returned will be told. The context is for starting alone; the
-// watcher lasts until it is closed.
+// Watch starts a watch that delivers every change made after it returns. The context applies only to starting; the
+// watcher runs until it is closed.
 func (c *Client) Watch(ctx context.Context, of Keys, options ...WatchOption) (*Watcher, error) {
 	w := &Watcher{client: c, of: of, reading: make(chan struct{}, 1)}
 	for _, option := range options {
@@ -150,14 +153,14 @@ func (w *Watcher) started(stream *execute.Stream) {
 	}
 }
 
-// Position is where the watch has come to with the commits that it gave. See [After].
+// Position returns the position after the commits delivered so far. See [After].
 func (w *Watcher) Position() Position {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.positions.Bytes()
 }
 
-// Close ends the watch. Whoever waits in Next gets [ErrClosed], and loops over Commits end.
+// Close ends the watch. Pending calls of Next return [ErrClosed], and loops over Commits end.
 func (w *Watcher) Close() {
 	w.stop()
 	w.reading <- struct{}{}
@@ -168,7 +171,7 @@ func (w *Watcher) Close() {
 	w.ready, w.begun = nil, nil
 }
 
-// Commits gives what [Watcher.Next] does, until the watcher is closed or an error was given.
+// Commits iterates over the results of [Watcher.Next] until the watcher is closed or an error has been yielded.
 func (w *Watcher) Commits(ctx context.Context) iter.Seq2[Commit, error] {
 	return func(yield func(Commit, error) bool) {
 		for {
@@ -183,8 +186,7 @@ func (w *Watcher) Commits(ctx context.Context) iter.Seq2[Commit, error] {
 	}
 }
 
-// Next waits for the next commit, for as long as the context lasts. If that ends first nothing is lost, and Next may be
-// called again.
+// Next waits for the next commit. If the context ends first, no change is lost and Next may be called again.
 func (w *Watcher) Next(ctx context.Context) (Commit, error) {
 	select {
 	case w.reading <- struct{}{}:

@@ -1,4 +1,4 @@
-// Writing one key, and when it ceases to exist.
+// Single-key writes and key expiry.
 
 package kv
 
@@ -10,14 +10,14 @@ import (
 	"example.com/kv/internal/pb"
 )
 
-// Expiry is when a key that is written ceases to exist by itself. Without one it never does, also if it had one before;
-// of several the last counts.
+// Expiry determines when a written key expires. Without one, the key never expires, even if it had a TTL before. If
+// several are passed, the last applies.
 type Expiry struct {
 	message *pb.Expiry
 	err     error
 }
 
-// TTL has a key cease to exist so long after the write.
+// TTL makes a key expire this long after the write.
 func TTL(ttl time.Duration) Expiry {
 	if ttl == Forever {
 		return Expiry{}
@@ -25,7 +25,7 @@ func TTL(ttl time.Duration) Expiry {
 	return Expiry{&pb.Expiry{When: &pb.Expiry_AfterMs{AfterMs: millis(ttl)}}, positive("ttl", ttl)}
 }
 
-// Leased has a key deleted soon after a lease of the same keyspace has ended.
+// Leased attaches a key to a lease of the same keyspace. The key is deleted soon after the lease ends.
 func Leased(lease LeaseID) Expiry {
 	return Expiry{message: &pb.Expiry{When: &pb.Expiry_LeaseId{LeaseId: uint64(lease)}}}
 }
@@ -42,7 +42,8 @@ func lastExpiry(expiries []Expiry) Expiry {
 	return expiries[len(expiries)-1]
 }
 
-// Put writes a key, and gives its new version. A key may have 4 KiB and a value 1 MiB; a nil value is an empty one.
+// Put writes a key and returns its new version. Keys are limited to 4 KiB and values to 1 MiB. A nil value is stored as
+// empty.
 func (c *Client) Put(ctx context.Context, key string, value []byte, expiry ...Expiry) (Version, error) {
 	until := lastExpiry(expiry)
 	if until.err != nil {
@@ -55,7 +56,7 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, expiry ...Ex
 	return Version(response.GetCommitTimestamp()), err
 }
 
-// Delete deletes a key. That there is none is no error: Deleted of the result is 0 then.
+// Delete deletes a key. A missing key is not an error: the result's Deleted is then 0.
 func (c *Client) Delete(ctx context.Context, key string) (Result, error) {
 	response, err := ask(ctx, c, execute.Write, execute.Target{Key: key}, (*pb.PipelineReply).GetDelete, func(header *pb.RequestHeader) *pb.PipelineCall {
 		return &pb.PipelineCall{Request: &pb.PipelineCall_Delete{Delete: &pb.DeleteRequest{Header: header, Key: []byte(key)}}}
@@ -67,7 +68,7 @@ func (c *Client) Delete(ctx context.Context, key string) (Result, error) {
 	return result, err
 }
 
-// CompareAndSet writes the key of the condition if that holds.
+// CompareAndSet writes the condition's key if the condition holds.
 func (c *Client) CompareAndSet(ctx context.Context, condition Condition, value []byte, expiry ...Expiry) (Result, error) {
 	if value == nil {
 		// On the wire no value is a delete.
@@ -76,7 +77,7 @@ func (c *Client) CompareAndSet(ctx context.Context, condition Condition, value [
 	return c.compareAndSet(ctx, condition, value, lastExpiry(expiry))
 }
 
-// CompareAndDelete deletes the key of the condition if that holds.
+// CompareAndDelete deletes the condition's key if the condition holds.
 func (c *Client) CompareAndDelete(ctx context.Context, condition Condition) (Result, error) {
 	return c.compareAndSet(ctx, condition, nil, Expiry{})
 }
@@ -97,7 +98,7 @@ func (c *Client) compareAndSet(ctx context.Context, condition Condition, value [
 	return Result{Applied: response.GetSucceeded(), Version: version, Current: entryOf(response.GetCurrent())}, err
 }
 
-// Expire has a key cease to exist so long from now, or never with [Forever]. The key gets a new version.
+// Expire sets a key's TTL, or removes it if ttl is [Forever]. The key gets a new version.
 func (c *Client) Expire(ctx context.Context, key string, ttl time.Duration) (exists bool, err error) {
 	return c.expire(ctx, key, TTL(ttl))
 }

@@ -1,4 +1,4 @@
-// Bench has so many callers put or get in a closed loop on one client, and prints one line of JSON:
+// Bench runs a closed-loop put or get benchmark with concurrent callers on one client, and prints one line of JSON:
 //
 //	bench [-profile FILE] kv|etcd ENDPOINTS put|get CALLERS SECONDS
 //

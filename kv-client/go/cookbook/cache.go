@@ -1,4 +1,4 @@
-// A value that is computed when it is missing, and kept for a minute.
+// Cache-aside: computes a value on a miss and caches it for a minute.
 
 package main
 
@@ -42,7 +42,7 @@ func cached(ctx context.Context, client *kv.Client, key string, compute func() [
 	value = compute()
 	stored, err := client.CompareAndSet(ctx, kv.IfAbsent(key), value, kv.TTL(time.Minute))
 	if stored.Current != nil {
-		// Somebody else was quicker: all go on with the same value.
+		// Another client stored a value first. Use it, so that all clients agree.
 		return stored.Current.Value, "cached", nil
 	}
 	return value, "computed", err

@@ -1,4 +1,4 @@
-// A service that keeps its settings in memory, and misses no change of them.
+// Live configuration: keeps settings in memory and updates them with a watch.
 
 package main
 
@@ -58,7 +58,7 @@ func (s *settings) load(ctx context.Context) (err error) {
 	return nil
 }
 
-// follow waits for the next commit, and applies what the scan has not seen.
+// follow waits for the next commit, and applies the changes that are newer than the scan.
 func (s *settings) follow(ctx context.Context) error {
 	commit, err := s.changes.Next(ctx)
 	if errors.Is(err, kv.ErrPositionCollected) {

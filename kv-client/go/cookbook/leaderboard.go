@@ -1,4 +1,4 @@
-// Scores, and beside them keys in whose order the best come first.
+// A leaderboard: scores by player, and an index whose keys sort by descending score.
 
 package main
 

@@ -1,4 +1,4 @@
-// Workers that count under a lock. One that was paused until it lost the lock writes nothing.
+// Workers increment a counter under a lock. The guard rejects the write of a worker that lost the lock during a pause.
 
 package main
 

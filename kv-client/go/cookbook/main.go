@@ -14,7 +14,7 @@ import (
 
 type recipe struct {
 	run func(context.Context, *kv.Client) error
-	// keys are deleted before and after it.
+	// keys are deleted before and after the recipe runs.
 	keys []kv.Keys
 }
 
@@ -63,7 +63,7 @@ func deleteAll(ctx context.Context, client *kv.Client, all []kv.Keys) error {
 	return nil
 }
 
-// number takes what Get returns. A key that does not exist counts as 0.
+// number parses the result of Get. A missing key counts as 0.
 func number(entry *kv.Entry, err error) (int, error) {
 	if entry == nil {
 		return 0, err

@@ -1,4 +1,4 @@
-// Orders that are written together with the message about them, and a relay that sends each message at least once.
+// Transactional outbox: writes an order and its message atomically. A relay delivers each message at least once.
 
 package main
 

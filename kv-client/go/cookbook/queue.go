@@ -1,4 +1,4 @@
-// A queue whose jobs are taken in order, and come back when their worker dies.
+// A FIFO work queue. A job becomes available again if its worker dies.
 
 package main
 
@@ -43,14 +43,14 @@ func push(ctx context.Context, client *kv.Client, name string) error {
 	return err
 }
 
-// take claims the first job that nobody has, for as long as the worker's lease lives; nil if there is none.
+// take claims the first unclaimed job under the worker's lease. It returns nil if there is none.
 func take(ctx context.Context, client *kv.Client, worker *kv.Lease) (*job, error) {
 	for entry, err := range client.Scan(ctx, kv.Prefix("{jobs}:job:")) {
 		if err != nil {
 			return nil, err
 		}
 		claim := strings.Replace(entry.Key, ":job:", ":claim:", 1)
-		// Somebody may have finished the job since the scan.
+		// Another worker may have finished the job since the scan.
 		result, err := client.Batch(ctx, kv.IfExists(entry.Key), kv.IfAbsent(claim), kv.Put(claim, nil, kv.Leased(worker.ID())))
 		if err != nil {
 			return nil, err

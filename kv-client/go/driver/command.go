@@ -1,4 +1,4 @@
-// The commands as they come, and what the client takes for them.
+// Decodes the driver's JSON commands into client arguments.
 
 package main
 
@@ -108,7 +108,7 @@ func (c *command) value() []byte {
 func (c *command) keys() (kv.Keys, error) {
 	switch {
 	case c.Prefix != nil && c.Start+c.End != "":
-		return kv.All(), unsayable("prefix: not together with start or end")
+		return kv.All(), unsayable("prefix: cannot be combined with start or end")
 	case c.Key != nil:
 		return kv.Key(c.key()), nil
 	case c.Prefix != nil:

@@ -1,5 +1,5 @@
-// Driver does what it is told through the client's public interface, as kv-client/spec/README.md describes: one JSON
-// object on each line of its input, and one on its output for each.
+// Driver lets the conformance tests call the client's public API. It reads one JSON command per line and writes one
+// JSON response for each, as kv-client/spec/README.md describes.
 package main
 
 import (

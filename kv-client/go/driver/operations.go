@@ -1,4 +1,4 @@
-// What each command does.
+// Executes each driver command through the client's public API.
 
 package main
 

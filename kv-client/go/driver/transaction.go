@@ -1,4 +1,4 @@
-// Transactions whose function waits until it is told to end.
+// Interactive transactions for the driver: the transaction's function blocks until the "end" command.
 
 package main
 

@@ -16,7 +16,7 @@ import java.util.stream.IntStream;
 import java.util.stream.LongStream;
 import java.util.stream.Stream;
 
-/** So many callers in a closed loop on one client, each a chain of futures; prints one line of JSON. */
+/** A closed-loop benchmark on one client, in which each caller is a chain of futures. Prints one line of JSON. */
 public final class Bench {
     private static final int KEYS = 1000;
     private static final byte[] VALUE = "v".repeat(100).getBytes(UTF_8);

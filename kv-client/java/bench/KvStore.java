@@ -5,7 +5,7 @@ import kv.client.AsyncKvClient;
 import kv.client.Bytes;
 import kv.client.KvClient;
 
-/** Our client. */
+/** The benchmark's adapter for the kv client. */
 record KvStore(AsyncKvClient client) implements Store {
     static Store connect(String endpoints) {
         return new KvStore(KvClient.connect(endpoints).async());

@@ -2,7 +2,7 @@ package kv.bench;
 
 import java.util.concurrent.CompletableFuture;
 
-/** A client under load, through its futures. */
+/** The asynchronous operations that the benchmark needs from a client. */
 interface Store extends AutoCloseable {
     CompletableFuture<?> put(byte[] key, byte[] value);
 

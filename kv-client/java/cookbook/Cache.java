@@ -9,7 +9,7 @@ import kv.client.Expiry;
 import kv.client.KvClient;
 import kv.client.WriteResult;
 
-/** A cache: a value is computed when it is missing, and all who did so at the same time go on with the same one. */
+/** Cache-aside: computes a value on a miss. Clients that miss concurrently all use the first stored value. */
 final class Cache {
     private Cache() {}
 
@@ -31,7 +31,7 @@ final class Cache {
         }
         String value = compute.get();
         WriteResult stored = kv.compareAndSet(Condition.absent(key), value, Expiry.after(Duration.ofMinutes(1)));
-        // If another one was faster, its value counts.
+        // If another client stored a value first, use that value.
         System.out.println(name + " is " + stored.current().map(Entry::text).orElse(value) + " (computed)");
     }
 }

@@ -36,7 +36,7 @@ final class Configuration implements AutoCloseable {
         }
     }
 
-    /** The watch comes first, so that nothing is missed between the two. */
+    /** Starts the watch before the scan, so that no change is missed in between. */
     private Watcher load() {
         Watcher started = kv.watch(Watch.prefix(PREFIX));
         settings.clear();
@@ -44,7 +44,7 @@ final class Configuration implements AutoCloseable {
         return started;
     }
 
-    /** A service would do this for ever, on a thread of its own. */
+    /** A real service would run this loop indefinitely on a dedicated thread. */
     private void followUntil(long version) {
         try {
             for (Commit commit : changes) {
@@ -61,7 +61,7 @@ final class Configuration implements AutoCloseable {
 
     private void apply(Event event) {
         Entry known = settings.get(event.key());
-        // The scan may have seen it already.
+        // The scan may already include this change.
         if (known == null || known.version() < event.version()) {
             event.value()
                     .ifPresentOrElse(

@@ -5,7 +5,7 @@ import java.util.TreeSet;
 import java.util.function.Consumer;
 import kv.client.KvClient;
 
-/** Runs one recipe of docs/cookbook.md, at the nodes that KV_ENDPOINTS names. */
+/** Runs one recipe of docs/cookbook.md against the nodes in KV_ENDPOINTS. */
 public final class Cookbook {
     private static final Map<String, Consumer<KvClient>> RECIPES = Map.of(
             "lock",
@@ -26,7 +26,7 @@ public final class Cookbook {
     public static void main(String[] arguments) {
         Consumer<KvClient> recipe = arguments.length == 1 ? RECIPES.get(arguments[0]) : null;
         if (recipe == null) {
-            System.err.println("say one of " + new TreeSet<>(RECIPES.keySet()));
+            System.err.println("specify one of " + new TreeSet<>(RECIPES.keySet()));
             System.exit(2);
             return;
         }

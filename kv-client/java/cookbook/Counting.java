@@ -9,7 +9,7 @@ import kv.client.Entry;
 import kv.client.KvClient;
 import kv.client.Lock;
 
-/** A lock: three workers add one to the same key, one after the other. */
+/** Three workers increment a counter under a lock. */
 final class Counting {
     private static final String COUNT = "report:count";
 
@@ -34,7 +34,7 @@ final class Counting {
         boolean isAdded = false;
         while (!isAdded) {
             try (Lock lock = kv.lock("report")) {
-                // A worker that was paused until it lost the lock writes nothing, and queues again.
+                // If the worker lost the lock during a pause, the guard rejects the write and the worker retries.
                 Batch next = new Batch().require(lock.guard()).put(COUNT, String.valueOf(count(kv) + 1));
                 isAdded = kv.write(next).applied();
             }

@@ -5,7 +5,7 @@ import kv.client.Entry;
 import kv.client.KvClient;
 import kv.client.Scan;
 
-/** A leaderboard: points are kept by name, and again under keys that sort the best first. */
+/** A leaderboard: scores by player, and an index whose keys sort by descending score. */
 final class Leaderboard {
     private static final String RANK = "{board}:rank:";
 

@@ -8,7 +8,7 @@ import kv.client.KvClient;
 import kv.client.Lock;
 import kv.client.Scan;
 
-/** An outbox: there is never an order without the message about it, and each message is sent at least once. */
+/** Transactional outbox: writes an order and its message atomically, and delivers each message at least once. */
 final class Outbox {
     private static final String OUTBOX = "{outbox}:";
 
@@ -41,7 +41,7 @@ final class Outbox {
                 send.accept(message.text());
                 if (!kv.write(new Batch().require(lock.guard()).delete(message.key()))
                         .applied()) {
-                    // The lock was lost: the next relay sends it again.
+                    // The lock was lost, so the next relay resends the message.
                     return;
                 }
             }

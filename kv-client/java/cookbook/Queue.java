@@ -14,7 +14,7 @@ import kv.client.Watch;
 import kv.client.Watcher;
 import kv.client.WriteResult;
 
-/** A queue: jobs are taken in order, and none is lost with its worker. */
+/** A FIFO work queue. A job becomes available again if its worker dies. */
 final class Queue {
     private static final String TAIL = "{jobs}:tail";
     private static final String JOB = "{jobs}:job:";
@@ -33,7 +33,7 @@ final class Queue {
             first = take(kv, lease).orElseThrow();
             System.out.println("first worker took " + first.job.text() + ", and died");
         }
-        // Its claim goes soon after its lease.
+        // The dead worker's claim is deleted soon after its lease ends.
         try (Watcher claim = kv.watch(Watch.key(first.claim))) {
             while (kv.get(first.claim).isPresent()) {
                 claim.next();
@@ -58,7 +58,7 @@ final class Queue {
         });
     }
 
-    /** The first job that nobody has claimed. */
+    /** Claims the first unclaimed job. */
     private static Optional<Taken> take(KvClient kv, Lease lease) {
         return kv.scan(Scan.prefix(JOB))
                 .flatMap(job -> claim(kv, lease, job).stream())
@@ -74,7 +74,7 @@ final class Queue {
         return claimed.applied() ? Optional.of(new Taken(job, claim, claimed.version())) : Optional.empty();
     }
 
-    /** False if the claim was lost meanwhile: the job is another worker's then. */
+    /** Returns false if the claim was lost, which leaves the job to another worker. */
     private static boolean finish(KvClient kv, Taken taken) {
         return kv.write(new Batch()
                         .require(Condition.version(taken.claim, taken.version))

@@ -37,7 +37,7 @@ import kv.client.Page;
 import kv.client.Tls;
 import kv.client.WriteResult;
 
-/** The driver of kv-client/spec: does what each line of its input says, through the public interface of the client. */
+/** The conformance test driver (kv-client/spec): executes JSON commands through the client's public API. */
 public final class Driver {
     private final Map<String, AsyncKvClient> clients = new ConcurrentHashMap<>();
     private final Map<String, Steered> transactions = new ConcurrentHashMap<>();

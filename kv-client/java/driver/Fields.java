@@ -24,7 +24,7 @@ import kv.client.ReadMode;
 import kv.client.Scan;
 import kv.client.Watch;
 
-/** A request to the driver, and the forms in which keys and numbers travel. */
+/** A driver command, and the JSON encodings of keys and numbers. */
 record Fields(JsonObject json) {
     boolean has(String name) {
         return json.has(name) && !json.get(name).isJsonNull();

@@ -11,7 +11,7 @@ import kv.client.AsyncKeyspace;
 import kv.client.AsyncTransaction;
 import org.jspecify.annotations.Nullable;
 
-/** A transaction whose function waits until it is told to end. */
+/** An interactive transaction, whose function waits for the driver's "end" command. */
 final class Steered {
     private static final class CallersError extends RuntimeException {
         private static final long serialVersionUID = 1;

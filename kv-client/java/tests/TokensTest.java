@@ -120,7 +120,7 @@ final class TokensTest {
         TokenSource source = new TokenSource(loop, TokenLoader.ofProvider(hanging), LONG, Duration.ofMillis(10));
         var late = assertThrows(
                 CompletionException.class, () -> onLoop(() -> source.awaitFirst(new Job(loop), Deadline.after(LONG))));
-        assertTrue(String.valueOf(late.getMessage()).contains("no answer within"), late::toString);
+        assertTrue(String.valueOf(late.getMessage()).contains("no response within"), late::toString);
 
         ClientBuilder builder = KvClient.builder("127.0.0.1:1")
                 .timeout(Duration.ofMillis(50))

@@ -1,4 +1,4 @@
-"""A value is computed when it is missing, and kept for a minute."""
+"""Cache-aside: computes a value on a miss and caches it for a minute."""
 
 import os
 from collections.abc import Callable
@@ -7,13 +7,13 @@ from kv_client import Client, Condition
 
 
 def cached(client: Client, name: str, compute: Callable[[], str]) -> tuple[str, str]:
-    """The value, and where it came from."""
+    """Returns the value and its source."""
     key = f"cache:{name}"
     if found := client.get(key):
         return found.text, "cached"
     value = compute()
     stored = client.compare_and_set(Condition(key, exists=False), value, ttl=60)
-    # All who computed it at the same time go on with the value of the first.
+    # Clients that miss concurrently all use the first stored value.
     return stored.current.text if stored.current else value, "computed"
 
 

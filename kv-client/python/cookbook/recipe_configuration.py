@@ -9,7 +9,7 @@ from kv_client import AsyncClient, Entry, PositionCollectedError
 
 
 async def configurations(client: AsyncClient) -> AsyncGenerator[dict[bytes, Entry], None]:
-    """Gives the keys as they are, and again whenever they have changed."""
+    """Yields the current settings, and again after each change."""
     while True:
         with suppress(PositionCollectedError):
             # The watch begins before the scan, so that nothing is missed in between.

@@ -1,4 +1,4 @@
-"""Points are kept twice: by player, and under keys that a scan gives with the best first."""
+"""A leaderboard: scores by player, and an index whose keys sort by descending score."""
 
 import os
 

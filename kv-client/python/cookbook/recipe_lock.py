@@ -1,4 +1,4 @@
-"""Three workers add one to a key at the same time, each under a lock."""
+"""Three workers increment a counter under a lock."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +13,7 @@ def add_one(client: Client) -> None:
         with client.lock("report") as lock:
             found = client.get("report:count")
             count = int(found.value) if found else 0
-            # A worker that was paused until it lost the lock writes nothing, and takes it again.
+            # If the worker lost the lock during a pause, the guard rejects the write and the worker retries.
             if client.batch([Put("report:count", str(count + 1))], when=[lock.guard]):
                 return
 

@@ -1,4 +1,4 @@
-"""An order and the message about it are written together, and a relay sends each message at least once."""
+"""Transactional outbox: writes an order and its message atomically, and delivers each message at least once."""
 
 import os
 
@@ -15,7 +15,7 @@ def relay(client: Client) -> None:
     with client.lock("outbox") as lock:
         for message in client.scan("{outbox}:"):
             print(f"sent: {message.text}")
-            # A relay that dies here, or has lost the lock, leaves the message to the next.
+            # If this relay dies here or has lost the lock, the next relay resends the message.
             if not client.batch([Delete(message.key)], when=[lock.guard]):
                 return
     print("the outbox is empty")

@@ -1,4 +1,4 @@
-"""Jobs are taken in order, and none is lost with its worker."""
+"""A FIFO work queue. A job becomes available again if its worker dies."""
 
 import os
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from kv_client import Client, Condition, Delete, Entry, Lease, Put, Transaction
 
 
 class Taken(NamedTuple):
-    """A job, and the claim on it as it was written."""
+    """A job, and a condition that holds while the worker's claim is unchanged."""
 
     job: Entry
     claim: Condition
@@ -24,7 +24,7 @@ def push(client: Client, job: str) -> None:
 
 
 def take(client: Client, lease: Lease) -> Taken | None:
-    """The first job that nobody has claimed. The claim goes with the worker's lease."""
+    """Claims the first unclaimed job under the worker's lease."""
     for job in client.scan("{jobs}:job:"):
         claim = job.key.replace(b":job:", b":claim:")
         # Another worker may have finished the job since the scan saw it.
@@ -35,7 +35,7 @@ def take(client: Client, lease: Lease) -> Taken | None:
 
 
 def finish(client: Client, taken: Taken) -> bool:
-    """False if the claim was lost meanwhile: then the job is another worker's."""
+    """Returns False if the claim was lost, which leaves the job to another worker."""
     return client.batch([Delete(taken.job.key), Delete(taken.claim.key)], when=[taken.claim]).applied
 
 
@@ -46,7 +46,7 @@ with Client(os.environ.get("KV_ENDPOINTS", "127.0.0.1:7001")) as client:
     with client.lease() as lease:
         if taken := take(client, lease):
             print(f"first worker took {taken.job.text}, and died")
-    # The keys of a lease go within about a second after it.
+    # The claim is deleted within about a second after its lease ends.
     if taken:
         with client.watch(key=taken.claim.key) as changes:
             if client.get(taken.claim.key):

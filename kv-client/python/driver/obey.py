@@ -1,4 +1,4 @@
-"""What each op of kv-client/spec does, through the public interface of either client.
+"""Executes the driver commands of kv-client/spec through the public API of either client.
 
 The ops are coroutines for both. With the blocking client they never suspend, and each runs in a thread of its own.
 """

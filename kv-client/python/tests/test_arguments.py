@@ -27,7 +27,7 @@ WORD: Any = "soon"
         ("[::1]", "no port"),
         ("localhost:70000", "65535"),
         ("::1:1", "brackets"),
-        ("127.0.0.256:1", "no IPv4 address"),
+        ("127.0.0.256:1", "invalid IPv4 address"),
     ],
 )
 def test_endpoints_that_are_none_are_refused(given: list[str] | str, said: str) -> None:
@@ -53,7 +53,7 @@ def test_only_loopback_counts_as_this_machine() -> None:
         ({"token": "top\nsecret"}, "^(?!.*secret).*token"),
         ({"tls": kv.Tls("ca.pem")}, "not its name"),
         ({"tls": kv.Tls("sha256:" + "ab" * 32)}, "fingerprint.*--show SECRET_FILE --certificate > ca.pem"),
-        ({"tls": kv.Tls(key="secret")}, "go together"),
+        ({"tls": kv.Tls(key="secret")}, "must be set together"),
     ],
 )
 def test_options_that_cannot_work_are_refused(options: dict[str, Any], said: str) -> None:
@@ -80,24 +80,24 @@ def test_bad_calls_name_their_fault_and_disturb_no_others(fake: Fake, client: kv
         "key: must be str or bytes, not NoneType": lambda: client.get(NONE),
         "key: is empty": lambda: client.delete(""),
         "key: has 4097 bytes, at most 4096": lambda: client.get("k" * 4097),
-        "key: is text that UTF-8 cannot hold": lambda: client.get("\ud800"),
+        "key: cannot be encoded as UTF-8": lambda: client.get("\ud800"),
         "value: has 1048577 bytes, at most 1048576": lambda: client.put("a", bytes(2**20 + 1)),
         "at most 8388608": lambda: client.batch(kv.Put(str(key), bytes(2**20)) for key in range(9)),
         "timeout: must be above 0": lambda: client.get("a", timeout=timedelta(0)),
         "timeout: .* is nan": lambda: client.get("a", timeout=math.nan),
         "ttl: must be seconds": lambda: client.put("a", "", ttl=WORD),
-        "ttl: not together with a lease": lambda: client.put("a", "", ttl=1, lease=7),
+        "ttl: cannot be combined with a lease": lambda: client.put("a", "", ttl=1, lease=7),
         "keys: must be a list": lambda: client.get_many("ab"),
         "read: must be": lambda: client.get("a", read=WORD),
-        "say one of": lambda: client.compare_and_set(kv.Condition("a"), ""),
+        "set exactly one of": lambda: client.compare_and_set(kv.Condition("a"), ""),
         "version: must be between": lambda: client.compare_and_set(kv.Condition("a", version=-1), ""),
         "at least one operation": lambda: client.batch([]),
         "page_size: must be between 1 and 10000": lambda: client.scan(page_size=0),
-        "prefix: not together": lambda: client.scan("a", start="b"),
-        "after: is not the position": lambda: client.watch(after=b"\xff"),
+        "prefix: cannot be combined": lambda: client.scan("a", start="b"),
+        "after: is not a valid watch position": lambda: client.watch(after=b"\xff"),
         "mode: must be": lambda: client.lock("a", mode=WORD),
         "needs an AsyncClient": lambda: client.transaction(not_blocking),
-        "is over": lambda: client.transaction(lambda run: run).put("a", ""),
+        "has ended": lambda: client.transaction(lambda run: run).put("a", ""),
     }
     for said, call in calls.items():
         with pytest.raises(kv.InvalidRequestError, match=said):

@@ -171,7 +171,7 @@ def test_a_scan_reads_no_page_before_it_is_needed(fake: Fake, client: kv.Client)
 def test_the_deadline_of_a_transaction_cancels_a_function_that_waits_for_ever(fake: Fake) -> None:
     async def main() -> None:
         async with fake.async_client() as client:
-            with pytest.raises(kv.DeadlineExceededError, match="function took longer"):
+            with pytest.raises(kv.DeadlineExceededError, match="function took too long"):
                 await client.transaction(lambda _: asyncio.Event().wait(), timeout=0.05)
         assert len(asyncio.all_tasks()) == 1
 

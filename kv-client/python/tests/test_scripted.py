@@ -175,7 +175,7 @@ def test_a_port_that_answers_404_is_said_not_to_be_the_one_for_clients() -> None
         other.submit(server.serve_forever, 0.01)
         try:
             with (
-                pytest.raises(kv.UnreachableError, match="HTTP port is not the one for clients"),
+                pytest.raises(kv.UnreachableError, match="gRPC port, not its HTTP port"),
                 kv.Client(f"127.0.0.1:{server.server_address[1]}", **LIMITS),
             ):
                 pass

@@ -131,7 +131,7 @@ def test_a_provider_that_fails_or_hangs_leaves_the_previous_token(node: Guard, m
         with pytest.raises(kv.UnauthenticatedError, match=r"expired; cannot load.*ValueError: cannot exchange \[token"):
             client.put("k", "v")
         briefly.setattr(token_source, "LOAD_TIMEOUT_SECONDS", 0.01)
-        with pytest.raises(kv.UnauthenticatedError, match=r"expired; cannot load.*no answer within"):
+        with pytest.raises(kv.UnauthenticatedError, match=r"expired; cannot load.*no response within"):
             client.put("k", "v")
         briefly.undo()
         node.revoked = 0
@@ -194,8 +194,8 @@ def test_the_child_of_a_fork_does_not_wait_for_a_load_of_its_parent(node: Guard)
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"token": "a", "token_file": "b"}, "token_file: not together with token"),
-        ({"token_file": "b", "token_provider": str}, "token_provider: not together with token_file"),
+        ({"token": "a", "token_file": "b"}, "token_file: cannot be combined with token"),
+        ({"token_file": "b", "token_provider": str}, "token_provider: cannot be combined with token_file"),
         ({"token_file": 3}, "token_file: must be a path"),
         ({"token_provider": "a"}, "token_provider: must be a function"),
         ({"token_provider": bytes}, "the token must be str, not bytes"),

@@ -1,4 +1,4 @@
-"""Writes messages.py and messages.pyi into the folder that is given.
+"""Writes messages.py and messages.pyi into the given directory.
 
 The usual output of protoc registers `kv.v1` in the pool that the whole process shares, where it would collide with a
 user's own stubs, and it refuses older versions of protobuf. So the messages are kept as one descriptor for a pool of

@@ -1,6 +1,6 @@
-"""Does what the README says, as a new user would, against the open cluster at KV_ENDPOINTS.
+"""Tests the README's commands and examples against the insecure cluster at KV_ENDPOINTS.
 
-Takes a folder for mypy's cache.
+The argument is a directory for mypy's cache.
 """
 
 import os

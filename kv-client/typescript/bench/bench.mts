@@ -1,4 +1,4 @@
-// bench kv|etcd ENDPOINTS put|get CALLERS SECONDS: so many callers in a closed loop on one client; prints a line of JSON.
+// bench kv|etcd ENDPOINTS put|get CALLERS SECONDS: a closed-loop benchmark on one client; prints a line of JSON.
 
 import { Etcd3 } from "etcd3";
 import { connect } from "kv-client";

@@ -1,4 +1,4 @@
-// A value is computed when it is missing, and kept for a minute.
+// Cache-aside: computes a value on a miss and caches it for a minute.
 
 import type { Client } from "kv-client";
 
@@ -10,7 +10,7 @@ async function cached(kv: Client, name: string, compute: () => string): Promise<
     }
     const value = compute();
     const stored = await kv.compareAndSet({ key, exists: false }, value, { ttlMs: 60_000 });
-    // All who computed it at the same time go on with the value of the first.
+    // Clients that miss concurrently all use the first stored value.
     return { value: stored.applied ? value : (stored.current?.value.toString() ?? value), how: "computed" };
 }
 

@@ -1,13 +1,13 @@
-// A service keeps all keys that begin with "config:" in memory, and misses no change of them.
+// Live configuration: keeps all keys with the prefix "config:" in memory and updates them with a watch.
 
 import { type Client, KvError, type WatchEvent } from "kv-client";
 
 const PREFIX = "config:";
 
-/** By key. One that was deleted stays, without a value, so that no older change brings it back. */
+/** Settings by key. A deleted key remains as a tombstone, so that an older change cannot restore it. */
 type Settings = Map<string, Pick<WatchEvent, "value" | "version">>;
 
-/** Gives the settings as they are, and again after each change. */
+/** Yields the current settings, and again after each change. */
 async function* follow(kv: Client): AsyncGenerator<Settings> {
     for (;;) {
         // The watch comes first, so that nothing is missed in between.
@@ -28,7 +28,7 @@ async function* follow(kv: Client): AsyncGenerator<Settings> {
                 }
             }
         } catch (error) {
-            // After a long absence nobody knows what changed meanwhile: then it begins again.
+            // After a long outage, the missed changes may be compacted. In that case, reload all settings.
             if (!(error instanceof KvError && error.reason === "POSITION_COLLECTED")) {
                 throw error;
             }

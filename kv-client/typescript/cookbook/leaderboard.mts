@@ -1,4 +1,4 @@
-// Points are kept by name, and again under a key that sorts the best first. A transaction moves both.
+// A leaderboard: scores by player, and an index whose keys sort by descending score. A transaction updates both.
 
 import type { Client } from "kv-client";
 

@@ -1,4 +1,4 @@
-// Workers take turns by a lock, and write on its guard.
+// Workers increment a counter under a lock.
 
 import type { Client } from "kv-client";
 
@@ -7,7 +7,7 @@ const COUNT = "report:count";
 async function addOne(kv: Client, owner: string): Promise<void> {
     await using held = await kv.lock("report", { owner });
     const count = Number((await kv.get(COUNT))?.value ?? 0);
-    // A worker that was paused until it lost the lock writes nothing.
+    // If the worker lost the lock during a pause, the guard rejects the write.
     const written = await kv.batch({ conditions: [held.guard], operations: [{ put: COUNT, value: `${count + 1}` }] });
     if (!written.applied) {
         throw new Error(`${owner} has lost the lock`);

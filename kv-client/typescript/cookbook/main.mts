@@ -1,4 +1,4 @@
-// Runs the recipe that is named, against the nodes of KV_ENDPOINTS.
+// Runs the named recipe against the nodes in KV_ENDPOINTS.
 
 import { type Client, connect } from "kv-client";
 import { cache } from "./cache.mjs";

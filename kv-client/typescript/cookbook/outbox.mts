@@ -1,4 +1,4 @@
-// An order and the message about it are written together, and a relay sends each message at least once.
+// Transactional outbox: writes an order and its message atomically, and delivers each message at least once.
 
 import type { Client } from "kv-client";
 
@@ -21,7 +21,7 @@ async function relay(kv: Client, send: (message: string) => void): Promise<void>
     await using lock = await kv.lock("outbox");
     for await (const { key, value } of kv.scan({ prefix: OUTBOX })) {
         send(value.toString());
-        // A relay that dies here leaves the message to the next.
+        // If this relay dies here, the next relay resends the message.
         const deleted = await kv.batch({ conditions: [lock.guard], operations: [{ delete: key }] });
         if (!deleted.applied) {
             throw new Error("the relay has lost its lock");

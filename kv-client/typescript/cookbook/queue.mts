@@ -1,4 +1,4 @@
-// Jobs are taken in order, and none is lost with its worker: its claims go with its lease.
+// A FIFO work queue. Claims are attached to the worker's lease, so a job becomes available again if its worker dies.
 
 import { setTimeout } from "node:timers/promises";
 import type { Client, Lease } from "kv-client";
@@ -10,7 +10,7 @@ const CLAIM = "{jobs}:claim:";
 interface Taken {
     readonly number: string;
     readonly work: string;
-    /** Of the claim. */
+    /** The version of the claim key. */
     readonly version: bigint;
 }
 
@@ -40,7 +40,7 @@ async function take(kv: Client, lease: Lease): Promise<Taken | undefined> {
     return undefined;
 }
 
-/** False if the claim was lost: the job is another worker's then. */
+/** Returns false if the claim was lost, which leaves the job to another worker. */
 async function finish(kv: Client, { number, version }: Taken): Promise<boolean> {
     const operations = [{ delete: JOB + number }, { delete: CLAIM + number }];
     return (await kv.batch({ conditions: [{ key: CLAIM + number, version }], operations })).applied;
@@ -54,7 +54,7 @@ export async function queue(kv: Client): Promise<void> {
     const abandoned = await take(kv, first);
     await first.revoke();
     console.log(`first worker took ${abandoned?.work}, and died`);
-    // Its claim goes within about a second.
+    // The dead worker's claim is deleted within about a second.
     while (await kv.get(CLAIM + abandoned?.number)) {
         await setTimeout(50);
     }

@@ -1,4 +1,4 @@
-// The driver of kv-client/spec: does what each line of its input says, through the client's public interface.
+// The conformance test driver (kv-client/spec): executes JSON commands through the client's public API.
 
 import { createInterface } from "node:readline";
 import { type Client, connect, type Entry, type Keyspace, KvError, type Lease, type Lock, type Watch } from "kv-client";

@@ -1,4 +1,4 @@
-// A transaction whose function does nothing by itself, but waits until the driver is told to end it.
+// An interactive transaction, whose function waits for the driver's "end" command.
 
 import type { CallOptions, Keyspace, Transaction } from "kv-client";
 

@@ -1,4 +1,4 @@
-// What the driver is told, and how its words become those of the client and back.
+// The driver's JSON commands, and their conversion to and from the client's types.
 
 import type { Bounds, Condition, Entry, LockMode, Operation, Read } from "kv-client";
 

@@ -1,4 +1,4 @@
-// Where a node is reached, as people write it: host:port, and what to write in place of what is not.
+// Parses and validates host:port endpoints, with errors that suggest a correction.
 
 import { isIPv4, isIPv6 } from "node:net";
 import { invalid } from "./errors.js";
@@ -9,7 +9,7 @@ const USUAL_PORT = 7001;
 export function readEndpoints(given: string | readonly string[]): string[] {
     const items: readonly unknown[] = Array.isArray(given) ? given : [given];
     if (!items.every((item) => typeof item === "string")) {
-        throw invalid("endpoints", "must be host:port of any node, or a list of such");
+        throw invalid("endpoints", "must be host:port of any node, or a list of such addresses");
     }
     const written = items.flatMap((item) => item.split(",")).map((item) => item.trim());
     const endpoints = new Set(written.filter(Boolean));
@@ -39,7 +39,7 @@ export function isLoopback(address: string): boolean {
 function fault(address: string): string | undefined {
     if (address.includes("@")) {
         // It is not repeated, since it may hold a password.
-        return "one names a user: write host:port, and give user and password as options";
+        return "an endpoint names a user: write host:port, and pass user and password as options";
     }
     const why = faultOfForm(address) ?? faultOfParts(address);
     return why && `${JSON.stringify(address)} ${why}`;
@@ -52,7 +52,7 @@ function faultOfForm(address: string): string | undefined {
         return `is a URL: write ${/:\d+$/.test(bare) ? bare : `${bare}:${USUAL_PORT}`}${advice}`;
     }
     if (/\s/.test(address)) {
-        return "holds a blank: separate addresses by commas";
+        return "contains a space: separate addresses by commas";
     }
     if (!address.startsWith("[") && address.split(":").length > 2) {
         return `needs brackets around its IPv6 address, as in [::1]:${USUAL_PORT}`;
@@ -66,9 +66,9 @@ function faultOfForm(address: string): string | undefined {
 function faultOfParts(address: string): string | undefined {
     const { host, port } = splitAddress(address);
     if (!(port >= 1 && port <= 65_535)) {
-        return "has no port from 1 to 65535 after its host";
+        return "has no port in the range 1 to 65535";
     }
     const isName = /^[\w.-]+$/.test(host) && !/^[\d.]+$/.test(host);
     const isHost = address.startsWith("[") ? isIPv6(host) : isIPv4(host) || isName;
-    return isHost ? undefined : "has neither a name nor an IP address before its port";
+    return isHost ? undefined : "has an invalid host name or IP address";
 }

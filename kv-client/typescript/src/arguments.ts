@@ -1,7 +1,7 @@
-// Checks what callers give, and makes messages of it. Callers may be JavaScript, so no type is taken on trust.
+// Validates arguments and converts them to protobuf messages. Types are checked at runtime, for JavaScript callers.
 //
-// Invariants: whatever passes here can be encoded, so one call never breaks the stream of others; bytes are copied, so
-// all attempts send the same whatever the caller does with its own meanwhile.
+// Invariants: validated arguments can always be encoded, so one call cannot break the shared stream; bytes are copied,
+// so all attempts send the same data even if the caller modifies its buffer.
 
 import { isUint8Array } from "node:util/types";
 import type { Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
@@ -162,7 +162,7 @@ export function toExpiry({ ttlMs, lease }: Lifetime = {}): pb.Expiry | undefined
         return ttlMs === undefined ? undefined : { when: { $case: "afterMs", value: BigInt(checkMs("ttlMs", ttlMs)) } };
     }
     if (ttlMs !== undefined) {
-        throw invalid("ttlMs", "not together with a lease");
+        throw invalid("ttlMs", "cannot be combined with a lease");
     }
     return { when: { $case: "leaseId", value: checkUint64("lease", typeof lease === "object" ? lease?.id : lease) } };
 }
@@ -227,7 +227,7 @@ export function toBounds(bounds: Bounds): CheckedBounds {
         return { prefix, start, end, keys: { start: toBinary(start), end: toBinary(end) } };
     }
     if (start.length > 0 || end.length > 0) {
-        throw invalid("prefix", "not together with start or end");
+        throw invalid("prefix", "cannot be combined with start or end");
     }
     return { prefix, start, end, keys: { start: toBinary(prefix), end: prefixEnd(toBinary(prefix)) } };
 }

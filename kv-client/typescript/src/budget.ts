@@ -1,7 +1,7 @@
-// How many retries the whole client may spend: a bucket that successes fill.
+// The client-wide retry budget: a token bucket that successful requests refill.
 //
-// It covers an election. When most requests fail for long it runs dry, and retries go on at a slower pace (retry), so
-// that clients never multiply an overload.
+// The budget covers the retries of a leader election. Under sustained failures it runs out and retries slow down, so
+// that clients do not amplify an overload.
 
 /** Amounts are thousandths of a retry. */
 const RETRY = 1000;

@@ -1,8 +1,8 @@
-// Which node an attempt goes to.
+// Chooses the node for each attempt of a request.
 //
-// The leader, if it can be reached. A leader that just failed is about to be replaced, which the other replicas know
-// first. A leader that was never reached may well be alive behind a name or a network that is not ours: then whoever is
-// connected sends the request on.
+// The shard's leader is preferred. If it has just failed, another replica is tried, because replicas learn of the new
+// leader first. A leader that was never reachable may be alive on another network, such as a container's, so the
+// request is then forwarded through a connected node.
 
 import type { Node } from "./connection/pool.js";
 import type * as pb from "./generated/kv/v1/kv.js";

@@ -1,8 +1,8 @@
-// Who holds a lock and who waits, by the keys that say so. Pure.
+// Derives a lock's holders and waiters from its claim keys. Does no I/O.
 //
-// Each claim is a key whose value says how and by whom. Its version is its place in the queue.
+// A claim's value holds its mode and owner, and its version is its queue position.
 //
-// Invariants: whoever came first is served first; nobody holds a lock beside an exclusive holder.
+// Invariants: claims are granted in FIFO order; an exclusive holder excludes all others.
 
 import { checkCount, checkObject } from "./arguments.js";
 import type { Entry } from "./data.js";
@@ -12,15 +12,15 @@ import { compare } from "./keys.js";
 
 const AMONG_MAX = 2 ** 32 - 1;
 
-/** Beside whom a lock is held: nobody, others that share it, or so many in all. */
+/** The mode of a lock: exclusive, shared, or a semaphore with up to `among` holders. */
 export type LockMode = "exclusive" | "shared" | { readonly among: number };
 
 export interface Claim {
     readonly owner: string;
     readonly mode: LockMode;
-    /** When it came: later claims have higher ones. */
+    /** The fencing token, which is higher for each later claim. */
     readonly token: bigint;
-    /** Whether it holds the lock. Otherwise it waits. */
+    /** True for a holder and false for a waiter. */
     readonly holds: boolean;
 }
 

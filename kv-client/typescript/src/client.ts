@@ -26,35 +26,35 @@ const PAUSE_MS = 50;
 /** Answers after which no call could succeed, so that `connect` tells them. */
 const HOPELESS = ["CLUSTER_MISMATCH", "INVALID_REQUEST", "UNAUTHENTICATED"];
 
-/** All are PEM: the contents of files, not their names. */
+/** TLS options. Each is the content of a PEM file, not its path. */
 export interface TlsOptions {
-    /** The authority to trust; without it those that Node.js trusts. */
+    /** The trusted CA. Defaults to the CAs that Node.js trusts. */
     readonly ca?: string | Buffer | undefined;
-    /** The client's own certificate, with `key`. */
+    /** A client certificate for mutual TLS. Requires `key`. */
     readonly cert?: string | Buffer | undefined;
     readonly key?: string | Buffer | undefined;
 }
 
 export interface ConnectOptions extends Proof {
-    /** The time that a call gets, retries included, unless it sets its own. Default 5 s: several elections fit. */
+    /** The default timeout of a call, including retries. The default of 5 s allows for several elections. */
     readonly timeoutMs?: number | undefined;
-    /** The time that one attempt gets before another node is asked. Default 2 s. */
+    /** The timeout of one attempt, after which another node is tried. Default 2 s. */
     readonly attemptTimeoutMs?: number | undefined;
-    /** The time that a node gets to accept a connection. Default 1 s. */
+    /** The timeout for connecting to a node. Default 1 s. */
     readonly connectTimeoutMs?: number | undefined;
-    /** The time that the answer to a ping may take before a connection counts as dead. Default 1 s. */
+    /** The keepalive ping timeout, after which a connection is considered dead. Default 1 s. */
     readonly pingTimeoutMs?: number | undefined;
-    /** Refuse any other cluster. Without it the first answer tells which cluster the client is of. */
+    /** Rejects nodes of any other cluster. By default, the client adopts the cluster id of the first response. */
     readonly clusterId?: string | undefined;
-    /** Of the requests that begin at the client itself; `default` unless set. */
+    /** The keyspace of calls made directly on the client. Defaults to `default`. */
     readonly keyspace?: string | undefined;
-    /** Secures the connections; `true` is with the authorities that Node.js trusts. */
+    /** Enables TLS. `true` uses the CAs that Node.js trusts. */
     readonly tls?: boolean | TlsOptions | undefined;
-    /** Ends the wait for the first answer, and means nothing afterwards. */
+    /** Aborts connecting. Has no effect once the client is connected. */
     readonly signal?: AbortSignal | undefined;
 }
 
-/** Connections to a cluster, for any number of calls at once. Its own requests are those of one keyspace. */
+/** A client for a cluster, which supports any number of concurrent calls. It also acts as its default keyspace. */
 export class Client extends Keyspace implements AsyncDisposable {
     readonly #core: Core;
     readonly #keyspaces = new Map<string, Keyspace>();
@@ -66,12 +66,12 @@ export class Client extends Keyspace implements AsyncDisposable {
         this.#keyspaces.set(scope.name, new Keyspace(scope));
     }
 
-    /** Undefined until a node has told it. */
+    /** The cluster's id, or undefined if it is not known yet. */
     get clusterId(): string | undefined {
         return this.#core.clusterId || undefined;
     }
 
-    /** A keyspace by name. It need not exist yet; requests on it fail until it does. */
+    /** Returns a keyspace by name. It need not exist yet, but requests fail until it does. */
     keyspace(name: string): Keyspace {
         const keyspace = this.#keyspaces.get(name) ?? new Keyspace(new Scope(this.#core, checkText("keyspace", name)));
         if (this.#keyspaces.size < KEYSPACES_KEPT_MAX) {
@@ -80,7 +80,7 @@ export class Client extends Keyspace implements AsyncDisposable {
         return keyspace;
     }
 
-    /** Fails what is under way and closes all connections. Leases and locks are renewed no more, and expire. */
+    /** Closes all connections. Pending calls fail. Leases and locks that are still held are left to expire. */
     async close(): Promise<void> {
         this.#core.pool.close();
         // Sockets and calls end in the next turn of the event loop.
@@ -93,8 +93,8 @@ export class Client extends Keyspace implements AsyncDisposable {
 }
 
 /**
- * Connects to a cluster. Endpoints are `host:port` of nodes, as a list or with commas: any one that answers is enough, and
- * the others are learned from it.
+ * Connects to a cluster. Endpoints are the `host:port` of nodes, as an array or comma-separated. One reachable node is
+ * enough to discover the others.
  */
 export async function connect(endpoints: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
     checkObject("options", options, FIELDS.connect);
@@ -151,7 +151,7 @@ async function reach({ core, routes }: Scope, deadline: Deadline): Promise<void>
 
 function toSecureContext({ ca, cert, key }: TlsOptions): SecureContext {
     if ((cert === undefined) !== (key === undefined)) {
-        throw invalid("tls", "cert and key go together");
+        throw invalid("tls", "cert and key must be set together");
     }
     try {
         // Node takes any text for an authority, and then trusts nobody.

@@ -1,6 +1,6 @@
-// What all keyspaces of one client share: the pool, the cluster's id, the retry budget, what was seen.
+// The state that all keyspaces of a client share: connection pool, cluster id, retry budget and highest seen timestamp.
 //
-// Invariant: once the cluster's id is known, an answer of another cluster is a failure.
+// Invariant: once the cluster id is known, a response from another cluster is an error.
 
 import { Budget } from "./budget.js";
 import type { Pool } from "./connection/pool.js";

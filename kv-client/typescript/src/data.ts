@@ -1,6 +1,6 @@
-// What goes in and comes out of requests: types only.
+// The public types of arguments and results.
 //
-// Not here: how they are checked and made into messages (arguments).
+// Not here: validation and conversion to protobuf (arguments).
 
 /** A key or a value: text, which is stored as UTF-8, or bytes, which are copied. */
 export type Data = string | Uint8Array;
@@ -8,27 +8,27 @@ export type Data = string | Uint8Array;
 /** A key with its value. */
 export interface Entry {
     readonly key: Buffer;
-    /** Empty where only keys were asked for. */
+    /** Empty with `keysOnly`. */
     readonly value: Buffer;
-    /** The commit timestamp of the write that left it. */
+    /** The commit timestamp of the key's last write. */
     readonly version: bigint;
 }
 
-/** What a read promises. */
+/** The consistency level of a read. */
 export type Read =
     /** Sees every write that was acknowledged before it began. The default. */
     | { readonly mode: "linearizable" }
-    /** The same while clocks drift less than the documented bound; saves the round to a quorum. */
+    /** Linearizable as long as clock drift stays within the documented bound. Saves a quorum round trip. */
     | { readonly mode: "lease" }
-    /** The state of any replica, at most `maxMs` old; without it or with 0 however old. */
+    /** Reads any replica that is at most `maxMs` out of date. 0 or undefined allows any staleness. */
     | { readonly mode: "stale"; readonly maxMs?: number | undefined }
-    /** The state at a snapshot, or at any version that the keyspace keeps. */
+    /** Reads as of a snapshot, or as of any version within the keyspace's retention. */
     | { readonly mode: "snapshot"; readonly at: bigint };
 
 export interface CallOptions {
-    /** The time that the call gets, retries included, in place of the client's. */
+    /** The call's timeout, including retries. Overrides the client's. */
     readonly timeoutMs?: number | undefined;
-    /** Ends the waiting with an `AbortError`, whose outcome tells whether a write may be applied all the same. */
+    /** Aborts the call with an `AbortError`, whose outcome reports whether a write may still be applied. */
     readonly signal?: AbortSignal | undefined;
 }
 
@@ -36,17 +36,17 @@ export interface ReadOptions extends CallOptions {
     readonly read?: Read | undefined;
 }
 
-/** When a key ceases to exist by itself. With neither it never does, also if it had an end before. */
+/** Determines when a key expires. With neither field, the key never expires, even if it had a TTL before. */
 export interface Lifetime {
-    /** So long after the write. */
+    /** The key's TTL, counted from the write. */
     readonly ttlMs?: number | undefined;
-    /** Soon after this lease, or the one with this id, has ended. */
+    /** A lease, or its id, to attach the key to. The key is deleted soon after the lease ends. */
     readonly lease?: { readonly id: bigint } | bigint | undefined;
 }
 
 export interface PutOptions extends CallOptions, Lifetime {}
 
-/** The keys that begin with `prefix`, or those from `start` on and before `end`; all if nothing is said. */
+/** Selects the keys with `prefix`, or those in `[start, end)`. Defaults to all keys. */
 export interface Bounds {
     readonly prefix?: Data | undefined;
     readonly start?: Data | undefined;
@@ -54,14 +54,14 @@ export interface Bounds {
 }
 
 export interface ScanOptions extends Bounds, ReadOptions {
-    /** Most entries in all. */
+    /** The maximum total number of entries. */
     readonly limit?: number | undefined;
-    /** Most entries of one request: 1 to 10,000, by default 1,000. Each page gets the whole timeout. */
+    /** The maximum number of entries per request: 1 to 10,000, by default 1,000. The timeout applies per page. */
     readonly pageSize?: number | undefined;
     readonly keysOnly?: boolean | undefined;
 }
 
-/** What a key must be for a write to be applied. */
+/** A precondition of a write. */
 export type Condition =
     | { readonly key: Data; readonly value: Data }
     | { readonly key: Data; readonly version: bigint }
@@ -69,7 +69,7 @@ export type Condition =
 
 export type Operation = ({ readonly put: Data; readonly value: Data } & Lifetime) | { readonly delete: Data };
 
-/** If all conditions hold, all operations are applied at one moment; otherwise none is. */
+/** Operations that are applied atomically if all conditions hold, and otherwise not at all. */
 export interface Batch {
     readonly conditions?: readonly Condition[] | undefined;
     readonly operations: readonly Operation[];
@@ -77,16 +77,16 @@ export interface Batch {
 
 export interface Deleted {
     readonly version: bigint;
-    /** Whether there was such a key. */
+    /** Whether the key existed. */
     readonly deleted: boolean;
 }
 
-/** A refusal is an answer, not an error: `current` is the key as it is. */
+/** A failed condition is not an error: `applied` is false, and `current` is the key's current entry. */
 export type CompareAndSetResult =
     | { readonly applied: true; readonly version: bigint }
     | { readonly applied: false; readonly current: Entry | undefined };
 
-/** `failedCondition` is the index of the first that did not hold, and `current` its key as it is. */
+/** `failedCondition` is the index of the first failed condition, and `current` is the current entry of its key. */
 export type BatchResult =
     | { readonly applied: true; readonly version: bigint; readonly deleted: number }
     | { readonly applied: false; readonly failedCondition: number; readonly current: Entry | undefined };

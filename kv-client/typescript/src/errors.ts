@@ -1,19 +1,19 @@
-// What a caller sees of a failure.
+// The error classes that the client throws.
 //
 // Invariant: the outcome is NOT_APPLIED only if no attempt of the write can have been applied.
 //
 // Not here: why one attempt failed (failure).
 
-/** What became of a write that failed: it never will be applied, or it may be, now or later. Reads are `NOT_APPLIED`. */
+/** Whether a failed write may have been applied, or may still be (`UNKNOWN`). Always `NOT_APPLIED` for a read. */
 export type Outcome = "NOT_APPLIED" | "UNKNOWN";
 
-/** A field of a request that is at fault. */
+/** An invalid field of a request. */
 export interface Violation {
     readonly field: string;
     readonly description: string;
 }
 
-/** How far a request had come when it failed. */
+/** The outcome and attempt count of a failed request. */
 export interface Progress {
     readonly outcome: Outcome;
     readonly attempts: number;
@@ -21,29 +21,29 @@ export interface Progress {
 
 export const UNSENT: Progress = { outcome: "NOT_APPLIED", attempts: 0 };
 
-/** Every failure of this client. */
+/** The base class of all errors of this client. */
 export class KvError extends Error {
     override readonly name: string = "KvError";
-    /** What happened, such as `PERMISSION_DENIED`. Empty if the answer was not a node's, but that of something between. */
+    /** A stable error code, such as `PERMISSION_DENIED`. Empty if the error came from a proxy. */
     readonly reason: string;
     readonly outcome: Outcome;
-    /** How often the request was tried. */
+    /** The number of attempts made. */
     readonly attempts: number;
 
     constructor(reason: string, message: string, progress: Progress = UNSENT, options?: ErrorOptions) {
-        super(progress.outcome === "UNKNOWN" ? `${message} (the write may be applied all the same)` : message, options);
+        super(progress.outcome === "UNKNOWN" ? `${message} (the write may have been applied)` : message, options);
         this.reason = reason;
         this.outcome = progress.outcome;
         this.attempts = progress.attempts;
     }
 }
 
-/** A node answered with an error that sending again would not change. */
+/** A node returned an error that a retry would not fix. */
 export class ServiceError extends KvError {
     override readonly name: string = "ServiceError";
 }
 
-/** The request is at fault, as this client or a node has found. */
+/** The client or a node rejected the request as invalid. */
 export class InvalidRequestError extends KvError {
     override readonly name: string = "InvalidRequestError";
     readonly violations: readonly Violation[];
@@ -55,13 +55,13 @@ export class InvalidRequestError extends KvError {
     }
 }
 
-/** The time was up, or too short for another attempt. The message has the last word of each node that was asked. */
+/** The deadline passed, or left too little time for another attempt. The message has each node's last error. */
 export class DeadlineError extends KvError {
     override readonly name: string = "DeadlineError";
 
     constructor(timeoutMs: number, why: string, progress: Progress) {
         const attempts = progress.attempts === 1 ? "1 attempt" : `${progress.attempts} attempts`;
-        super("DEADLINE_EXCEEDED", `no success within ${Math.round(timeoutMs)} ms, in ${attempts}: ${why}`, progress);
+        super("DEADLINE_EXCEEDED", `timed out after ${Math.round(timeoutMs)} ms, in ${attempts}: ${why}`, progress);
     }
 }
 
@@ -83,7 +83,7 @@ export class ClosedError extends KvError {
     }
 }
 
-/** The call's signal was aborted. It has the name and code of Node's own, and the signal's reason as its `cause`. */
+/** The call's signal was aborted. Has the name and code of Node's AbortError, and the signal's reason as `cause`. */
 export class AbortError extends KvError {
     override readonly name: string = "AbortError";
     readonly code: string = "ABORT_ERR";

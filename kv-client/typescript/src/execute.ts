@@ -1,11 +1,10 @@
-// One request, from its first attempt to its result: find the shard, choose a node, send, and do what retry decides.
+// Executes one request with retries: finds the shard, chooses a node, sends, and applies the retry policy.
 //
-// Invariants:
-// - all attempts of a write carry the same client and sequence, which is freed however the request ends;
-// - the request ends by its deadline, by its signal, or when the client is closed;
-// - the outcome told is UNKNOWN once that of any attempt was.
+// Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a
+// request ends by its deadline; if the outcome of any attempt is unknown, so is the request's. A request also ends when
+// its signal aborts or the client closes, and always releases its sequence.
 //
-// Not here: what to do about a failed attempt (retry), which keys go together (requests).
+// Not here: the retry policy (retry), grouping keys by shard (requests).
 
 import { type Choice, choose, type Kind } from "./choice.js";
 import type { Link } from "./connection/link.js";
@@ -234,7 +233,7 @@ class Course implements Progress {
                 return undefined;
             }
             if (other !== route) {
-                throw new ServiceError("CROSS_SHARD", `the keys lie in shards ${route.shard} and ${other.shard}`, this);
+                throw new ServiceError("CROSS_SHARD", `the keys span shards ${route.shard} and ${other.shard}`, this);
             }
         }
         return route;

@@ -1,8 +1,8 @@
-// Why one attempt failed: what a node told, read from its form on the wire, or why it told nothing.
+// The failure of one attempt: a decoded error from a node, or a transport failure.
 //
-// These are returned, not thrown: most are followed by another attempt, and none needs a stack.
+// Failures are returned, not thrown, because most are retried and none needs a stack trace.
 //
-// Not here: what to do about one (retry), what the caller sees in the end (errors).
+// Not here: the retry policy (retry), the errors that callers see (errors).
 
 import {
     InvalidRequestError,
@@ -126,7 +126,7 @@ export class Silence extends Failure {
 export const NOT_TRUSTED = "the node is not trusted";
 
 export function unreachable(address: string, why: string): Silence {
-    const what = why.includes(NOT_TRUSTED) ? "no secure connection to" : "nothing answers at";
+    const what = why.includes(NOT_TRUSTED) ? "no secure connection to" : "cannot connect to";
     return new Silence("unreachable", `${what} ${address}: ${why}`);
 }
 
@@ -135,7 +135,7 @@ export function lost(address: string, why: string, isSent: boolean): Silence {
 }
 
 export function timedOut(address: string, isSent: boolean): Silence {
-    return new Silence("timed_out", `${address} did not answer in time`, isSent);
+    return new Silence("timed_out", `${address} did not respond in time`, isSent);
 }
 
 export const CLOSED: Silence = new Silence("closed", "the client is closed");

@@ -1,7 +1,7 @@
-// The fields of each object that callers give. Any other is refused: JavaScript has no compiler to notice a misspelled
-// one, and without it a write would lose its condition or its expiry.
+// The allowed fields of each options object. Unknown fields are rejected, because in JavaScript a misspelled field
+// would silently drop a write's condition or expiry.
 //
-// Not here: what their values may be (arguments).
+// Not here: validating the values (arguments).
 
 const CALL = ["timeoutMs", "signal"] as const;
 const LIFETIME = ["ttlMs", "lease"] as const;

@@ -1,4 +1,4 @@
-// All that users of the package see.
+// The package's public API.
 
 /// <reference types="node" preserve="true" />
 

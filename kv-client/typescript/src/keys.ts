@@ -1,6 +1,7 @@
-// From a user's key to the encoded key that shards are cut by, and ranges of keys.
+// Converts user keys to encoded keys, by which data is partitioned into shards. Also implements key ranges.
 //
-// An encoded key is the keyspace's id (4 bytes), in a hash keyspace the slot (2 bytes), and the user's key.
+// An encoded key is the keyspace id (4 bytes, big endian), then in a hash keyspace the Redis Cluster hash slot (2
+// bytes), then the user key.
 
 /** Bytes as text with one character for each, so that `<` and `Map` take them as they are. */
 export type Binary = string;

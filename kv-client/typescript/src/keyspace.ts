@@ -1,6 +1,6 @@
-// All that can be asked of a keyspace. Each method checks its arguments and hands them to its request.
+// The public operations on a keyspace. Each method validates its arguments and delegates to a request module.
 //
-// Invariant: a method that gives a promise never throws, but rejects.
+// Invariant: a method that returns a promise rejects instead of throwing.
 
 import {
     checkList,
@@ -42,17 +42,17 @@ import { batch, compareAndSet, expire, put, remove, takeSnapshot } from "./reque
 import type { Scope } from "./scope.js";
 
 export interface SnapshotOptions extends CallOptions {
-    /** How long it can be read: a minute unless set, an hour at most. */
+    /** How long the snapshot stays readable. The default is one minute and the maximum is one hour. */
     readonly keepMs?: number | undefined;
 }
 
-/** A keyspace as it was at one moment, in all of its shards: give it to any read as its option `read`. */
+/** A consistent snapshot of all shards of a keyspace. Pass it as the `read` option of any read. */
 export interface Snapshot {
     readonly mode: "snapshot";
     readonly at: bigint;
 }
 
-/** A named set of keys. Every write is applied once, however often it has to be sent. */
+/** A named set of keys. A write is never applied twice, however often it is retried. */
 export class Keyspace {
     readonly name: string;
     readonly #scope: Scope;
@@ -69,20 +69,23 @@ export class Keyspace {
         return found && toEntry(found);
     }
 
-    /** Reads keys of any shards, in the order asked. Different shards are read at different moments, unless at a snapshot. */
+    /** Reads keys from any shards, in request order. Read at a snapshot for a consistent view across shards. */
     async getMany(keys: readonly Data[], options?: ReadOptions): Promise<(Entry | undefined)[]> {
         const asked = checkList("keys", keys).map((key, index) => toKey(key, `keys[${index}]`));
         const { found } = await getMany(this.#scope, asked, this.#reading(options));
         return asked.map((key) => found.get(toBinary(key))).map((entry) => entry && toEntry(entry));
     }
 
-    /** Reads a range: in a range keyspace by key, in a hash keyspace by slot, and in order among keys of one hash tag. */
+    /**
+     * Scans a range. A range keyspace returns keys in order. A hash keyspace orders them by slot, and by key within a
+     * slot.
+     */
     scan(options: ScanOptions = {}): Scan {
         checkOptions(options, FIELDS.scan);
         return new Scan(this.#scope, options);
     }
 
-    /** Writes a key, and gives its new version. */
+    /** Writes a key and returns its new version. */
     async put(key: Data, value: Data, options?: PutOptions): Promise<bigint> {
         checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
@@ -95,7 +98,7 @@ export class Keyspace {
         return await remove(this.#scope, toKey(key), this.#scope.deadline(options));
     }
 
-    /** Writes the key of the condition if that holds; a value of null deletes it. */
+    /** Writes the condition's key if the condition holds. A null value deletes the key. */
     async compareAndSet(condition: Condition, value: Data | null, options?: PutOptions): Promise<CompareAndSetResult> {
         checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
@@ -107,7 +110,7 @@ export class Keyspace {
         );
     }
 
-    /** Applies all operations at one moment if all conditions hold. Keys may lie in any shards; within one it costs least. */
+    /** Applies all operations atomically if all conditions hold. Keys may span shards, but one shard is cheapest. */
     async batch(writes: Batch, options?: CallOptions): Promise<BatchResult> {
         checkOptions(options, FIELDS.call);
         const { conditions = [], operations } = checkObject("batch", writes, FIELDS.batch);
@@ -122,20 +125,20 @@ export class Keyspace {
         return await batch(this.#scope, checked, this.#scope.deadline(options));
     }
 
-    /** Has a key cease to exist after this time, or never if it is `Infinity`. Tells whether there is such a key. */
+    /** Sets a key's TTL, or removes it with `Infinity`. Returns whether the key exists. */
     async expire(key: Data, ttlMs: number, options?: CallOptions): Promise<boolean> {
         checkOptions(options, FIELDS.call);
         const expiry = ttlMs === Number.POSITIVE_INFINITY ? undefined : toExpiry({ ttlMs: checkMs("ttlMs", ttlMs) });
         return await expire(this.#scope, toKey(key), expiry, this.#scope.deadline(options));
     }
 
-    /** For how many milliseconds a key still exists: `Infinity` if no time ends it, undefined if there is no such key. */
+    /** Returns a key's remaining TTL in milliseconds, `Infinity` if it has none, or undefined for a missing key. */
     async timeToLive(key: Data, options?: ReadOptions): Promise<number | undefined> {
         const found = await get(this.#scope, toKey(key), this.#reading(options));
         return found && Number(found.ttlMs ?? Number.POSITIVE_INFINITY);
     }
 
-    /** Takes a snapshot. Writes wait for it for about two commits. */
+    /** Takes a snapshot, which blocks writes for about the duration of two commits. */
     async snapshot(options?: SnapshotOptions): Promise<Snapshot> {
         checkOptions(options, FIELDS.snapshot);
         const keepMs = checkMs("keepMs", options?.keepMs ?? 60_000, 1, SNAPSHOT_MS_MAX);
@@ -143,33 +146,32 @@ export class Keyspace {
     }
 
     /**
-     * Runs a function whose reads and writes take effect together, and gives what it returns. It runs again if others have
-     * changed what it read, so it should only read, write and compute. If it throws, nothing is written. The timeout is
-     * for all runs together.
+     * Runs a function as a serializable transaction and returns its result. The function is retried on a conflict, so
+     * it should have no side effects. The timeout covers all retries. If the function throws, nothing is written.
      */
     async transaction<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<T> {
         return (await this.transactionWithVersion(work, options)).result;
     }
 
-    /** The same, and tells the version of what was written. */
+    /** Like `transaction`, but also returns the version of the written keys. */
     async transactionWithVersion<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<Committed<T>> {
         checkOptions(options, FIELDS.call);
         return await transact(this.#scope, work, this.#scope.deadline(options));
     }
 
-    /** Starts a watch. Once it is there, whatever is written will be told. */
+    /** Starts a watch, which delivers every change made after the promise resolves. */
     async watch(options: WatchOptions = {}): Promise<Watch> {
         checkOptions(options, FIELDS.watch);
         return await Watch.start(this.#scope, options);
     }
 
-    /** Begins a lease that ends once the cluster has not heard of this process for `ttlMs`, a second at least. */
+    /** Grants a lease that expires if it is not renewed within `ttlMs`, which is at least one second. */
     async lease(ttlMs: number, options: LeaseOptions = {}): Promise<Lease> {
         checkOptions(options, FIELDS.lease);
         return await Lease.grant(this.#scope, ttlMs, options);
     }
 
-    /** Waits for a lock for as long as it takes. */
+    /** Acquires a lock, waiting indefinitely. */
     async lock(name: string, options: LockOptions = {}): Promise<Lock> {
         checkOptions(options, FIELDS.lock);
         const lock = await new Queue(this.#scope, name, options).acquire(options, Number.POSITIVE_INFINITY);
@@ -177,13 +179,13 @@ export class Keyspace {
         return lock as Lock;
     }
 
-    /** Takes a lock if it is free, or becomes so within `waitMs`; otherwise undefined. */
+    /** Acquires a lock, or returns undefined if it is not granted within `waitMs`. */
     async tryLock(name: string, options: TryLockOptions = {}): Promise<Lock | undefined> {
         checkOptions(options, FIELDS.tryLock);
         return await new Queue(this.#scope, name, options).acquire(options, checkMs("waitMs", options.waitMs ?? 0, 0));
     }
 
-    /** Who holds a lock and who waits for it, the first first. */
+    /** Returns the holders and waiters of a lock in queue order. */
     async claims(name: string, options: CallOptions = {}): Promise<Claim[]> {
         checkOptions(options, FIELDS.call);
         return await new Queue(this.#scope, name, options).claims();

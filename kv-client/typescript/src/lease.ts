@@ -1,6 +1,6 @@
-// Leases: keys that live as long as whoever wrote them. A lease is a key that its owner renews, and other keys name it.
+// Leases, which tie the lifetime of keys to a process. A lease is a key that its owner renews and other keys refer to.
 //
-// Not here: renewing it (renewal).
+// Not here: the renewal loop (renewal).
 
 import { randomBytes } from "node:crypto";
 import { checkOptions, putting, toCondition, toValue } from "./arguments.js";
@@ -12,15 +12,18 @@ import { batch } from "./requests/write.js";
 import type { Scope } from "./scope.js";
 
 export interface LeaseOptions extends CallOptions {
-    /** Whose it is, for people who look. */
+    /** A human-readable label for the holder. */
     readonly owner?: string | undefined;
 }
 
-/** Renews itself until it is revoked or lost, or the client is closed. */
+/** A lease, which is renewed until it is revoked or lost, or the client is closed. */
 export class Lease implements AsyncDisposable {
-    /** By which keys and other processes name it. */
+    /** The lease id, with which other processes can attach keys. */
     readonly id: bigint;
-    /** A condition that holds only while the lease lives: by the cluster's time, whatever this process thinks. */
+    /**
+     * A condition that holds only while the lease is alive. The cluster evaluates it, so it is safe even if this
+     * process was paused.
+     */
     readonly guard: Condition;
     readonly #scope: Scope;
     readonly #renewal: Renewal;
@@ -44,29 +47,32 @@ export class Lease implements AsyncDisposable {
         };
         const sentAt = performance.now();
         if (!(await batch(scope, writes, scope.deadline(options))).applied) {
-            throw new ServiceError("ALREADY_EXISTS", `the id that was drawn, of ${key}, is another lease's: try again`);
+            throw new ServiceError(
+                "ALREADY_EXISTS",
+                `the random id of ${key} collides with an existing lease: try again`,
+            );
         }
         return new Lease(scope, id, new Renewal(scope, key, ttlMs, sentAt));
     }
 
-    /** Whether it lives as far as this process knows: a moment later it may not. */
+    /** Whether the lease is alive as far as this process knows. The result may be outdated immediately. */
     get isAlive(): boolean {
         return this.#renewal.lasts;
     }
 
-    /** Resolves once it has ended in whatever way, or nobody can tell any more that it has not. */
+    /** Resolves when the lease has ended or may have expired. */
     async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
         checkOptions(options, FIELDS.lost);
         return await this.#renewal.lost(options?.signal);
     }
 
-    /** Ends it; its keys are deleted within about a second. If the cluster cannot be told, it ends by itself. */
+    /** Revokes the lease, and its keys are deleted within about a second. On failure, the lease is left to expire. */
     async revoke(options?: CallOptions): Promise<void> {
         checkOptions(options, FIELDS.call);
         await this.#renewal.end(this.#scope.deadline(options));
     }
 
-    /** Revokes it, and never fails. */
+    /** Revokes the lease and ignores errors. */
     [Symbol.asyncDispose](): Promise<void> {
         return this.#renewal.dispose();
     }

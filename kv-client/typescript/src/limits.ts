@@ -1,4 +1,4 @@
-// What a request may hold. The nodes have the same limits: kv-proto/src/limits.rs gives the reason for each.
+// Request size limits. Nodes enforce the same limits, and kv-proto/src/limits.rs explains each.
 
 export const KEY_BYTES_MAX = 4 << 10;
 export const VALUE_BYTES_MAX = 1 << 20;

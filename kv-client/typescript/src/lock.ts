@@ -1,11 +1,11 @@
-// Locks: a queue of claims, each a key that its owner renews, which clients of all languages share.
+// Distributed locks, shared by the clients of all languages. A lock is a queue of claims, each a key that its owner
+// renews.
 //
-// A holder that was only paused does not know yet that its claim has ended. So whatever the lock protects is written on
-// its guard, which fails for such a holder.
+// A paused holder may not know that its claim has expired, so protected writes must be conditional on the lock's guard.
 //
-// Invariant: a call that gives no lock leaves no claim that is renewed.
+// Invariant: a call that fails to acquire the lock stops renewing its claim.
 //
-// Not here: who holds a lock (claims).
+// Not here: determining the holders (claims).
 
 import { randomBytes } from "node:crypto";
 import { checkOptions, checkText, NO_BYTES, putting, toExpiry, toKey, toValue } from "./arguments.js";
@@ -28,26 +28,32 @@ const PAUSE_MS = 100;
 /** A call that fails waits so long for its claim to be taken back. */
 const WITHDRAW_MS = 1000;
 
-/** `timeoutMs` is for each request, not for the wait; `signal` ends the wait. */
+/** `timeoutMs` applies to each request, not to the wait for the lock. `signal` aborts the wait. */
 export interface LockOptions extends CallOptions {
-    /** Exclusive unless set. */
+    /** Defaults to exclusive. */
     readonly mode?: LockMode | undefined;
-    /** Who claims it, for people who look. */
+    /** A human-readable label for the holder. */
     readonly owner?: string | undefined;
-    /** For how long the lock stays with a holder of which nothing is heard: 10 s unless set, a second at least. */
+    /** How long a holder keeps the lock after its last renewal. The default is 10 s and the minimum is 1 s. */
     readonly ttlMs?: number | undefined;
 }
 
 export interface TryLockOptions extends LockOptions {
-    /** How long to wait for others; not at all unless set. */
+    /** How long to wait for the lock. By default, the call does not wait. */
     readonly waitMs?: number | undefined;
 }
 
-/** Held until it is released or lost, or the client is closed. */
+/** A distributed lock, held until it is released or lost, or the client is closed. */
 export class Lock implements AsyncDisposable {
-    /** Later holders have higher ones. Systems outside of the cluster keep the highest they saw, and refuse lower ones. */
+    /**
+     * The fencing token, which is higher for each later holder. External systems should remember the highest token they
+     * have seen and reject lower ones.
+     */
     readonly token: bigint;
-    /** A condition that holds only while the lock is held: by the cluster's time, whatever this process thinks. */
+    /**
+     * A condition that holds only while the lock is held. The cluster evaluates it, so it is safe even if this process
+     * was paused.
+     */
     readonly guard: Condition;
     readonly #scope: Scope;
     readonly #renewal: Renewal;
@@ -60,24 +66,24 @@ export class Lock implements AsyncDisposable {
         this.#renewal = renewal;
     }
 
-    /** Whether it is held as far as this process knows: a moment later it may not be. */
+    /** Whether the lock is held as far as this process knows. The result may be outdated immediately. */
     get isHeld(): boolean {
         return this.#renewal.lasts;
     }
 
-    /** Resolves once it is not held any more for whatever reason, or nobody can tell any more that it is. */
+    /** Resolves when the lock is released, is lost or may have expired. */
     async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
         checkOptions(options, FIELDS.lost);
         return await this.#renewal.lost(options?.signal);
     }
 
-    /** Gives it to the next. If the cluster cannot be told, it goes there once it has expired. */
+    /** Releases the lock. On failure, the lock is freed when its claim expires. */
     async release(options?: CallOptions): Promise<void> {
         checkOptions(options, FIELDS.call);
         await this.#renewal.end(this.#scope.deadline(options));
     }
 
-    /** Releases it, and never fails. */
+    /** Releases the lock and ignores errors. */
     [Symbol.asyncDispose](): Promise<void> {
         return this.#renewal.dispose();
     }

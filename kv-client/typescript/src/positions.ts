@@ -1,6 +1,7 @@
-// How far a watch has come with each part of its keys, and the bytes in which every client stores that.
+// The resume position of a watch: one timestamp for each part of its key range. The clients of all languages share its
+// serialized form.
 //
-// Invariant: parts do not overlap, and stand in the order of their keys.
+// Invariant: the parts are disjoint and sorted by key.
 
 import * as pb from "./generated/kv/v1/kv.js";
 import { byStart, fromBinary, isBefore, isEmpty, type KeyRange, overlap, rangeOf } from "./keys.js";

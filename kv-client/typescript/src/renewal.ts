@@ -1,6 +1,6 @@
-// A key that is renewed until it is given up, or the cluster says that it is gone: a lease, or a claim of a lock.
+// Renews a lease or lock claim until it is released or the cluster reports it gone.
 //
-// Invariant: it counts as over here once it may be over for the cluster.
+// Invariant: the client considers it lost as soon as it may have expired in the cluster.
 
 import { checkMs, checkSignal } from "./arguments.js";
 import { AbortError } from "./errors.js";

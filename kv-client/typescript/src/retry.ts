@@ -1,7 +1,9 @@
-// What to do about a failed attempt: a pure function. Every request of this client can be repeated, since it is a read,
-// or a write under a session.
+// The retry policy: decides whether, where and when to retry a failed attempt. Does no I/O.
 //
-// Not here: carrying the decision out (execute).
+// Every request is safe to retry, because sessions deduplicate writes. Backoff has random jitter, so that clients that
+// failed together do not retry together.
+//
+// Not here: carrying out the decision (execute).
 
 import { type Failure, Silence, Told } from "./failure.js";
 

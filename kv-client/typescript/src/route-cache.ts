@@ -1,8 +1,8 @@
-// The routes of one keyspace, fetched when they are needed. The first answer also tells which cluster the client is of.
+// Caches the routing table of one keyspace, which is fetched on demand. The first response also sets the cluster id.
 //
-// Invariant: at most one fetch at a time; everyone who needs routes meanwhile waits for that one.
+// Invariant: concurrent callers share one fetch.
 //
-// Not here: what routes are (routes), when they are fetched anew (retry, execute).
+// Not here: the table itself (routes), when to refresh it (retry, execute).
 
 import { LIST_ROUTES } from "./connection/channel.js";
 import type { Core } from "./core.js";
@@ -111,11 +111,10 @@ export class RouteCache {
         }
         const other = found.find(({ listed }) => listed.clusterId !== first.listed.clusterId);
         if (other) {
-            const both = [first, other].map(({ address, listed }) => `${address} is of cluster ${listed.clusterId}`);
-            const told = new Told(
-                "INVALID_REQUEST",
-                `${both.join(" and ")}: leave one out, or set the option clusterId`,
+            const both = [first, other].map(
+                ({ address, listed }) => `${address} belongs to cluster ${listed.clusterId}`,
             );
+            const told = new Told("INVALID_REQUEST", `${both.join(" and ")}: remove one, or set the option clusterId`);
             told.violations = [{ field: "endpoints", description: told.message }];
             return told;
         }
@@ -137,7 +136,10 @@ export class RouteCache {
         if (listed instanceof Failure || [listed.clusterId, ""].includes(core.clusterId)) {
             return listed;
         }
-        return new Told("CLUSTER_MISMATCH", `this is cluster ${listed.clusterId}, the client is of ${core.clusterId}`);
+        return new Told(
+            "CLUSTER_MISMATCH",
+            `this is cluster ${listed.clusterId}, the client expects ${core.clusterId}`,
+        );
     }
 
     /** No endpoint said anything before the time was up. */

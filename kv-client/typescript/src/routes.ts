@@ -1,8 +1,8 @@
-// What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses.
+// The routing table of a keyspace: each shard's range, epoch, leader and addresses.
 //
-// Invariants: routes are in range order and do not overlap; none is replaced by one of a lower epoch.
+// Invariants: routes are sorted and disjoint; a route is never replaced by one with a lower epoch.
 //
-// Not here: how routes are fetched (route-cache), which node of a route is asked (choice).
+// Not here: fetching routes (route-cache), choosing a node (choice).
 
 import type * as pb from "./generated/kv/v1/kv.js";
 import {

@@ -1,4 +1,4 @@
-// What all requests on one keyspace share: the client's core, the keyspace's name and its routes.
+// The context of all requests on one keyspace: the client's shared state, and the keyspace's name and routes.
 
 import { checkSignal, checkTimeout } from "./arguments.js";
 import type { Core } from "./core.js";

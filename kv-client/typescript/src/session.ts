@@ -1,11 +1,12 @@
-// Numbers for writes, so that one that is sent again is applied once.
+// Assigns sequence numbers to writes, so that a retried write is applied exactly once.
 //
-// Each route has a lane of its own: a write that waits long for one shard does not make the others remember replies. A
-// shard remembers only so many for one client id, so a lane whose window is full goes on under a new id.
+// Each shard has its own sequence (a lane), so that a write that is stuck on one shard does not force other shards to
+// retain replies. A shard stores a limited number of replies per client id, so a lane switches to a new id when its
+// window is full.
 //
-// Invariants: a sequence is given once; the lowest unfinished sequence never passes a write that is still awaited.
+// Invariants: a sequence number is never reused; the lowest unfinished sequence never passes a pending write.
 //
-// Not here: when a write is sent again (retry).
+// Not here: when to retry a write (retry).
 
 import { randomBytes } from "node:crypto";
 import type * as pb from "./generated/kv/v1/kv.js";

@@ -1,6 +1,5 @@
-// What keeps a request from succeeding, told from the last word of each node that it was sent to.
-//
-// The last attempt alone says little: a node that was just given up, or a replica that waits for a leader as well.
+// Collects each node's last error, to explain why a request failed. The final attempt alone can mislead: it may have
+// reached a replica that is itself waiting for a leader.
 
 import { type Failure, Silence, Told } from "./failure.js";
 
@@ -28,7 +27,7 @@ export class Troubles {
         const words = [...askedBy].map(([text, asked]) =>
             asked.length > 0 ? `${text} (at ${asked.join(", ")})` : text,
         );
-        return words.join("; ") || "no node was asked";
+        return words.join("; ") || "no node was contacted";
     }
 
     /** As one failure: the answer that says most, or else that all are silent. */

@@ -1,6 +1,7 @@
-// Deadlines, and waits that end at a moment or by a signal. Moments are those of performance.now().
+// Deadlines, and waits that end on a timeout or an abort signal. Times use performance.now().
 //
-// Invariants: a wait that has ended leaves no timer and no listener; a promise that lost a race is still handled.
+// Invariants: a finished wait leaves no timer or listener; the rejection of a promise that lost a race is still
+// handled.
 
 /** Node fires a timer of more than this at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;

@@ -106,7 +106,10 @@ test("the only node gets more time for its routes than one of several", async (t
 
 test("a port that speaks another protocol is suspected of that", async (t) => {
     const { address } = await mute(t, (socket) => socket.end("-ERR Protocol error: expected '*'\r\n"));
-    await assert.rejects(connect(address, PATIENT), { reason: "UNREACHABLE", message: /TLS.*no gRPC port/ });
+    await assert.rejects(connect(address, PATIENT), {
+        reason: "UNREACHABLE",
+        message: /TLS.*gRPC port, not its Redis port/,
+    });
 });
 
 test("a certificate of another authority is told as a node that is not trusted", async (t) => {
@@ -117,6 +120,6 @@ test("a certificate of another authority is told as a node that is not trusted",
         const advice = channel.advice({ code: status.UNAVAILABLE, details, metadata: new Metadata() });
         const { message } = unreachable(address, details + advice);
         assert.match(message, /not trusted: give the cluster's CA/);
-        assert.doesNotMatch(message, /nothing answers/);
+        assert.doesNotMatch(message, /cannot connect/);
     }
 });

@@ -19,7 +19,7 @@ const TSC = fileURLToPath(new URL("../../node_modules/.bin/tsc", import.meta.url
 
 /** What blocks print, by their headings. */
 const PRINTED: Record<string, RegExp> = {
-    Data: /^booked\n.*seat:7 was of user:1\n$/s,
+    Data: /^booked\n.*seat:7 belonged to user:1\n$/s,
     Transactions: /^welcome\n$/,
     Watches: /^color:sky is blue\n$/,
     Leases: /^not registered any more\n$/,
@@ -85,7 +85,7 @@ test("every block has the right types, and all but that of TLS run", async () =>
 
     assert.equal((await run(packed, "node", "out/required.cjs")).stdout, "function\n");
     const runs = later.map(async ({ heading }, index) => {
-        if (heading !== "TLS and login") {
+        if (heading !== "TLS and authentication") {
             const { stdout, stderr } = await run(packed, "node", `out/block${index}.mjs`);
             assert.match(stdout + stderr, PRINTED[heading] ?? assert.fail(`what does "${heading}" print?`));
         }

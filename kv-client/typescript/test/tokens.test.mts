@@ -121,7 +121,7 @@ test("connect names a provider that fails or hangs, and options that cannot work
         [{ tokenProvider: () => undefined as never }, "UNAUTHENTICATED", /must be a string, is of type undefined/],
         [{ tokenProvider: "t1" as never }, "INVALID_REQUEST", /tokenProvider: must be a function/],
         [{ tokenFile: "" }, "INVALID_REQUEST", /tokenFile: must be a path/],
-        [{ bearer: "t1", tokenFile: "token" }, "INVALID_REQUEST", /tokenFile: not together with bearer/],
+        [{ bearer: "t1", tokenFile: "token" }, "INVALID_REQUEST", /tokenFile: cannot be combined with bearer/],
     ];
     for (const [options, reason, message] of cases) {
         await assert.rejects(open(options), { reason, message });

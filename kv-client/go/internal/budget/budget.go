@@ -1,7 +1,7 @@
-// Package budget counts how many retries the whole client may spend: a bucket that successes fill.
+// Package budget implements the client-wide retry budget: a token bucket that successful requests refill.
 //
-// It covers an election. When most requests fail for long it runs dry and retries slow down, so that clients never
-// multiply an overload.
+// The budget covers the retries of a leader election. Under sustained failures it runs out and retries slow down, so
+// that clients do not amplify an overload.
 package budget
 
 import "sync/atomic"

@@ -1,7 +1,7 @@
-// Package circuit says whether a node may be asked now.
+// Package circuit implements a circuit breaker for one node.
 //
-// After a failure the circuit is open, and nobody waits for the node. Once the wait is over one probe goes out: its
-// success closes the circuit, its failure doubles the wait.
+// A failure opens the circuit, and requests to the node then fail fast. After a backoff, one probe is allowed: its
+// success closes the circuit, and its failure doubles the backoff.
 package circuit
 
 import "time"

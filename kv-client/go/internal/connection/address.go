@@ -1,4 +1,4 @@
-// Addresses of nodes as people write them, and what is wrong with those that are none.
+// Parses and validates host:port endpoints.
 
 package connection
 
@@ -23,7 +23,7 @@ func Endpoints(items []string) ([]string, *fault.Fault) {
 		}
 		if strings.Contains(address, "@") {
 			// It is not repeated, since it may hold a password.
-			return nil, fault.Invalid("endpoints", "one has an @: write host:port, and give credentials as an option")
+			return nil, fault.Invalid("endpoints", "an endpoint contains @: write host:port, and pass credentials as an option")
 		}
 		if err := check(address); err != nil {
 			return nil, fault.Invalid("endpoints", "%q %v", address, err)
@@ -43,18 +43,18 @@ func check(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	switch {
 	case err != nil && strings.Count(address, ":") > 1:
-		return errors.New("is not host:port: put commas between addresses, and brackets around one of IPv6")
+		return errors.New("is not host:port: put commas between addresses, and brackets around an IPv6 address")
 	case err != nil:
 		return errors.New("has no port: write host:port, as in 10.0.0.1:7001")
 	case host == "":
 		return errors.New("has no host: write host:port, as in 10.0.0.1:7001")
 	}
 	if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 {
-		return errors.New("has no port from 1 to 65535 after its host")
+		return errors.New("has no port in the range 1 to 65535")
 	}
 	const ofNames = "abcdefghijklmnopqrstuvwxyz0123456789.-_"
 	if _, err := netip.ParseAddr(host); err != nil && strings.Trim(strings.ToLower(host), ofNames) != "" {
-		return errors.New("has neither a name nor an IP address before its port")
+		return errors.New("has an invalid host name or IP address")
 	}
 	return nil
 }

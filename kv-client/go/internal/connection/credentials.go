@@ -1,4 +1,5 @@
-// How a client says who it is: by a key, a token, or a password for which it gets tokens. No message shows any of them.
+// Client authentication with an API key, a token, or a password that is exchanged for tokens. Credentials never appear
+// in error messages.
 
 package connection
 

@@ -1,5 +1,5 @@
-// Noticing a node that has fallen silent. gRPC for Go pings every ten seconds at most, which outlasts a request, so the
-// link asks for the node's health instead. Any byte counts as an answer, also that of a refusal.
+// Detects unresponsive nodes. grpc-go pings at most every ten seconds, which exceeds a request's timeout, so the
+// connection sends health checks instead. Any received byte, even of an error, shows that the node is alive.
 
 package connection
 
@@ -52,7 +52,7 @@ func (l *Link) keepAlive() {
 		late := ctx.Err() != nil
 		cancel()
 		if late && l.socket.reads.Load() == reads {
-			l.end(true, fmt.Sprintf("no sign of life within %v", l.options.PingTimeout))
+			l.end(true, fmt.Sprintf("no response to a keepalive ping within %v", l.options.PingTimeout))
 		}
 	}
 }

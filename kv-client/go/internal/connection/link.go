@@ -1,7 +1,7 @@
-// One connection to one node, from its opening to its end, and the calls on it that are not pipelined.
+// The lifecycle of one gRPC connection to a node, and its non-pipelined calls.
 //
-// gRPC is not left to connect again by itself: when to do so is the circuit's to say, and a link that was found to lead
-// into the right cluster must go on leading there.
+// gRPC's automatic reconnection is disabled: the circuit breaker decides when to reconnect, and a connection whose
+// cluster id was verified must not silently switch to another cluster.
 
 package connection
 
@@ -70,7 +70,7 @@ type ending struct {
 // open connects; the node has answered once it returns.
 func open(ctx context.Context, address string, options *Options) (*Link, error) {
 	if options.Exposes(address) {
-		return nil, errors.New("whoever is between could read the password or key: connect over TLS")
+		return nil, errors.New("credentials cannot be sent in plaintext: connect over TLS")
 	}
 	l := &Link{address: address, options: options}
 	if source := l.tokenSource(); source != nil {
@@ -84,7 +84,7 @@ func open(ctx context.Context, address string, options *Options) (*Link, error) 
 		err = l.begin()
 	}
 	if !late.Stop() {
-		err = fmt.Errorf("no answer within %v", options.ConnectTimeout)
+		err = fmt.Errorf("no response within %v", options.ConnectTimeout)
 	}
 	if err != nil {
 		l.release()
@@ -157,9 +157,9 @@ func (l *Link) explain(err error) error {
 	why := status.Convert(err).Message()
 	switch {
 	case strings.Contains(why, "HTTP/1.1"), strings.Contains(why, "HTTP status code"):
-		why += " (a node's HTTP port is not the one for clients)"
+		why += " (use the node's gRPC port, not its HTTP port)"
 	case strings.Contains(why, "server preface") && l.options.TLS == nil:
-		why += " (is it a node's port for clients, and does it want TLS?)"
+		why += " (is this the node's gRPC port, and does it require TLS?)"
 	}
 	return errors.New(why)
 }
@@ -222,7 +222,7 @@ func (l *Link) refusal(ctx context.Context, deadline time.Time, f *fault.Fault) 
 	if !l.options.Credentials.renew(l.opened) {
 		return f
 	}
-	const why = "the client logs in again"
+	const why = "the client is logging in again"
 	l.end(false, why)
 	return fault.Broken(l.address, why, false)
 }
@@ -281,7 +281,7 @@ func (l *Link) Watch(ctx context.Context, start *pb.StartWatch, told chan<- *pb.
 		select {
 		case told <- response:
 		case <-ctx.Done():
-			return fault.Broken(l.address, "the watch was given up", false)
+			return fault.Broken(l.address, "the watch was cancelled", false)
 		}
 	}
 }

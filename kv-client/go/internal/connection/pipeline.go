@@ -1,7 +1,7 @@
-// The Pipeline stream of a link: many callers, and one message for all that wait at the same moment.
+// Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message.
 //
-// A call is in waiting from before it is queued until it is answered, failed or given up. One that is given up while it
-// is queued is never sent. Once the link has ended, every call has been failed and no other enters.
+// Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
+// never sent; when the stream ends, all its calls fail and it accepts no more.
 
 package connection
 
@@ -78,7 +78,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	}
 	if len(encoded) > messageBytesMax {
 		// The transport would end the stream, and with it everyone's calls.
-		return nil, fault.Invalid("request", "has %d bytes, and may have %d at most; a value may have 1 MiB", len(encoded), messageBytesMax)
+		return nil, fault.Invalid("request", "has %d bytes, but the limit is %d; a value is limited to 1 MiB", len(encoded), messageBytesMax)
 	}
 	reply, f := l.await(ctx, request.GetId(), encoded, deadline)
 	switch {

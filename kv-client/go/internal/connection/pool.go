@@ -212,7 +212,7 @@ func (n *Node) WithoutStrangers(f *fault.Fault) *fault.Fault {
 	if f.Reason != fault.ClusterMismatch {
 		return f
 	}
-	why := "a node of another cluster is there: " + f.Message
+	why := "the node belongs to another cluster: " + f.Message
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.refuses = true

@@ -195,7 +195,7 @@ func (s *tokenSource) joinLoad(afterRefusal bool) *tokenLoad {
 	if s.loading == nil {
 		s.loading = &tokenLoad{afterRefusal: afterRefusal, done: make(chan struct{})}
 		ctx, cancel := context.WithTimeout(s.life, tokenLoadTimeout)
-		stop := context.AfterFunc(ctx, func() { s.finishLoad("", fmt.Errorf("no answer within %v", tokenLoadTimeout)) })
+		stop := context.AfterFunc(ctx, func() { s.finishLoad("", fmt.Errorf("no response within %v", tokenLoadTimeout)) })
 		// Not a task of the pool: a provider that ignores its context must not block Close.
 		go func() {
 			defer cancel()

@@ -99,7 +99,7 @@ func TestAProviderThatHangsOrFailsLeavesThePreviousTokenAndIsCalledAgain(t *test
 		})
 		for _, want := range []string{
 			"expired; the token provider has not returned a token yet",
-			"expired; cannot load the token from the token provider: no answer within 10s",
+			"expired; cannot load the token from the token provider: no response within 10s",
 			"expired; cannot load the token from the token provider: cannot exchange [token]",
 			"expired; cannot load the token from the token provider: panic: a bug",
 			"expired; retrying with a new token",

@@ -1,4 +1,4 @@
-// What all keyspaces of one client share, and what all requests on one keyspace do.
+// Shared client state: Core for the whole client, and Scope for one keyspace.
 
 package execute
 

@@ -1,8 +1,8 @@
-// Package execute takes one request from its first attempt to its result: it finds the shard, chooses a node, sends,
-// and does what retry decides.
+// Package execute runs one request with retries: it finds the shard, chooses a node, sends, and applies the retry
+// policy.
 //
-// All attempts of a write carry the same client and sequence, unless a node says that it yielded. The outcome that is
-// told is unknown once that of any attempt was. A request ends by its deadline.
+// Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a
+// request ends by its deadline; if the outcome of any attempt is unknown, so is the request's.
 package execute
 
 import (
@@ -124,7 +124,7 @@ func (r *request) locate(known *routes.Routes) (*routes.Route, *fault.Fault) {
 		if other := known.Of(key); other == nil {
 			return nil, nil
 		} else if other != route {
-			message := fmt.Sprintf("the keys lie in shards %d and %d", route.Shard, other.Shard)
+			message := fmt.Sprintf("the keys span shards %d and %d", route.Shard, other.Shard)
 			return nil, &fault.Fault{Reason: fault.CrossShard, Message: message}
 		}
 	}

@@ -1,4 +1,4 @@
-// How a request ends without success.
+// Builds the final error of a request that failed, timed out or was cancelled.
 
 package execute
 
@@ -48,7 +48,7 @@ func (c *course) late() *Failure {
 	message := "the deadline had passed before anything was sent"
 	if len(c.troubles) > 0 {
 		limit := c.deadline.Sub(c.began).Round(time.Millisecond)
-		message = fmt.Sprintf("no success within %v, in %d attempts: %v", limit, c.attempts, c.troubles.tell())
+		message = fmt.Sprintf("timed out after %v, in %d attempts: %v", limit, c.attempts, c.troubles.tell())
 	}
 	return c.failed(&fault.Fault{Reason: fault.DeadlineExceeded, Message: message})
 }

@@ -1,5 +1,5 @@
-// The routes of one keyspace, fetched when they are needed and corrected by hints. There is one fetch at a time, and all
-// who need routes meanwhile wait for it.
+// Caches the routing table of one keyspace, which is fetched on demand and corrected by route hints. Concurrent callers
+// share one fetch.
 
 package execute
 
@@ -100,7 +100,7 @@ func (s *Scope) merge(hint *pb.RouteHint) {
 // checkName spares the transport a name that it cannot encode, which would look like a broken connection.
 func (s *Scope) checkName() *fault.Fault {
 	if !utf8.ValidString(s.Name) {
-		return fault.Invalid("keyspace", "%q is no UTF-8", s.Name)
+		return fault.Invalid("keyspace", "%q is not valid UTF-8", s.Name)
 	}
 	return nil
 }
@@ -171,7 +171,7 @@ func (s *Scope) meet(ctx context.Context) (*pb.ListRoutesResponse, *fault.Fault)
 		case found < 0:
 			found = i
 		case answer.GetClusterId() != answers[found].GetClusterId():
-			const why = "%s is of cluster %s and %s of cluster %s: leave one of them out, or say which cluster is meant"
+			const why = "%s belongs to cluster %s and %s to cluster %s: remove one of them, or set the cluster id"
 			return nil, fault.Invalid("endpoints", why, endpoints[found], answers[found].GetClusterId(), endpoints[i], answer.GetClusterId())
 		}
 	}

@@ -1,5 +1,5 @@
-// What keeps a request from succeeding, told from the last word of each node. The last attempt alone says little: it may
-// be of a node that was just given up, or of a replica that waits for a leader as well.
+// Collects each node's last error, to explain why a request failed. The final attempt alone can mislead: it may have
+// reached a replica that is itself waiting for a leader.
 
 package execute
 

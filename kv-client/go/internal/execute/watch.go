@@ -1,4 +1,4 @@
-// Finding a node that serves a watch. What is made of its messages is in the package kv.
+// Finds a node on which to start or resume a watch. Package kv processes the stream's messages.
 
 package execute
 

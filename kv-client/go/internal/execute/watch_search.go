@@ -1,9 +1,9 @@
-// Deciding when the search for a node that serves a watch is hopeless. Pure.
+// Decides when a watch stops trying to reconnect. Does no I/O.
 //
-// A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
-// nothing, since another cluster may have taken one address and a node may lag.
-// A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while
-// no node answers, and never ends a search at once.
+// A watch survives any outage, and ends only on evidence that its cluster or keyspace is gone. One such response is not
+// enough, because another cluster may have taken over an address, or a node may lag. A certificate from an unknown CA
+// is weaker evidence, because its server is not authenticated: it counts only while no node responds, and never ends
+// the search immediately.
 
 package execute
 

@@ -1,6 +1,6 @@
-// Package fault says why one attempt failed: what the node answered, or why it did not.
+// Package fault describes the failure of one attempt: an error from a node, or a transport failure.
 //
-// What is done about it is in retry, and what a caller sees in the package kv.
+// The retry policy is in package retry, and the errors that callers see are in package kv.
 package fault
 
 import (
@@ -110,7 +110,7 @@ func (f *Fault) Error() string {
 
 // NotReached is of a node to which there is no connection.
 func NotReached(address, why string) *Fault {
-	return &Fault{Silence: Unreachable, Message: "nothing answers at " + address + ": " + why}
+	return &Fault{Silence: Unreachable, Message: "cannot connect to " + address + ": " + why}
 }
 
 // Untrusted returns the fault for a watch if a connection failed because no trusted CA has signed the node's certificate,
@@ -130,7 +130,7 @@ func Broken(address, why string, sent bool) *Fault {
 
 // Late is of a call that was given up before the answer came.
 func Late(address string, sent bool) *Fault {
-	return &Fault{Silence: TimedOut, Message: address + " did not answer in time", MayBeApplied: sent}
+	return &Fault{Silence: TimedOut, Message: address + " did not respond in time", MayBeApplied: sent}
 }
 
 // Invalid is of a request that the client refuses by itself.

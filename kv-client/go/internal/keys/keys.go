@@ -1,6 +1,7 @@
-// Package keys leads from a user's key to the encoded key that shards are cut by, and knows ranges of both.
+// Package keys implements key ranges, and converts user keys to encoded keys, by which data is partitioned into shards.
 //
-// An encoded key is the keyspace's id (4 bytes, big endian), in a hash keyspace the slot (2 bytes), and the user's key.
+// An encoded key is the keyspace id (4 bytes, big endian), then in a hash keyspace the Redis Cluster hash slot (2
+// bytes), then the user key.
 package keys
 
 import (

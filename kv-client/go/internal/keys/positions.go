@@ -1,4 +1,4 @@
-// How far a watch has come with each part of its keys.
+// The resume position of a watch: one timestamp for each part of its key range.
 
 package keys
 

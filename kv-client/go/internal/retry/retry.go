@@ -1,6 +1,7 @@
-// Package retry decides what to do about a failed attempt. It is pure; execute carries the decision out.
+// Package retry decides whether, where and when to retry a failed attempt. It does no I/O; package execute carries out
+// the decision.
 //
-// Every request can be repeated: it is a read, or a write under a session.
+// Every request is safe to retry, because sessions deduplicate writes.
 package retry
 
 import (

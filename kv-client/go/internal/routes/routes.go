@@ -1,7 +1,7 @@
-// Package routes is what a client knows of a keyspace's shards: ranges, epochs, leaders and addresses.
+// Package routes holds the routing table of a keyspace: each shard's range, epoch, leader and addresses.
 //
-// Routes are in the order of their ranges and do not overlap, and none is replaced by one of a lower epoch. They are
-// never changed but for their leaders. How they are fetched is in execute.
+// Invariants: routes are sorted and disjoint; a route is never replaced by one with a lower epoch. Only a route's
+// leader is mutable. Package execute fetches the routes.
 package routes
 
 import (

@@ -1,10 +1,10 @@
-// Package session numbers writes, so that one that is sent again is applied once.
+// Package session assigns sequence numbers to writes, so that a retried write is applied exactly once.
 //
-// Each route has a lane of its own: a write that waits long for one shard then does not make the others remember
-// replies for it. A shard remembers a bounded number of replies for one client id, so a lane goes on under a new id
-// before later writes would push a waiting one out.
+// Each shard has its own sequence (a lane), so that a write that is stuck on one shard does not force other shards to
+// retain replies. A shard stores a limited number of replies per client id, so a lane switches to a new id when its
+// window is full.
 //
-// A sequence is given once, and the lowest unfinished one never passes a write that is still awaited.
+// Invariants: a sequence number is never reused; the lowest unfinished sequence never passes a pending write.
 package session
 
 import (

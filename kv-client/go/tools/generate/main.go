@@ -1,7 +1,7 @@
-// Generate prints the Go code of the messages that the client uses: generate FOLDER-OF-PROTO-FILES PROTOC-GEN-GO.
+// Generate prints the Go code for the client's protobuf messages: generate PROTO-DIRECTORY PROTOC-GEN-GO.
 //
-// Go keeps all messages of a program in one registry, and panics if a name comes twice. So the messages are moved to a
-// file and a package of their own, and a program may also link its own stubs of kv.proto. Names do not travel.
+// Go registers all messages of a program globally and panics on duplicate names. The messages are therefore moved to a
+// private file and package, so that a program can also link its own stubs of kv.proto. The wire format is unaffected.
 package main
 
 import (

@@ -1,7 +1,7 @@
-// Readme makes a project of the blocks of a README: readme README ENDPOINT FOLDER.
+// Readme turns a README's code blocks into a Go project: readme README ENDPOINT DIRECTORY.
 //
-// The folder gets the shell's blocks as install-1.sh, install-2.sh and so on, the whole program as main.go, and the other
-// blocks of Go as the program in blocks, which runs all but those that connect over TLS.
+// Shell blocks become install-1.sh, install-2.sh and so on, and the complete program becomes main.go. The other Go
+// blocks become the program in blocks/, which runs all except those that need TLS.
 package main
 
 import (

@@ -1,6 +1,6 @@
-"""The client of kv: `Client` for threads, and `AsyncClient` for asyncio.
+"""The Python client for kv: `Client` for threads, and `AsyncClient` for asyncio.
 
-Both follow leaders, retry within a deadline, and apply each write once.
+Both route requests to shard leaders, retry until the deadline, and never apply a write twice.
 """
 
 from ._options import Tls

@@ -1,4 +1,4 @@
-"""Checks what callers give, and makes messages of it. What is refused here was never sent."""
+"""Validates arguments and converts them to protobuf messages. A request that is rejected here is never sent."""
 
 import math
 from collections.abc import Iterable
@@ -43,7 +43,7 @@ def data(given: object, field: str, most: int) -> bytes:
         try:
             found = given.encode()
         except UnicodeEncodeError:
-            raise invalid(field, "is text that UTF-8 cannot hold: give bytes") from None
+            raise invalid(field, "cannot be encoded as UTF-8: pass bytes") from None
     elif isinstance(given, bytes | bytearray | memoryview):
         found = bytes(given)
     else:
@@ -98,7 +98,7 @@ def bounds(prefix: Data, start: Data, end: Data) -> KeyRange:
     begins = data(prefix, "prefix", KEY_BYTES_MAX)
     keys = KeyRange(data(start, "start", KEY_BYTES_MAX), data(end, "end", KEY_BYTES_MAX))
     if begins and (keys.start or keys.end):
-        raise invalid("prefix", "not together with start or end")
+        raise invalid("prefix", "cannot be combined with start or end")
     return KeyRange(begins, prefix_end(begins)) if begins else keys
 
 
@@ -106,7 +106,7 @@ def expiry(ttl: Seconds | None, lease: HasId | int | None = None) -> pb.Expiry |
     if lease is None:
         return None if ttl is None else pb.Expiry(after_ms=millis(ttl, "ttl"))
     if ttl is not None:
-        raise invalid("ttl", "not together with a lease")
+        raise invalid("ttl", "cannot be combined with a lease")
     return pb.Expiry(lease_id=number(getattr(lease, "id", lease), "lease", 1))
 
 
@@ -133,7 +133,7 @@ def read(given: Read, options: pb.ReadOptions) -> bool:
 def condition(given: Condition) -> pb.Condition:
     typed(given, Condition, "condition")
     if [given.value, given.version, given.exists].count(None) != 2:
-        raise invalid("condition", "say one of value, version and exists")
+        raise invalid("condition", "set exactly one of value, version and exists")
     if given.value is not None:
         return pb.Condition(key=key(given.key), value=value(given.value))
     if given.version is not None:

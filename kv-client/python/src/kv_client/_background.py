@@ -1,7 +1,6 @@
-"""One thread for what no caller drives: renewals, watches, fetching routes, and requests that fan out.
+"""The background thread for lease renewals, watches, route fetches and fan-out requests.
 
-It has an event loop of its own, so leases are renewed also while the program's loop is busy. It starts when it is first
-needed.
+It starts on first use and has its own event loop, so leases are renewed even while the application's loop is busy.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
-"""How many retries the whole client may spend: a bucket that successes fill.
+"""The client-wide retry budget: a token bucket that successful requests refill.
 
-When most requests fail for long it runs dry, and retries slow down (retry), so that clients never multiply an overload.
+The budget covers the retries of a leader election. Under sustained failures it runs out and retries slow down, so that
+clients do not amplify an overload.
 """
 
 import threading

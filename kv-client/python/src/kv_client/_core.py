@@ -1,8 +1,8 @@
-"""What all keyspaces of one client share within one process: the pool, the cluster's id, the retry budget.
+"""The per-process state of a client: its connection pool, cluster id and retry budget.
 
-Invariant: once the cluster's id is known, an answer of another cluster is an error.
+Invariant: once the cluster id is known, a response from another cluster is an error.
 
-Not here: anything about one keyspace (scope), a new core after a fork (handle).
+Not here: per-keyspace state (scope), replacing this state after a fork (handle).
 """
 
 import os
@@ -41,7 +41,7 @@ class Deadline(NamedTuple):
         return min(self, Deadline(monotonic() + seconds, seconds))
 
     def exceeded(self, why: str, outcome: Outcome = Outcome.NOT_APPLIED) -> DeadlineExceededError:
-        return DeadlineExceededError(f"no success within {self.timeout:g} s, {why}", outcome=outcome)
+        return DeadlineExceededError(f"timed out after {self.timeout:g} s, {why}", outcome=outcome)
 
 
 def timeout_ms(until: float) -> int:
@@ -110,9 +110,7 @@ class Core:
         return self.pid != os.getpid()
 
     def closed_error(self, outcome: Outcome = Outcome.NOT_APPLIED) -> ClosedError:
-        why = (
-            "this was begun before a fork, and belongs to the parent" if self.is_inherited() else "the client is closed"
-        )
+        why = "this object predates a fork and belongs to the parent" if self.is_inherited() else "the client is closed"
         return ClosedError(why, outcome=outcome)
 
     def close(self) -> None:

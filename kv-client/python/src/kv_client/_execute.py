@@ -1,11 +1,9 @@
-"""One request, from its first attempt to its result: find the shard, choose a node, send, and do what retry decides.
+"""Executes one request with retries: finds the shard, chooses a node, sends, and applies the retry policy.
 
-Invariants:
-- all attempts of a write carry the same client id and sequence, unless it has yielded;
-- the request ends by its deadline;
-- the outcome is UNKNOWN once that of any attempt was.
+Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a request
+ends by its deadline; if the outcome of any attempt is unknown, so is the request's.
 
-Not here: what to do about a failed attempt (retry), which keys go together (requests).
+Not here: the retry policy (retry), grouping keys by shard (requests).
 """
 
 import random
@@ -129,7 +127,7 @@ class Request:
         if first is not None and len(self._keys) > 1 and self.call.HasField("batch_get"):
             for other in map(routes.of, self._keys):
                 if other is not first:
-                    return other and Failure(f"keys of shards {first.shard} and {other.shard}", "CROSS_SHARD")
+                    return other and Failure(f"the keys span shards {first.shard} and {other.shard}", "CROSS_SHARD")
         return first
 
     async def _find(self, until: float) -> Route | Failure:

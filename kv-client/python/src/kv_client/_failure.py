@@ -1,6 +1,6 @@
-"""Why one attempt failed: what a node answered, or why it did not.
+"""The failure of one attempt: an error from a node, or a transport failure.
 
-Not here: what to do about it (retry), what the caller sees (errors).
+Not here: the retry policy (retry), the exceptions that callers see (errors).
 """
 
 from dataclasses import dataclass, field
@@ -155,4 +155,4 @@ class Troubles:
         answers = [failure for failure in self._last.values() if failure.silence is None]
         if answers:
             return max(answers, key=lambda answer: ("cause" in answer.metadata, answer.retry is Retry.NEVER))
-        return silent(Silence.UNREACHABLE, f"no node answers: {self}")
+        return silent(Silence.UNREACHABLE, f"no node is reachable: {self}")

@@ -1,8 +1,8 @@
-"""The life of a client: its core in this process, a new one in the child of a fork, and its end.
+"""The lifecycle of a client: creates its state (`Core`), recreates it in a forked child, and closes it.
 
-Invariant: a child never uses a connection, a session or a lock of its parent's core.
+Invariant: a child never uses its parent's connections, sessions or locks.
 
-Not here: what gRPC needs before a fork (wire).
+Not here: preparing gRPC for a fork (wire).
 """
 
 import atexit

@@ -1,6 +1,7 @@
-"""From a user's key to the encoded key that shards are cut by.
+"""Converts user keys to encoded keys, by which data is partitioned into shards.
 
-That is the keyspace's id, in a hash keyspace the slot, then the key.
+An encoded key is the keyspace id (4 bytes, big endian), then in a hash keyspace the Redis Cluster hash slot (2 bytes),
+then the user key.
 """
 
 from binascii import crc_hqx

@@ -1,4 +1,4 @@
-"""What lets `await client.lock(...)` and `async with client.lock(...)` both be written."""
+"""An awaitable context manager, so that both `await client.lock(...)` and `async with client.lock(...)` work."""
 
 from collections.abc import Coroutine, Generator
 from contextlib import AbstractAsyncContextManager

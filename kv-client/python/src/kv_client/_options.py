@@ -1,4 +1,4 @@
-"""What a client is made with: endpoints, time limits, TLS."""
+"""Client options and their validation: endpoints, timeouts and TLS."""
 
 import ipaddress
 import re
@@ -14,7 +14,7 @@ MAKE_CA = "kvctl cluster-secret --show SECRET_FILE --certificate > ca.pem"
 
 @dataclass(frozen=True)
 class Tls:
-    """Whom to trust, and what to show, each as PEM. Without `ca` the system's authorities are trusted."""
+    """TLS options in PEM format: the trusted CA (by default the system's), and an optional client certificate."""
 
     ca: str | bytes | None = field(default=None, repr=False)
     _: KW_ONLY
@@ -24,7 +24,7 @@ class Tls:
 
 @dataclass(frozen=True, repr=False)
 class Pems:
-    """The same, checked."""
+    """Validated TLS options."""
 
     ca: bytes | None
     certificate: bytes | None
@@ -34,7 +34,7 @@ class Pems:
     def of(tls: Tls) -> "Pems":
         typed(tls, Tls, "tls")
         if (tls.certificate is None) != (tls.key is None):
-            raise invalid("tls", "a certificate and its key go together")
+            raise invalid("tls", "a certificate and its key must be set together")
         ca = _pem(tls.ca, "ca", "CERTIFICATE") or _authorities_of_system()
         return Pems(ca, _pem(tls.certificate, "certificate", "CERTIFICATE"), _pem(tls.key, "key", "PRIVATE KEY"))
 
@@ -46,7 +46,7 @@ def _pem(given: str | bytes | None, name: str, kind: str) -> bytes | None:
     if name == "ca" and isinstance(pem, bytes) and pem.lstrip().lower().startswith(b"sha256:"):
         raise invalid("tls.ca", f"is a fingerprint, but the certificate is needed; make it with `{MAKE_CA}`")
     if not isinstance(pem, bytes) or f"{kind}-----".encode() not in pem:
-        raise invalid(f"tls.{name}", f"holds no {kind} as PEM: give what the file holds, not its name")
+        raise invalid(f"tls.{name}", f"holds no {kind} as PEM: pass the file's content, not its name")
     if name == "key" and (b"BEGIN ENCRYPTED PRIVATE KEY" in pem or b"4,ENCRYPTED" in pem):
         raise invalid("tls.key", "the private key is encrypted: decrypt it with `openssl pkey -in KEY -out NEW_KEY`")
     return pem
@@ -86,18 +86,18 @@ def endpoints(given: str | Iterable[str]) -> list[str]:
 
 def _fault(address: str) -> str | None:
     if "/" in address or "@" in address:
-        return "is part of a URL: write host:port alone, and ask for TLS with tls=Tls()"
+        return "is part of a URL: write host:port alone, and enable TLS with tls=Tls()"
     host, colon, port = address.rpartition(":")
     if not colon or port.endswith("]"):
         return "has no port: write host:port, as in 10.0.0.1:7001"
     if not re.fullmatch("[0-9]{1,5}", port) or not 0 < int(port) < 65536:
-        return "has no port from 1 to 65535 after its host"
+        return "has no port in the range 1 to 65535"
     if host.startswith("[") and host.endswith("]"):
-        return None if isinstance(_ip(host), ipaddress.IPv6Address) else "has no IPv6 address in its brackets"
+        return None if isinstance(_ip(host), ipaddress.IPv6Address) else "has an invalid IPv6 address"
     if not re.fullmatch("[A-Za-z0-9._-]+", host):
-        return "has no host before its port: IPv6 addresses need brackets, and several addresses commas between them"
+        return "has no host before its port: put brackets around IPv6 addresses, and commas between addresses"
     if re.fullmatch(r"[0-9]+(\.[0-9]+){3}", host) and _ip(host) is None:
-        return "has no IPv4 address before its port"
+        return "has an invalid IPv4 address"
     return None
 
 

@@ -1,6 +1,6 @@
-"""How far each part of a watch's keys was followed. As bytes it is what the clients of all languages store.
+"""The resume position of a watch: one timestamp for each part of its key range.
 
-Invariant: parts do not overlap.
+The clients of all languages share its serialized form. Invariant: the parts are disjoint.
 """
 
 from collections.abc import Iterable
@@ -27,7 +27,7 @@ class Positions:
         except DecodeError:
             told = []
         if not told or any(KeyRange(part.start, part.end).is_empty() for part in told):
-            raise invalid("after", "is not the position of a watch")
+            raise invalid("after", "is not a valid watch position")
         return Positions(told)
 
     def reach(self, keys: KeyRange, place: int) -> None:

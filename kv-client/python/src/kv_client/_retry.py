@@ -1,9 +1,9 @@
-"""What to do about a failed attempt: a pure function.
+"""The retry policy: decides whether, where and when to retry a failed attempt. Does no I/O.
 
-Every request may be sent again, since it is a read or a write under a session. Waits are random within their window, so
-that clients that failed together do not return together.
+Every request is safe to retry, because sessions deduplicate writes. Backoff has random jitter, so that clients that
+failed together do not retry together.
 
-Not here: carrying the decision out (execute).
+Not here: carrying out the decision (execute).
 """
 
 from enum import Enum

@@ -1,9 +1,9 @@
-"""The routes of one keyspace, fetched when they are needed and corrected by hints.
+"""Caches the routing table of one keyspace, which is fetched on demand and corrected by route hints.
 
-Invariant: at most one fetch at a time. It runs in the background, so that it goes on for the others if a caller gives
-up.
+Invariant: concurrent callers share one fetch. It runs in the background, so cancelling one caller does not affect the
+others.
 
-Not here: what routes are (routes), when they are fetched anew (retry).
+Not here: the table itself (routes), when to refresh it (retry).
 """
 
 import asyncio
@@ -114,8 +114,8 @@ class RouteCache:
             else:
                 clusters.setdefault(answer.cluster_id, address)
         if len(clusters) > 1:
-            which = " and ".join(f"{address} is of cluster {cluster}" for cluster, address in clusters.items())
-            why = f"invalid request: endpoints: {which}: leave one of them out, or say which cluster is meant"
+            which = " and ".join(f"{address} belongs to cluster {cluster}" for cluster, address in clusters.items())
+            why = f"invalid request: endpoints: {which}: remove one of them, or set the cluster id"
             return Failure(why, "INVALID_REQUEST")
         for cluster, address in clusters.items():
             core.answered(address)

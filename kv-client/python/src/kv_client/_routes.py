@@ -1,9 +1,9 @@
-"""What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses.
+"""The routing table of a keyspace: each shard's range, epoch, leader and addresses.
 
-Invariants: routes are in range order and do not overlap; none is replaced by one of a lower epoch. Only leaders change
-in place, so routes are read without a lock.
+Invariants: routes are sorted and disjoint; a route is never replaced by one with a lower epoch. Only a route's leader
+is mutable, so reads need no lock.
 
-Not here: how they are fetched (route_cache), which node of a route is asked (choice).
+Not here: fetching routes (route_cache), choosing a node (choice).
 """
 
 from bisect import bisect_right

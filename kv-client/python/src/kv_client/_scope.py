@@ -1,4 +1,4 @@
-"""What a request is made in: a core, a keyspace with its routes, and the caller's way to wait."""
+"""The context of a request: the client's state, the keyspace's routes, and whether the caller blocks or awaits."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,10 +1,10 @@
-"""Numbers for writes, so that one that is sent again is applied once.
+"""Assigns sequence numbers to writes, so that a retried write is applied exactly once.
 
-Each route has a lane of its own: a write that waits long for one shard does not make the others remember replies for
-it. A write keeps its numbers when its key moves to another shard, because the session moves with the key.
+Each shard has its own sequence (a lane), so that a write that is stuck on one shard does not force other shards to
+retain replies. A shard stores a limited number of replies per client id, so a lane switches to a new id when its window
+is full. A write keeps its id and sequence when its key moves to another shard, because the session moves with the key.
 
-Invariants: a sequence is given once; the lowest unfinished one never passes a write that is awaited; before a window
-grows beyond what a shard remembers, the lane goes on under a new client id.
+Invariants: a sequence number is never reused; the lowest unfinished sequence never passes a pending write.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What the public classes of both clients have in common: all that never waits."""
+"""Base classes with the non-blocking methods that the blocking and asyncio clients share."""
 
 import os
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ from .data import Condition, Data, Delete, HasId, Put, Seconds
 
 
 class KeyspaceBase:
-    """A keyspace by its name."""
+    """A handle for a named keyspace."""
 
     def __init__(self, handle: Handle, name: str) -> None:
         self._handle = handle
@@ -37,7 +37,7 @@ class KeyspaceBase:
 
 
 class ClientBase(KeyspaceBase):
-    """How a client is made."""
+    """The constructor and properties of both clients."""
 
     _IS_BLOCKING: ClassVar[bool]
 
@@ -57,23 +57,23 @@ class ClientBase(KeyspaceBase):
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        """Makes a client, which connects when it is first used.
+        """Creates a client, which connects on first use.
 
         Args:
-            endpoints: `host:port` of nodes, as a list or with commas. One that answers is enough: it names the others.
-            keyspace: That of the client's own calls.
-            timeout: For a call with all its retries, unless it has its own.
-            attempt_timeout: For one attempt, before another node is asked.
-            connect_timeout: For a node to accept a connection.
-            cluster_id: Refuses any other cluster. Without it the first answer tells which one is meant.
-            tls: How connections are secured; without it they are not.
-            token: A key of `kvctl key create`, or the token of a login.
+            endpoints: `host:port` of nodes, as a list or comma-separated. One reachable node is enough.
+            keyspace: The keyspace of calls made directly on the client.
+            timeout: The default timeout of a call, including retries.
+            attempt_timeout: The timeout of one attempt, after which another node is tried.
+            connect_timeout: The timeout for connecting to a node.
+            cluster_id: Rejects any other cluster. By default, the client adopts the id of the first response.
+            tls: Enables TLS. Connections are plaintext by default.
+            token: An API key from `kvctl api-key create`, or a login token.
             token_file: A file with a token or key. It is read again when the token is older than 10 s, and when a node
                 refuses it. If that fails, the previous token stays in use.
             token_provider: Returns a token, and is called when `token_file` would be read. It has 10 s, on a thread of
                 its own; with `AsyncClient`, a coroutine runs in the event loop that used the client last.
-            user: Who logs in, and again before the token expires.
-            password: That of the user.
+            user: The user name for password login. The client logs in again before its token expires.
+            password: The user's password.
         """
         times, wait = (timeout, attempt_timeout, connect_timeout), BLOCKING if self._IS_BLOCKING else ASYNCIO
         credentials = Credentials(token, user, password, token_file, token_provider)
@@ -82,12 +82,12 @@ class ClientBase(KeyspaceBase):
 
     @property
     def cluster_id(self) -> str | None:
-        """None until a node has told it."""
+        """The cluster's id, or None if it is not known yet."""
         return self._handle.core.cluster or None
 
 
 class TransactionBase:
-    """The writes of a transaction, which it keeps to itself until it commits."""
+    """The write methods of a transaction. Writes are buffered until the commit."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -102,12 +102,12 @@ class TransactionBase:
 
     @property
     def version(self) -> int | None:
-        """Once this run has committed: the version of all that it wrote, or 0 if it wrote nothing."""
+        """After this attempt has committed: the version of the written keys, or 0 if nothing was written."""
         return self._run.version
 
 
 class WatchBase:
-    """Where a watch is."""
+    """The non-blocking methods of a watch."""
 
     def __init__(self, handle: Handle, watching: Watching) -> None:
         self._handle = handle
@@ -115,11 +115,11 @@ class WatchBase:
 
     @property
     def position(self) -> bytes:
-        """Where it has come to with what it gave. A watch of the same keys, in any language, can go on `after` it."""
+        """The position after the delivered commits. Pass it as `after` to resume, with a client in any language."""
         return bytes(self._watching.positions)
 
     def close(self) -> None:
-        """Ends it, and with it the loop over it, from any thread or task."""
+        """Closes the watch and ends its iteration. Safe to call from any thread or task."""
         self._watching.stop()
 
     def __del__(self) -> None:
@@ -127,7 +127,7 @@ class WatchBase:
 
 
 class LeaseBase:
-    """What is known of a lease."""
+    """The properties of a lease."""
 
     def __init__(self, handle: Handle, number: int, kept: Kept) -> None:
         self._handle = handle
@@ -136,22 +136,25 @@ class LeaseBase:
 
     @property
     def id(self) -> int:
-        """By which other processes can write keys under it."""
+        """The lease id, with which other processes can attach keys."""
         return self._id
 
     @property
     def guard(self) -> Condition:
-        """Holds while the lease lives: by the cluster's time, whatever this process believes."""
+        """A condition that holds only while the lease is alive.
+
+        The cluster evaluates it, so it is safe even if this process was paused.
+        """
         return Condition(self._kept.key, exists=True)
 
     @property
     def is_alive(self) -> bool:
-        """As far as this process knows: a moment later it may not be."""
+        """Whether the lease is alive as far as this process knows. The result may be outdated immediately."""
         return self._kept.lasts()
 
 
 class LockBase:
-    """What is known of a lock that was acquired."""
+    """The properties of an acquired lock."""
 
     def __init__(self, handle: Handle, kept: Kept) -> None:
         self._handle = handle
@@ -159,15 +162,21 @@ class LockBase:
 
     @property
     def token(self) -> int:
-        """Later holders have higher ones. Other systems keep the highest that they have seen, and refuse lower ones."""
+        """The fencing token, which is higher for each later holder.
+
+        External systems should remember the highest token they have seen and reject lower ones.
+        """
         return self._kept.version
 
     @property
     def guard(self) -> Condition:
-        """Holds while the lock is held: by the cluster's time, whatever this process believes."""
+        """A condition that holds only while the lock is held.
+
+        The cluster evaluates it, so it is safe even if this process was paused.
+        """
         return Condition(self._kept.key, version=self._kept.version)
 
     @property
     def is_held(self) -> bool:
-        """As far as this process knows: a moment later it may not be."""
+        """Whether the lock is held as far as this process knows. The result may be outdated immediately."""
         return self._kept.lasts()

@@ -1,9 +1,8 @@
-"""How the one mechanism serves threads and asyncio alike.
+"""The wait primitive that lets one implementation serve both threads and asyncio.
 
-It is written as coroutines that wait in a single way: for a `Cell` to be set, until some moment. With `ASYNCIO` they
-run as any others do. With `BLOCKING` a wait blocks the thread and never suspends, so `run` takes them to their end in
-the caller's own thread, where KeyboardInterrupt unwinds them as cancellation does. Moments are those of
-`time.monotonic`.
+Requests are coroutines that only ever wait for a `Cell` to be set, up to a deadline. With `ASYNCIO`, they suspend
+normally. With `BLOCKING`, a wait blocks the thread instead, so `run` completes the coroutine in the caller's thread,
+where KeyboardInterrupt unwinds it like a cancellation. Deadlines use `time.monotonic`.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""The client for asyncio. Each call runs the mechanism in the caller's own task.
+"""The asyncio client. Each call runs in the caller's task.
 
-Not here: the same for threads (blocking), what both have in common (shared).
+Not here: the blocking client (blocking), the common base classes (shared).
 """
 
 import asyncio
@@ -43,27 +43,27 @@ T = TypeVar("T")
 
 
 class AsyncTransaction(TransactionBase):
-    """What a transaction's function reads and writes by."""
+    """The handle through which a transaction's function reads and writes."""
 
     async def get(self, key: Data) -> Entry | None:
-        """Reads a key as it was when it was first read, or as this transaction wrote it, which has version 0."""
+        """Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0."""
         return await self._run.get(key)
 
     async def scan(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None
     ) -> list[Entry]:
-        """Reads up to 4,000 keys in order, and goes by those that are missing too.
+        """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
 
-        In a hash keyspace they need one tag.
+        In a hash keyspace, the range must be within one hash tag.
         """
         return await self._run.scan((prefix, start, end), limit)
 
 
 class AsyncWatch(WatchBase):
-    """Iterating gives the events of one commit at a time. It goes on at another node for as long as that takes."""
+    """An iterator that yields the events of one commit at a time. Reconnects indefinitely if its node fails."""
 
     async def poll(self, timeout: Seconds) -> list[Event] | None:
-        """The next commit; None if none came in this time, or the watch is closed."""
+        """Returns the next commit, or None on timeout or if the watch is closed."""
         return await self._watching.next(monotonic() + arguments.patience(timeout, "timeout"))
 
     def __aiter__(self) -> "AsyncWatch":
@@ -82,14 +82,14 @@ class AsyncWatch(WatchBase):
 
 
 class AsyncLease(LeaseBase):
-    """It is renewed until it is revoked, its `async with` is left, or the client is closed."""
+    """A lease, which is renewed until it is revoked, its `async with` block exits, or the client is closed."""
 
     async def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until it is over, or nobody can tell any more that it is not; false if the time was up before."""
+        """Waits until the lease has ended or may have expired. Returns False on timeout."""
         return await self._kept.wait_lost(timeout)
 
     async def revoke(self) -> None:
-        """Ends it; its keys are deleted within about a second. If this fails, call it again or let it expire."""
+        """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
         await self._kept.end()
 
     async def __aenter__(self) -> "AsyncLease":
@@ -100,14 +100,14 @@ class AsyncLease(LeaseBase):
 
 
 class AsyncLock(LockBase):
-    """It is held until it is released, its `async with` is left, or the cluster does not hear of it in time."""
+    """A distributed lock, held until it is released, its `async with` block exits, or it expires without renewal."""
 
     async def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until it is lost, or nobody can tell any more that it is not; false if the time was up before."""
+        """Waits until the lock is lost or may have expired. Returns False on timeout."""
         return await self._kept.wait_lost(timeout)
 
     async def release(self) -> None:
-        """Gives it to the next. If this fails, call it again, or the next has it once it has expired."""
+        """Releases the lock. On failure, retry or let it expire."""
         await self._kept.end()
 
     async def __aenter__(self) -> "AsyncLock":
@@ -118,17 +118,17 @@ class AsyncLock(LockBase):
 
 
 class AsyncKeyspace(KeyspaceBase):
-    """The keys of one keyspace. A call's `timeout` covers all its retries, in place of the client's."""
+    """The operations on one keyspace. A call's `timeout` overrides the client's and includes all retries."""
 
     async def get(self, key: Data, *, read: Read = "linearizable", timeout: Seconds | None = None) -> Entry | None:
-        """Reads a key; None if it does not exist."""
+        """Reads a key. Returns None if it does not exist."""
         scope, deadline = self._begin(timeout)
         return await reads.get(scope, key, read, deadline)
 
     async def get_many(
         self, keys: Iterable[Data], *, read: Read = "linearizable", timeout: Seconds | None = None
     ) -> list[Entry | None]:
-        """Reads keys of any shards, in the order given. Only at a snapshot are all read at one moment."""
+        """Reads keys from any shards, in request order. Read at a snapshot for a consistent view of all keys."""
         scope, deadline = self._begin(timeout)
         return await reads.get_many(scope, keys, read, deadline)
 
@@ -144,11 +144,10 @@ class AsyncKeyspace(KeyspaceBase):
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> AsyncIterator[Entry]:
-        """Reads the keys with a prefix, or from `start` on and before `end`, as they are taken.
+        """Iterates over the keys with a prefix, or in `[start, end)`, fetching pages on demand.
 
-        The timeout is for each page.
-
-        A range keyspace gives them in order; a hash keyspace by slot, and in order within a slot.
+        The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
+        and by key within a slot.
         """
         self._begin(timeout)
         scan = Scan((prefix, start, end), limit, page_size, keys_only, read)
@@ -169,12 +168,12 @@ class AsyncKeyspace(KeyspaceBase):
         lease: HasId | int | None = None,
         timeout: Seconds | None = None,
     ) -> int:
-        """Writes a key, which ceases to exist after `ttl` or with a lease, and gives its version."""
+        """Writes a key, optionally with a TTL or attached to a lease, and returns its new version."""
         scope, deadline = self._begin(timeout)
         return await writes.put(scope, key, value, arguments.expiry(ttl, lease), deadline)
 
     async def delete(self, key: Data, *, timeout: Seconds | None = None) -> Deleted:
-        """Deletes a key, if there is one."""
+        """Deletes a key. A missing key is not an error."""
         scope, deadline = self._begin(timeout)
         return await writes.delete(scope, key, deadline)
 
@@ -187,44 +186,41 @@ class AsyncKeyspace(KeyspaceBase):
         lease: HasId | int | None = None,
         timeout: Seconds | None = None,
     ) -> Written:
-        """Writes the key of the condition if that holds. None deletes it."""
+        """Writes the condition's key if the condition holds. A value of None deletes the key."""
         scope, deadline = self._begin(timeout)
         return await writes.compare_and_set(scope, condition, value, arguments.expiry(ttl, lease), deadline)
 
     async def batch(
         self, operations: Iterable[Put | Delete], *, when: Iterable[Condition] = (), timeout: Seconds | None = None
     ) -> Written:
-        """Applies all operations at one moment if all conditions hold, and else none.
-
-        Their keys may lie in any shards.
-        """
+        """Applies all operations atomically if all conditions hold, and none otherwise. The keys may span shards."""
         scope, deadline = self._begin(timeout)
         return await writes.batch(scope, operations, when, deadline)
 
     async def expire(self, key: Data, ttl: Seconds | None, *, timeout: Seconds | None = None) -> bool:
-        """Has a key cease to exist after this time, or never; false if there is none. It gets a new version."""
+        """Sets a key's TTL, or removes it with None, creating a new version. Returns whether the key exists."""
         scope, deadline = self._begin(timeout)
         return await writes.expire(scope, key, arguments.expiry(ttl), deadline)
 
     async def time_to_live(
         self, key: Data, *, read: Read = "linearizable", timeout: Seconds | None = None
     ) -> float | None:
-        """The seconds that a key has left; `math.inf` if it has no time of its own, and None if it does not exist."""
+        """Returns a key's remaining TTL in seconds, `math.inf` if it has none, or None if the key does not exist."""
         scope, deadline = self._begin(timeout)
         return await reads.time_to_live(scope, key, read, deadline)
 
     async def snapshot(self, keep: Seconds = 60.0, *, timeout: Seconds | None = None) -> Snapshot:
-        """One moment of all shards, to be given as `read` for as long as it is kept: an hour at most."""
+        """Takes a snapshot of the keyspace to pass as `read`. It stays readable for `keep`, at most one hour."""
         scope, deadline = self._begin(timeout)
         return await reads.snapshot(scope, keep, deadline)
 
     async def transaction(
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Seconds | None = None
     ) -> T:
-        """Runs a function whose reads and writes take effect together, and gives what it returned.
+        """Runs a function as a serializable transaction and returns its result.
 
-        It runs again if others changed what it read, so it should do nothing but read, compute and write. If it raises,
-        nothing is written. The timeout is for all runs together.
+        The function is retried on a conflict, so it should have no side effects. The timeout covers all retries. If the
+        function raises, nothing is written.
         """
 
         async def call(one: Run) -> T:
@@ -257,9 +253,9 @@ class AsyncKeyspace(KeyspaceBase):
         after: bytes | None = None,
         timeout: Seconds | None = None,
     ) -> Opening[AsyncWatch]:
-        """Watches a key, a prefix, a range or all keys: from now on, or `after` the position of an earlier watch.
+        """Watches a key, a prefix, a range or all keys, starting now or `after` the position of an earlier watch.
 
-        `previous` needs a keyspace that keeps old versions. The timeout is for its start.
+        `previous` requires a keyspace with retention. The timeout applies only to starting the watch.
         """
         scope, deadline = self._begin(timeout)
         asked = start_of(key, (prefix, start, end), keys_only, previous)
@@ -270,7 +266,7 @@ class AsyncKeyspace(KeyspaceBase):
         return Opening(begin())
 
     def lease(self, ttl: Seconds = 10.0, *, owner: str | None = None) -> Opening[AsyncLease]:
-        """Begins a lease, which ends once the cluster has not heard of this process for `ttl`, a second at least."""
+        """Grants a lease that expires if it is not renewed within `ttl`, which is at least one second."""
 
         async def begin() -> AsyncLease:
             return AsyncLease(self._handle, *await leases.grant(self._scope(), ttl, owner))
@@ -286,9 +282,9 @@ class AsyncKeyspace(KeyspaceBase):
         ttl: Seconds = 10.0,
         owner: str | None = None,
     ) -> Opening[AsyncLock]:
-        """Waits for a lock, in the order of coming; raises LockBusyError if others hold it for all of `wait`.
+        """Acquires a lock in FIFO order. Raises LockBusyError if it is not granted within `wait`.
 
-        A holder of which the cluster has not heard for `ttl` loses it. It is not reentrant.
+        The holder loses the lock if no renewal succeeds within `ttl`. Locks are not reentrant.
         """
 
         async def begin() -> AsyncLock:
@@ -297,26 +293,29 @@ class AsyncKeyspace(KeyspaceBase):
         return Opening(begin())
 
     async def claims(self, name: str, *, timeout: Seconds | None = None) -> list[Claim]:
-        """Who holds a lock and who waits for it, the first first."""
+        """Returns the holders and waiters of a lock in queue order."""
         scope, deadline = self._begin(timeout)
         return await locks.claims(scope, name, deadline)
 
 
 class AsyncClient(ClientBase, AsyncKeyspace):
-    """A connection to a cluster. It belongs to no loop: all tasks can share one, also in the child of a fork."""
+    """An asyncio client for a cluster. Tasks of any event loop can share it, even in a forked child."""
 
     _IS_BLOCKING = False
 
     def keyspace(self, name: str) -> AsyncKeyspace:
-        """Another keyspace, over the same connections."""
+        """Returns another keyspace that shares this client's connections."""
         return AsyncKeyspace(self._handle, name)
 
     async def connect(self) -> None:
-        """Reaches the cluster now, as `async with` does, or raises UnreachableError."""
+        """Connects now, as `async with` does. Raises UnreachableError if no node responds."""
         await reach(self._scope())
 
     async def close(self) -> None:
-        """Fails what is in flight, and ends all connections and threads. Leases and locks that are left expire."""
+        """Closes all connections and stops all threads.
+
+        Pending calls fail. Leases and locks that are still held are left to expire.
+        """
         closed: Cell[bool] = Cell()
 
         def close() -> None:

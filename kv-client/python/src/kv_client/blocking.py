@@ -1,6 +1,6 @@
-"""The blocking client. Each call runs the mechanism in the caller's own thread.
+"""The blocking client. Each call runs in the caller's thread.
 
-Not here: the same for asyncio (aio), what both have in common (shared).
+Not here: the asyncio client (aio), the common base classes (shared).
 """
 
 import inspect
@@ -40,25 +40,25 @@ T = TypeVar("T")
 
 
 class Transaction(TransactionBase):
-    """What a transaction's function reads and writes by."""
+    """The handle through which a transaction's function reads and writes."""
 
     def get(self, key: Data) -> Entry | None:
-        """Reads a key as it was when it was first read, or as this transaction wrote it, which has version 0."""
+        """Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0."""
         return run(self._run.get(key))
 
     def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None) -> list[Entry]:
-        """Reads up to 4,000 keys in order, and goes by those that are missing too.
+        """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
 
-        In a hash keyspace they need one tag.
+        In a hash keyspace, the range must be within one hash tag.
         """
         return run(self._run.scan((prefix, start, end), limit))
 
 
 class Watch(WatchBase):
-    """Iterating gives the events of one commit at a time. It goes on at another node for as long as that takes."""
+    """An iterator that yields the events of one commit at a time. Reconnects indefinitely if its node fails."""
 
     def poll(self, timeout: Seconds) -> list[Event] | None:
-        """The next commit; None if none came in this time, or the watch is closed."""
+        """Returns the next commit, or None on timeout or if the watch is closed."""
         return run(self._watching.next(monotonic() + arguments.patience(timeout, "timeout")))
 
     def __iter__(self) -> "Watch":
@@ -77,14 +77,14 @@ class Watch(WatchBase):
 
 
 class Lease(LeaseBase):
-    """It is renewed until it is revoked, its `with` is left, or the client is closed."""
+    """A lease, which is renewed until it is revoked, its `with` block exits, or the client is closed."""
 
     def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until it is over, or nobody can tell any more that it is not; false if the time was up before."""
+        """Waits until the lease has ended or may have expired. Returns False on timeout."""
         return run(self._kept.wait_lost(timeout))
 
     def revoke(self) -> None:
-        """Ends it; its keys are deleted within about a second. If this fails, call it again or let it expire."""
+        """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
         run(self._kept.end())
 
     def __enter__(self) -> "Lease":
@@ -95,14 +95,14 @@ class Lease(LeaseBase):
 
 
 class Lock(LockBase):
-    """It is held until it is released, its `with` is left, or the cluster did not hear of this process in time."""
+    """A distributed lock, held until it is released, its `with` block exits, or it expires without renewal."""
 
     def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until it is lost, or nobody can tell any more that it is not; false if the time was up before."""
+        """Waits until the lock is lost or may have expired. Returns False on timeout."""
         return run(self._kept.wait_lost(timeout))
 
     def release(self) -> None:
-        """Gives it to the next. If this fails, call it again, or the next has it once it has expired."""
+        """Releases the lock. On failure, retry or let it expire."""
         run(self._kept.end())
 
     def __enter__(self) -> "Lock":
@@ -113,17 +113,17 @@ class Lock(LockBase):
 
 
 class Keyspace(KeyspaceBase):
-    """The keys of one keyspace. A call's `timeout` covers all its retries, in place of the client's."""
+    """The operations on one keyspace. A call's `timeout` overrides the client's and includes all retries."""
 
     def get(self, key: Data, *, read: Read = "linearizable", timeout: Seconds | None = None) -> Entry | None:
-        """Reads a key; None if it does not exist."""
+        """Reads a key. Returns None if it does not exist."""
         scope, deadline = self._begin(timeout)
         return run(reads.get(scope, key, read, deadline))
 
     def get_many(
         self, keys: Iterable[Data], *, read: Read = "linearizable", timeout: Seconds | None = None
     ) -> list[Entry | None]:
-        """Reads keys of any shards, in the order given. Only at a snapshot are all read at one moment."""
+        """Reads keys from any shards, in request order. Read at a snapshot for a consistent view of all keys."""
         scope, deadline = self._begin(timeout)
         return run(reads.get_many(scope, keys, read, deadline))
 
@@ -139,11 +139,10 @@ class Keyspace(KeyspaceBase):
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> Iterator[Entry]:
-        """Reads the keys with a prefix, or from `start` on and before `end`, as they are taken.
+        """Iterates over the keys with a prefix, or in `[start, end)`, fetching pages on demand.
 
-        The timeout is for each page.
-
-        A range keyspace gives them in order; a hash keyspace by slot, and in order within a slot.
+        The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
+        and by key within a slot.
         """
         self._begin(timeout)
         scan = Scan((prefix, start, end), limit, page_size, keys_only, read)
@@ -163,12 +162,12 @@ class Keyspace(KeyspaceBase):
         lease: HasId | int | None = None,
         timeout: Seconds | None = None,
     ) -> int:
-        """Writes a key, which ceases to exist after `ttl` or with a lease, and gives its version."""
+        """Writes a key, optionally with a TTL or attached to a lease, and returns its new version."""
         scope, deadline = self._begin(timeout)
         return run(writes.put(scope, key, value, arguments.expiry(ttl, lease), deadline))
 
     def delete(self, key: Data, *, timeout: Seconds | None = None) -> Deleted:
-        """Deletes a key, if there is one."""
+        """Deletes a key. A missing key is not an error."""
         scope, deadline = self._begin(timeout)
         return run(writes.delete(scope, key, deadline))
 
@@ -181,40 +180,37 @@ class Keyspace(KeyspaceBase):
         lease: HasId | int | None = None,
         timeout: Seconds | None = None,
     ) -> Written:
-        """Writes the key of the condition if that holds. None deletes it."""
+        """Writes the condition's key if the condition holds. A value of None deletes the key."""
         scope, deadline = self._begin(timeout)
         return run(writes.compare_and_set(scope, condition, value, arguments.expiry(ttl, lease), deadline))
 
     def batch(
         self, operations: Iterable[Put | Delete], *, when: Iterable[Condition] = (), timeout: Seconds | None = None
     ) -> Written:
-        """Applies all operations at one moment if all conditions hold, and else none.
-
-        Their keys may lie in any shards.
-        """
+        """Applies all operations atomically if all conditions hold, and none otherwise. The keys may span shards."""
         scope, deadline = self._begin(timeout)
         return run(writes.batch(scope, operations, when, deadline))
 
     def expire(self, key: Data, ttl: Seconds | None, *, timeout: Seconds | None = None) -> bool:
-        """Has a key cease to exist after this time, or never; false if there is none. It gets a new version."""
+        """Sets a key's TTL, or removes it with None, creating a new version. Returns whether the key exists."""
         scope, deadline = self._begin(timeout)
         return run(writes.expire(scope, key, arguments.expiry(ttl), deadline))
 
     def time_to_live(self, key: Data, *, read: Read = "linearizable", timeout: Seconds | None = None) -> float | None:
-        """The seconds that a key has left; `math.inf` if it has no time of its own, and None if it does not exist."""
+        """Returns a key's remaining TTL in seconds, `math.inf` if it has none, or None if the key does not exist."""
         scope, deadline = self._begin(timeout)
         return run(reads.time_to_live(scope, key, read, deadline))
 
     def snapshot(self, keep: Seconds = 60.0, *, timeout: Seconds | None = None) -> Snapshot:
-        """One moment of all shards, to be given as `read` for as long as it is kept: an hour at most."""
+        """Takes a snapshot of the keyspace to pass as `read`. It stays readable for `keep`, at most one hour."""
         scope, deadline = self._begin(timeout)
         return run(reads.snapshot(scope, keep, deadline))
 
     def transaction(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
-        """Runs a function whose reads and writes take effect together, and gives what it returned.
+        """Runs a function as a serializable transaction and returns its result.
 
-        It runs again if others changed what it read, so it should do nothing but read, compute and write. If it raises,
-        nothing is written. The timeout is for all runs together.
+        The function is retried on a conflict, so it should have no side effects. The timeout covers all retries. If the
+        function raises, nothing is written.
         """
 
         async def call(one: Run) -> T:
@@ -239,16 +235,16 @@ class Keyspace(KeyspaceBase):
         after: bytes | None = None,
         timeout: Seconds | None = None,
     ) -> Watch:
-        """Watches a key, a prefix, a range or all keys: from now on, or `after` the position of an earlier watch.
+        """Watches a key, a prefix, a range or all keys, starting now or `after` the position of an earlier watch.
 
-        `previous` needs a keyspace that keeps old versions. The timeout is for its start.
+        `previous` requires a keyspace with retention. The timeout applies only to starting the watch.
         """
         scope, deadline = self._begin(timeout)
         asked = start_of(key, (prefix, start, end), keys_only, previous)
         return Watch(self._handle, run(Watching.begin(scope, asked, after, deadline)))
 
     def lease(self, ttl: Seconds = 10.0, *, owner: str | None = None) -> Lease:
-        """Begins a lease, which ends once the cluster has not heard of this process for `ttl`, a second at least."""
+        """Grants a lease that expires if it is not renewed within `ttl`, which is at least one second."""
         return Lease(self._handle, *run(leases.grant(self._scope(), ttl, owner)))
 
     def lock(
@@ -260,36 +256,36 @@ class Keyspace(KeyspaceBase):
         ttl: Seconds = 10.0,
         owner: str | None = None,
     ) -> Lock:
-        """Waits for a lock, in the order of coming; raises LockBusyError if others hold it for all of `wait`.
+        """Acquires a lock in FIFO order. Raises LockBusyError if it is not granted within `wait`.
 
-        A holder of which the cluster has not heard for `ttl` loses it. It is not reentrant.
+        The holder loses the lock if no renewal succeeds within `ttl`. Locks are not reentrant.
         """
         return Lock(self._handle, run(locks.acquire(self._scope(), name, mode, owner, ttl, wait)))
 
     def claims(self, name: str, *, timeout: Seconds | None = None) -> list[Claim]:
-        """Who holds a lock and who waits for it, the first first."""
+        """Returns the holders and waiters of a lock in queue order."""
         scope, deadline = self._begin(timeout)
         return run(locks.claims(scope, name, deadline))
 
 
 class Client(ClientBase, Keyspace):
-    """A connection to a cluster.
-
-    All threads of a process can share one, and it goes on working in the child of a fork.
-    """
+    """A blocking client for a cluster. It is thread-safe and keeps working in a forked child."""
 
     _IS_BLOCKING = True
 
     def keyspace(self, name: str) -> Keyspace:
-        """Another keyspace, over the same connections."""
+        """Returns another keyspace that shares this client's connections."""
         return Keyspace(self._handle, name)
 
     def connect(self) -> None:
-        """Reaches the cluster now, as `with` does, or raises UnreachableError."""
+        """Connects now, as `with` does. Raises UnreachableError if no node responds."""
         run(reach(self._scope()))
 
     def close(self) -> None:
-        """Fails what is in flight, and ends all connections and threads. Leases and locks that are left expire."""
+        """Closes all connections and stops all threads.
+
+        Pending calls fail. Leases and locks that are still held are left to expire.
+        """
         self._handle.close()
 
     def __enter__(self) -> "Client":

@@ -1,6 +1,6 @@
-"""What goes in and comes out: entries, conditions, operations, and what reads promise.
+"""Public data types: entries, conditions, operations, results and consistency levels.
 
-Not here: how they are checked and become messages (arguments).
+Not here: validation and conversion to protobuf (arguments).
 """
 
 from dataclasses import KW_ONLY, dataclass
@@ -14,7 +14,7 @@ Seconds: TypeAlias = float | timedelta
 
 
 class Entry(NamedTuple):
-    """A key with its value. The version is the commit timestamp of the write that left it."""
+    """A key with its value. The version is the commit timestamp of the key's last write."""
 
     key: bytes
     value: bytes
@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True)
 class Stale:
-    """A read from any replica. It sees all that was acknowledged `max_age` before it began; without one, any state."""
+    """A read from any replica that is at most `max_age` out of date. None allows any staleness."""
 
     max_age: Seconds | None = None
 
@@ -41,9 +41,9 @@ class Snapshot:
 
 
 Read: TypeAlias = Literal["linearizable", "lease"] | Stale | Snapshot
-"""What a read promises.
+"""The consistency level of a read.
 
-Both words see every write that was acknowledged before; "lease" trusts clocks for it, and is faster.
+"linearizable" and "lease" both see every acknowledged write. "lease" is faster, but relies on bounded clock drift.
 """
 
 
@@ -56,7 +56,7 @@ class HasId(Protocol):
 
 @dataclass(frozen=True)
 class Condition:
-    """What a key must be for a write to apply: say one of `value`, `version` and `exists`."""
+    """A precondition of a write. Set exactly one of `value`, `version` and `exists`."""
 
     key: Data
     _: KW_ONLY
@@ -67,7 +67,7 @@ class Condition:
 
 @dataclass(frozen=True)
 class Put:
-    """Writes a key in a batch. It ceases to exist after `ttl`, or with a lease."""
+    """Writes a key in a batch, optionally with a TTL or attached to a lease."""
 
     key: Data
     value: Data
@@ -85,15 +85,15 @@ class Delete:
 
 @dataclass(frozen=True)
 class Written:
-    """What a write with conditions did; true if it was applied. A refusal is an answer, not an error."""
+    """The result of a conditional write; truthy if it was applied. A failed condition does not raise."""
 
     applied: bool
     version: int = 0
-    """Of all that it wrote."""
+    """The new version of all written keys."""
     failed_condition: int | None = None
-    """The position of the first that did not hold."""
+    """The index of the first failed condition."""
     current: Entry | None = None
-    """The key of that condition as it is; None if it does not exist."""
+    """The current entry of the failed condition's key, or None if the key does not exist."""
 
     def __bool__(self) -> bool:
         return self.applied
@@ -101,7 +101,7 @@ class Written:
 
 @dataclass(frozen=True)
 class Deleted:
-    """What a delete did; true if there was a key."""
+    """The result of a delete; truthy if the key existed."""
 
     existed: bool
     version: int
@@ -112,18 +112,18 @@ class Deleted:
 
 @dataclass(frozen=True)
 class Event:
-    """What became of a key. Its value is None if it was deleted or has expired."""
+    """A change to one key. The value is None if the key was deleted or has expired."""
 
     key: bytes
     value: bytes | None
     version: int
     previous: Entry | None = None
-    """What it held before, if the watch asked for that."""
+    """The previous entry, if the watch requested it and the key existed."""
 
 
 @dataclass(frozen=True)
 class Among:
-    """The mode of a lock that so many hold at once: a semaphore."""
+    """The lock mode of a semaphore with up to `most` holders."""
 
     most: int
 
@@ -133,7 +133,7 @@ LockMode: TypeAlias = Literal["exclusive", "shared"] | Among
 
 @dataclass(frozen=True)
 class Claim:
-    """Somebody who holds a lock or waits for it."""
+    """A holder of a lock, or a client that is waiting for it."""
 
     owner: str
     mode: LockMode

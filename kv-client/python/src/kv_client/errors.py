@@ -1,4 +1,4 @@
-"""What a caller sees of a failure.
+"""The exceptions that the client raises.
 
 Invariant: the outcome is NOT_APPLIED only if no attempt of the write can have been applied.
 
@@ -9,18 +9,18 @@ from enum import Enum
 
 
 class Outcome(Enum):
-    """What became of a write that failed. That of a read is always NOT_APPLIED."""
+    """Whether a failed write may have been applied. Always NOT_APPLIED for a read."""
 
     NOT_APPLIED = "NOT_APPLIED"
-    """It was not applied, and never will be."""
+    """The write was not applied and never will be."""
     UNKNOWN = "UNKNOWN"
-    """It may be applied, now or later, but not twice."""
+    """The write may have been applied or may be applied later, but at most once."""
 
 
 class KvError(Exception):
-    """A request failed for good.
+    """The final error of a request, after any retries.
 
-    `reason` is that of the node or of the client; empty if something in between answered.
+    `reason` is a stable error code from the node or the client. It is empty if the error came from a proxy.
     """
 
     reason = ""
@@ -35,13 +35,13 @@ class KvError(Exception):
 
 
 class InvalidRequestError(KvError, ValueError):
-    """An argument is at fault; the message says which."""
+    """An argument is invalid. The message names it."""
 
     reason = "INVALID_REQUEST"
 
 
 class DeadlineExceededError(KvError):
-    """The time was up, or too short for another attempt."""
+    """The deadline passed, or left too little time for another attempt."""
 
     reason = "DEADLINE_EXCEEDED"
 
@@ -53,30 +53,30 @@ class UnreachableError(KvError):
 
 
 class ClosedError(KvError):
-    """The client was closed, or what was used belongs to the parent of this process."""
+    """The client is closed, or the object was created before a fork and belongs to the parent process."""
 
     reason = "CLOSED"
 
 
 class UnauthenticatedError(KvError):
-    """The cluster wants to know who calls, or does not believe it."""
+    """The credentials are missing or invalid."""
 
     reason = "UNAUTHENTICATED"
 
 
 class PermissionDeniedError(KvError):
-    """No role of the caller allows this."""
+    """None of the caller's roles grants the required permission."""
 
     reason = "PERMISSION_DENIED"
 
 
 class PositionCollectedError(KvError):
-    """Nobody knows any more what changed after a watch's position. Begin a new watch, then read the keys."""
+    """The changes after a watch's position have been compacted. Start a new watch, then read the keys."""
 
     reason = "POSITION_COLLECTED"
 
 
 class LockBusyError(KvError):
-    """Others held the lock for all of the time that was to be waited."""
+    """The lock was not acquired within the `wait` time."""
 
     reason = "LOCK_BUSY"

@@ -1,8 +1,8 @@
-// One gRPC connection to one node, and the four methods that this client calls. All that is special to grpc-js is here.
+// One gRPC connection to a node, and the four methods that the client calls. Contains all code specific to grpc-js.
 //
-// Invariant: once it is closed its socket is gone, however far it had come and whether or not the node answers.
+// Invariant: closing the channel destroys its socket in any connection state, even if the node is unresponsive.
 //
-// Not here: when to connect, and what to do when it breaks (pool).
+// Not here: connecting and reconnecting (pool).
 
 import { isIP } from "node:net";
 import { checkServerIdentity, type SecureContext } from "node:tls";
@@ -190,7 +190,7 @@ export class Channel {
     /** What to look at if something is there, but no stream could be opened; empty if the status says enough. */
     advice({ details }: grpc.StatusObject): string {
         if (details.includes("HTTP status code")) {
-            return " (a node's HTTP port is not the one for clients)";
+            return " (use the node's gRPC port, not its HTTP port)";
         }
         if (isUnknownCa(details)) {
             return ` (${NOT_TRUSTED}: give the cluster's CA as tls.ca)`;
@@ -202,7 +202,7 @@ export class Channel {
         ) {
             return "";
         }
-        return ` (does it ${this.#isSecure ? "speak" : "want"} TLS? Or it is no gRPC port, such as a node's Redis port)`;
+        return ` (does it ${this.#isSecure ? "support" : "require"} TLS? Is it the node's gRPC port, not its Redis port?)`;
     }
 
     close(): void {

@@ -1,6 +1,6 @@
-// How a client says who it is: by a key, a token, or a password for which it gets tokens.
+// Client authentication with an API key, a token, or a password that is exchanged for tokens.
 //
-// Invariant: what it says lies in private fields, which no message and no inspection shows.
+// Invariant: credentials are kept in private fields, and never appear in error messages or inspection output.
 
 import { invalid } from "../errors.js";
 import { Failure, Told } from "../failure.js";
@@ -17,14 +17,14 @@ const FRESH_MS = 1000;
 const LOGIN_MS = 5000;
 
 export interface Proof {
-    /** A key that `kvctl key create` made, or a token that a login gave. */
+    /** An API key from `kvctl api-key create`, or a login token. */
     readonly bearer?: string | undefined;
     /**
      * The path of a file with a token or key. It is read again when the token is older than 10 s, and when a node refuses
      * it. If that fails, the previous token stays in use.
      */
     readonly tokenFile?: string | undefined;
-    /** Is called for a token when `tokenFile` would be read. */
+    /** Returns a token. Called whenever `tokenFile` would be read. */
     readonly tokenProvider?: TokenProvider | undefined;
     /** With `password`: the client logs in when it connects, and again before its token expires. */
     readonly user?: string | undefined;
@@ -49,15 +49,15 @@ export class Credentials {
             this.source = toSource({ bearer, tokenFile, tokenProvider, user, password });
         } else if (user === undefined && password === undefined) {
             if (bearer !== undefined && !(typeof bearer === "string" && PRINTABLE.test(bearer.trim()))) {
-                throw invalid("bearer", "must be a key or a token: text that is not empty, without blanks");
+                throw invalid("bearer", "must be an API key or a token: a non-empty string without spaces");
             }
             this.#pass = { bearer: bearer?.trim() ?? "", since: 0 };
         } else if (typeof user !== "string" || typeof password !== "string") {
-            throw invalid("user", "needs a password, and a password a user; both are text");
+            throw invalid("user", "must be set together with a password, and both must be strings");
         } else if (bearer === undefined) {
             this.#login = { user, password };
         } else {
-            throw invalid("bearer", "not together with user and password");
+            throw invalid("bearer", "cannot be combined with user and password");
         }
     }
 
@@ -102,7 +102,7 @@ export class Credentials {
 function toSource(proof: Proof): TokenSource {
     const [first, second] = Object.entries(proof).filter(([, value]) => value !== undefined);
     if (first && second) {
-        throw invalid(second[0], `not together with ${first[0]}`);
+        throw invalid(second[0], `cannot be combined with ${first[0]}`);
     }
     const { tokenFile = "", tokenProvider } = proof;
     return tokenProvider === undefined ? TokenSource.ofFile(tokenFile) : TokenSource.ofProvider(tokenProvider);

@@ -1,6 +1,6 @@
-// An open connection to a node: its channel, the pipeline on it, and who the client said it is.
+// An established connection to a node: its channel, pipeline and credentials.
 //
-// Invariant: channel and pipeline end together, and with them the watches on the channel, which go on elsewhere.
+// Invariant: the channel and the pipeline end together. The channel's watches then resume on another connection.
 //
 // Not here: when to connect (pool).
 
@@ -11,7 +11,7 @@ import { type Channel, describe, PIPELINE } from "./channel.js";
 import type { Credentials, Pass } from "./credentials.js";
 import { Pipeline } from "./pipeline.js";
 
-const LOGGING_IN = "the client logs in again";
+const LOGGING_IN = "the client is logging in again";
 
 /** How often a retired link is checked for calls and watches. */
 const IDLE_POLL_MS = 1000;

@@ -1,12 +1,11 @@
-// One pipelined stream to one node: many callers, one message for all that wait at the same moment.
+// Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message.
 //
-// A message is written once per turn of the event loop, and only after the one before it has left. So a call alone goes
-// at once, under load they share a message, and what a slow node has not taken can still be given up unsent.
+// At most one message is written per turn of the event loop, and only after the previous one was flushed. A lone call
+// is therefore sent immediately, and calls that are queued for a slow node can still be cancelled unsent, as
+// NOT_APPLIED.
 //
-// Invariants:
-// - a call is in `waiting` until it is answered, failed or given up, and its promise never rejects;
-// - a call that was not written is never written later, and fails as NOT_APPLIED;
-// - once the stream has ended, every call in it has been failed and no other one enters.
+// Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
+// never sent; when the stream ends, all its calls fail and it accepts no more. A call's promise never rejects.
 //
 // Not here: when to connect (pool).
 
@@ -181,7 +180,7 @@ export class Pipeline {
             } else if (response?.$case === waiting.call.request.$case) {
                 this.#settle(waiting, response);
             } else {
-                this.#settle(waiting, new Told("", `${this.#address} answered another question than it was asked`));
+                this.#settle(waiting, new Told("", `${this.#address} sent a response of the wrong type`));
             }
         }
     }

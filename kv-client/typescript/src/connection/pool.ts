@@ -1,8 +1,8 @@
-// The pool: one connection for each address, opened when it is first needed, behind a circuit.
+// The connection pool: one connection per address, opened on demand and guarded by a circuit breaker.
 //
-// Invariants: at most one attempt to connect to a node at a time; once the pool is closed none is left or begun.
+// Invariants: each node has at most one connection attempt at a time; a closed pool has none and starts none.
 //
-// Not here: the stream itself (pipeline), which node is asked (choice).
+// Not here: the request stream (pipeline), choosing a node (choice).
 
 import { isLoopback } from "../address.js";
 import { CLOSED, type Failure, Silence, Told, timedOut, unreachable } from "../failure.js";
@@ -159,7 +159,7 @@ export class Node {
         if (!(failure instanceof Told && failure.reason === "CLUSTER_MISMATCH")) {
             return failure;
         }
-        const why = `a node of another cluster answers there (${failure.message})`;
+        const why = `the node belongs to another cluster (${failure.message})`;
         this.refuses = true;
         this.#rejection = { why, told: failure };
         this.#link?.pipeline.end(true, why);
@@ -196,7 +196,7 @@ export class Node {
         const { connectTimeoutMs, tls, credentials } = this.#options;
         if (credentials.isSet && !tls && !isLoopback(this.address)) {
             this.refuses = true;
-            return "whoever is between could read the password or key: set the option tls";
+            return "credentials cannot be sent in plaintext: set the option tls";
         }
         const began = performance.now();
         let channel: Channel | undefined;
@@ -211,7 +211,7 @@ export class Node {
             channel?.close();
         }
         this.refuses = typeof opened === "string" && performance.now() - began < REFUSAL_MS;
-        return opened ?? `no answer within ${connectTimeoutMs} ms`;
+        return opened ?? `no response within ${connectTimeoutMs} ms`;
     }
 
     #report(opened: Link | Told | string): Link | Failure {

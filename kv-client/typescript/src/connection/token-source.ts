@@ -136,7 +136,7 @@ export class TokenSource {
             const token = await race(loaded, performance.now() + LOAD_TIMEOUT_MS, [this.#closing.signal]);
             if (token === undefined) {
                 givingUp.abort();
-                throw new Error(`no answer within ${LOAD_TIMEOUT_MS / 1000} s`);
+                throw new Error(`no response within ${LOAD_TIMEOUT_MS / 1000} s`);
             }
             this.#token = token;
             return "";

@@ -1,6 +1,6 @@
-// What one run of a transaction has read and wants to write, and the conditions that this comes to. Pure.
+// The read set and write buffer of one transaction attempt, and the commit conditions derived from them. Does no I/O.
 //
-// Invariant: a key stays as it was found first, also if that was as one that a range did not hold.
+// Invariant: reads are repeatable, including for keys that were absent from a scanned range.
 
 import { deleting, putting } from "../arguments.js";
 import type { Entry } from "../data.js";

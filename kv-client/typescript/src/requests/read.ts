@@ -1,4 +1,4 @@
-// Reading one key, or many from all their shards at once.
+// Single-key reads, and multi-key reads that query their shards in parallel.
 
 import { NO_BYTES } from "../arguments.js";
 import type { Kind } from "../choice.js";

@@ -1,7 +1,7 @@
-// Reading ranges of keys, page by page and as fast as they are consumed.
+// Paginated range scans, fetched as the caller consumes them.
 //
-// Invariants: entries come in the order of their encoded keys; a key that exists during the whole scan comes exactly
-// once, also if shards are split or merged meanwhile.
+// Invariants: entries are ordered by encoded key; a key that exists throughout the scan is returned exactly once, even
+// if shards split or merge.
 
 import { type CheckedBounds, checkCount, NO_BYTES, toBounds, toEntry, toRead } from "../arguments.js";
 import type { Entry, ScanOptions } from "../data.js";
@@ -54,7 +54,7 @@ interface Page {
     readonly next: Place | undefined;
 }
 
-/** The entries of a range. Nothing is read before it is iterated, and each iteration reads anew. */
+/** A lazy range scan. Each iteration starts a new scan. */
 export class Scan implements AsyncIterable<Entry> {
     readonly #scope: Scope;
     readonly #plan: Plan;
@@ -85,7 +85,7 @@ export class Scan implements AsyncIterable<Entry> {
         }
     }
 
-    /** All entries at once. */
+    /** Reads all entries into an array. */
     async toArray(): Promise<Entry[]> {
         const all: Entry[][] = [];
         for await (const page of pages(this.#scope, this.#plan)) {

@@ -1,12 +1,12 @@
-// Reads and writes that take effect together, as if nobody else did anything meanwhile.
+// Serializable transactions with optimistic concurrency control.
 //
-// A transaction reads as it goes and keeps its writes to itself. To commit, it sends them with the condition that all it
-// read is as it was. If that does not hold, its function runs again, until it holds or the time is up.
+// A transaction records its reads and buffers its writes. It commits by sending the writes as one batch, conditional on
+// the reads being unchanged. On a conflict, the function runs again until the deadline.
 //
-// Invariants: nothing is written unless every read still holds at that moment; an error of the caller's own is told only
-// if they do as well.
+// Invariants: nothing is written unless all reads are valid at commit; an error from the caller's function is
+// propagated only if its reads were consistent.
 //
-// Not here: what a run has read and written (footprint).
+// Not here: the read set and write buffer (footprint).
 
 import { randomBytes } from "node:crypto";
 import {
@@ -44,13 +44,14 @@ const HELD_MAX = 32;
 /** Most keys of one scan: as many conditions as a request may hold, less some for other keys. */
 const SCANNED_MAX = 4000;
 
-/** What a transaction's function reads and writes through. It is of no use once that function has ended. */
+/** The handle through which a transaction's function reads and writes. Invalid once the function has returned. */
 export interface Transaction {
-    /** A key as it will be after what this transaction wrote; what it wrote itself has version 0. */
+    /** Reads a key. Sees the transaction's own writes, which have version 0. */
     get(key: Data): Promise<Entry | undefined>;
     /**
-     * At most 4,000 keys in order. The transaction goes by the range, with a limit up to the last key, and so also by what
-     * it does not hold. In a hash keyspace all of the range must have one hash tag, as the prefix `{user1}:` has.
+     * Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms); with a limit,
+     * the protected range ends at the last returned key. In a hash keyspace, the range must be within one hash tag,
+     * such as the prefix `{user1}:`.
      */
     scan(options?: Bounds & { readonly limit?: number | undefined }): Promise<Entry[]>;
     /** Writes a key, if the transaction commits. */
@@ -62,9 +63,9 @@ export interface Transaction {
 export type TransactionFunction<T> = (transaction: Transaction) => T | PromiseLike<T>;
 
 export interface Committed<T> {
-    /** What the function returned in the run that was committed. */
+    /** The function's return value in the attempt that committed. */
     readonly result: T;
-    /** Of every key that it wrote; 0 if it wrote none. */
+    /** The version of the written keys, or 0 if nothing was written. */
     readonly version: bigint;
 }
 
@@ -103,7 +104,7 @@ export async function transact<T>(
         }
         const pauseMs = Math.min(2 ** runs, PAUSE_MAX_MS) * Math.random();
         if (deadline.remainingMs <= pauseMs) {
-            throw late("others kept changing what the transaction read", runs);
+            throw late("the transaction kept conflicting with concurrent writes", runs);
         }
         // One that waits for its turn needs no pause.
         if (!run.hadTurn) {
@@ -173,10 +174,7 @@ class Run {
         try {
             const result = await work(transaction);
             if (this.#reading.size > 0) {
-                throw invalid(
-                    "transaction",
-                    "its function returned while a read was under way: await each get and scan",
-                );
+                throw invalid("transaction", "its function returned while a read was pending: await each get and scan");
             }
             return { result };
         } catch (error) {
@@ -245,7 +243,7 @@ class Run {
 
     #open(): Footprint {
         if (this.#isOver) {
-            throw invalid("transaction", "is over: use it only until its function has ended, and await its reads");
+            throw invalid("transaction", "has ended: use it only until its function has ended, and await its reads");
         }
         return this.#footprint;
     }
@@ -285,7 +283,7 @@ class Run {
         if (!encodeRange(await knownRoutes(this.#scope, this.#deadline), range)) {
             throw invalid(
                 "prefix",
-                'in a hash keyspace a transaction scans keys of one hash tag, as of the prefix "{user1}:"',
+                'in a hash keyspace, a transaction can scan only one hash tag, such as the prefix "{user1}:"',
             );
         }
         const plan = { bounds, read: this.#read, reserve: this.#reserve, deadline: () => this.#deadline };
@@ -302,7 +300,7 @@ class Run {
         if (found.length > SCANNED_MAX) {
             throw invalid(
                 "limit",
-                `a transaction reads at most ${SCANNED_MAX} keys of a range; a snapshot reads any number`,
+                `a transaction reads at most ${SCANNED_MAX} keys of a range; use a snapshot to read more`,
             );
         }
         const last = found.length === wanted ? found.at(-1) : undefined;

@@ -1,7 +1,8 @@
-// Being told of changes as they are committed.
+// Watches, which stream changes as they are committed.
 //
-// Invariants: each change of a key comes once and in order, whatever node or connection breaks meanwhile, or the watch
-// ends with an error; what one request changed in a shard comes together; the position is that of what the caller took.
+// Invariants: the changes of a key arrive exactly once and in order, even across node and connection failures, or the
+// watch ends with an error; the changes that one request made in a shard arrive together; the position covers only the
+// changes that the caller has consumed.
 
 import { isUint8Array } from "node:util/types";
 import { toBounds, toEntry, toKey } from "../arguments.js";
@@ -22,28 +23,28 @@ import { isBehind, Search } from "./watch-search.js";
 const PAUSE_MIN_MS = 20;
 const PAUSE_MAX_MS = 1000;
 
-/** `timeoutMs` is for the start alone; `signal` also ends the watch later. */
+/** `timeoutMs` applies only to starting the watch. `signal` also ends a running watch. */
 export interface WatchOptions extends Bounds, CallOptions {
-    /** One key, in place of bounds. */
+    /** A single key to watch, instead of a prefix or range. */
     readonly key?: Data | undefined;
     readonly keysOnly?: boolean | undefined;
-    /** Tells what each key held before as well. Of keyspaces that keep old versions. */
+    /** Includes each key's previous entry in events. Requires a keyspace with retention. */
     readonly previous?: boolean | undefined;
-    /** Goes on from the `position` of an earlier watch of the same keys, of a client in any language. */
+    /** Resumes from the `position` of an earlier watch of the same keys, from a client in any language. */
     readonly after?: Uint8Array | undefined;
 }
 
-/** What became of a key. */
+/** A change to one key. */
 export interface WatchEvent {
     readonly key: Buffer;
-    /** Undefined if it was deleted, or has expired. */
+    /** The new value, or undefined if the key was deleted or has expired. */
     readonly value: Buffer | undefined;
     readonly version: bigint;
-    /** What it held before, if it existed and the watch asked for that. */
+    /** The previous entry, if the watch requested it and the key existed. */
     readonly previous: Entry | undefined;
 }
 
-/** What one request changed, as far as the watch is of it and one shard holds it. */
+/** The changes that one request made to the watched keys in one shard. */
 export interface Commit {
     readonly events: readonly WatchEvent[];
 }
@@ -62,10 +63,10 @@ interface Feed {
 }
 
 /**
- * The changes of some keys, commit after commit. It goes on by itself at another node when one is lost, for as long as it
- * takes, and fails with the reason `POSITION_COLLECTED` if what came meanwhile is not known any more, or with
- * `CLUSTER_MISMATCH` if another cluster has replaced the client's (`UNREACHABLE` if that cluster has another CA).
- * Leaving a loop over it closes it.
+ * Delivers changes one commit at a time. If its node fails, it retries indefinitely to resume on another. It fails with
+ * the reason `POSITION_COLLECTED` if the changes that it missed have been compacted, or with `CLUSTER_MISMATCH` if
+ * another cluster has replaced the client's (`UNREACHABLE` if that cluster has another CA). Leaving a `for await` loop
+ * closes the watch.
  */
 export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     readonly #scope: Scope;
@@ -105,7 +106,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         }
     }
 
-    /** Where it has come to with the commits that it gave: bytes to be stored, for `after`. */
+    /** The position after the commits delivered so far. Store it, and pass it as `after` to resume. */
     get position(): Buffer {
         return this.#positions.store();
     }
@@ -119,7 +120,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         return { done: true, value: undefined };
     }
 
-    /** Ends it, and with it a loop that waits for the next commit. */
+    /** Closes the watch and ends any loop that is waiting for the next commit. */
     async close(): Promise<void> {
         this.#stop();
         await this.#commits.return(undefined);
@@ -289,7 +290,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         }
         const positions =
             first.response?.$case === "started" ? Positions.from(first.response.value.positions) : undefined;
-        return positions ?? lost(channel.address, "the watch did not say where it starts", true);
+        return positions ?? lost(channel.address, "the node sent no start position for the watch", true);
     }
 
     #pause(until: number): Promise<undefined> {
@@ -301,7 +302,7 @@ function toKeys(options: WatchOptions): pb.StartWatch["keys"] {
     const { prefix, start, end } = toBounds(options);
     if (options.key !== undefined) {
         if (prefix.length + start.length + end.length > 0) {
-            throw invalid("key", "not together with prefix, start or end");
+            throw invalid("key", "cannot be combined with prefix, start or end");
         }
         return { $case: "key", value: toKey(options.key) };
     }
@@ -314,7 +315,7 @@ function toKeys(options: WatchOptions): pb.StartWatch["keys"] {
 function toPositions(after: Uint8Array | undefined): Positions {
     const positions = after === undefined ? new Positions() : isUint8Array(after) && Positions.load(after);
     if (!positions) {
-        throw invalid("after", "is not the position of a watch");
+        throw invalid("after", "is not a valid watch position");
     }
     return positions;
 }

@@ -1,4 +1,4 @@
-// The requests that go under a session: writes of one key, batches, and taking a snapshot.
+// The requests that need a session for exactly-once retries: single-key writes, batches and snapshots.
 
 import { NO_BYTES, toEntry } from "../arguments.js";
 import type { BatchResult, CompareAndSetResult, Deleted } from "../data.js";
@@ -71,7 +71,7 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     ];
     const [target] = keys;
     if (!target) {
-        throw invalid("operations", "a batch holds at least one operation");
+        throw invalid("operations", "a batch needs at least one operation");
     }
     const { response } = await execute<"batchWrite">(scope, {
         kind: "write",

@@ -1,9 +1,9 @@
-"""Whether a node may be asked now.
+"""A circuit breaker for one node.
 
-After a failure nobody waits for the node. Once the wait is over one probe goes out while all others are still refused;
-its success closes the circuit, and its failure doubles the wait.
+A failure opens the circuit, and requests to the node then fail fast. After a backoff, one probe is allowed: its success
+closes the circuit, and its failure doubles the backoff.
 
-Not here: what counts as a failure (pool).
+Not here: which errors count as failures (pool).
 """
 
 from enum import Enum

@@ -1,6 +1,6 @@
-"""How a client says who it is: by a key, a token, or a password for which it gets tokens.
+"""Client authentication with an API key, a token, or a password that is exchanged for tokens.
 
-Invariant: no message and no repr shows what it says.
+Invariant: credentials never appear in an error message or a repr.
 """
 
 import os
@@ -48,15 +48,15 @@ class Credentials:
         token_provider: TokenProvider | None = None,
     ) -> None:
         if (user is None) != (password is None):
-            raise invalid("user", "goes together with a password")
+            raise invalid("user", "must be set together with a password")
         if token is not None and user is not None:
-            raise invalid("token", "not together with a user and a password")
+            raise invalid("token", "cannot be combined with a user and a password")
         if token is not None and not re.fullmatch("[!-~]+", typed(token, str, "token").strip()):
-            raise invalid("token", "is empty, or has blanks or letters that no key or token has")
+            raise invalid("token", "is empty, or contains spaces or invalid characters")
         kinds = {"token": token, "user": user, "token_file": token_file, "token_provider": token_provider}
         given = [name for name, value in kinds.items() if value is not None]
         if len(given) > 1:
-            raise invalid(given[1], f"not together with {given[0]}")
+            raise invalid(given[1], f"cannot be combined with {given[0]}")
         self.is_set = bool(given)
         self.source: TokenSource | None = None
         if token_file is not None:

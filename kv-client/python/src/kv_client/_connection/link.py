@@ -1,4 +1,4 @@
-"""A connection that stands: its pipeline, and the calls beside it, each with who the client is.
+"""An established connection to a node: its pipeline and its other calls, all sent with the client's credentials.
 
 Not here: when to connect (pool).
 """
@@ -119,8 +119,8 @@ class Link:
             return await self._source.refused(wait, until, self._wire.why_cut, self._token, failure)
         if not self._credentials.renew(self._opened):
             return failure
-        self.close("the client logs in again")
-        return silent(Silence.LOST, "the client logs in again")
+        self.close("the client is logging in again")
+        return silent(Silence.LOST, "the client is logging in again")
 
     async def list_routes(self, wait: Wait, request: pb.ListRoutesRequest, until: float) -> bytes | Failure:
         answer: Cell[bytes | Failure] = Cell()
@@ -135,7 +135,7 @@ class Link:
             return wire.lost()
         await wait(until, answer)
         if answer.value is None:
-            return silent(Silence.TIMED_OUT, "no answer in time")
+            return silent(Silence.TIMED_OUT, "no response in time")
         return await self.refused(wait, until, answer.value) if isinstance(answer.value, Failure) else answer.value
 
     def watch(self, request: pb.WatchRequest) -> Feed:

@@ -1,12 +1,10 @@
-"""One pipelined stream to one node: many callers, one message for all that wait at the same moment.
+"""Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message.
 
-Whenever gRPC can take a message it pulls all calls that wait then: alone a call leaves at once, and under load they
-share one.
+Whenever gRPC is ready to send, it takes all queued calls, so a lone call is sent immediately. The number of callers
+bounds the queue.
 
-Invariants:
-- a call is in `_unsent` or `_sent` until it is answered, failed or given up, so there are never more than callers;
-- a call that was given up before it was pulled is never sent;
-- once the stream is closed, every call in it has been failed and no other one enters.
+Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is never
+sent; when the stream ends, all its calls fail and it accepts no more.
 
 Not here: when to connect (pool).
 """
@@ -80,7 +78,7 @@ class Pipeline:
                     self._unsent.pop(number, None)
                     is_sent = self._sent.pop(number, None) is not None
         # Answers are given under the lock, so one that came at the last moment is here by now.
-        return answer.value or silent(Silence.TIMED_OUT, "no answer in time", sent=is_sent)
+        return answer.value or silent(Silence.TIMED_OUT, "no response in time", sent=is_sent)
 
     def pull(self) -> bytes | None:
         while True:
@@ -139,5 +137,5 @@ def _answer(reply: pb.PipelineReply) -> Answer:
     if kind == "failure":
         return decode(reply.failure)
     if kind is None:
-        return decode(pb.Failure(code=UNIMPLEMENTED, message="the node's reply holds nothing that this client knows"))
+        return decode(pb.Failure(code=UNIMPLEMENTED, message="the node's reply has an unknown type"))
     return reply

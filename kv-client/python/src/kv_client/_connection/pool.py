@@ -29,7 +29,7 @@ TAKEOVER = 2.0
 """A shard whose leader fails has another one before that."""
 REFUSAL = 1.0
 """A refusal comes sooner. What fails later may have run out of time, as a ping does."""
-READ_BY_OTHERS = "whoever is between could read the password or key: say whom to trust with tls=Tls(...)"
+READ_BY_OTHERS = "credentials cannot be sent in plaintext: enable TLS with tls=Tls(...)"
 UNTRUSTED = (
     "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA"
 )
@@ -83,7 +83,7 @@ class Node:
 
     def __init__(self, address: str, pool: Pool) -> None:
         self.address = address
-        self.trouble = "no answer in time"
+        self.trouble = "no response in time"
         """Why it was not reached last."""
         self.refuses = False
         """Whether the last attempt to connect was turned down, rather than running out of time or succeeding."""
@@ -118,7 +118,7 @@ class Node:
         """A node of another cluster at a known address is as good as none there."""
         if failure.reason != "CLUSTER_MISMATCH":
             return failure
-        why = f"a node of another cluster, {failure.metadata.get('ours')}, answers there"
+        why = f"the node belongs to another cluster, {failure.metadata.get('ours')}"
         with self._lock:
             self.refuses = True
             self._rejection = why, failure
@@ -236,11 +236,11 @@ class Node:
                 pipeline.close(why, failed=stream.failure is not None and wire.why_cut.value is None)
                 return why
         except DecodeError:
-            return "what answers there is no node"
+            return "the server is not a kv node"
         finally:
             timer.cancel()
 
 
 async def _cut_after(wire: Wire, seconds: float) -> None:
     await asyncio.sleep(seconds)
-    wire.cut(f"no answer within {seconds:g} s")
+    wire.cut(f"no response within {seconds:g} s")

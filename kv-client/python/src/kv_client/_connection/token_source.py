@@ -171,7 +171,7 @@ class TokenSource:
         """The load's error, or None if the caller stops waiting first."""
         await wait(min(until, load.until), load.error, closed)
         if monotonic() >= load.until:
-            self._finish(load, _LoadError(f"no answer within {LOAD_TIMEOUT_SECONDS:g} s"))
+            self._finish(load, _LoadError(f"no response within {LOAD_TIMEOUT_SECONDS:g} s"))
         return load.error.value
 
     def _run(self, load: _Load) -> None:
@@ -186,7 +186,7 @@ class TokenSource:
             task = asyncio.ensure_future(given)
             try:
                 if not (await asyncio.wait([task], timeout=LOAD_TIMEOUT_SECONDS))[0]:
-                    raise _LoadError(f"no answer within {LOAD_TIMEOUT_SECONDS:g} s")
+                    raise _LoadError(f"no response within {LOAD_TIMEOUT_SECONDS:g} s")
                 return task.result()
             finally:
                 task.cancel()
@@ -209,5 +209,5 @@ class TokenSource:
                 self._replacements = self._replacements + 1 if is_replaced else 0
                 self._loading, self._stale_at = None, monotonic() + MAX_AGE_SECONDS
             elif not error:
-                error = f"cannot load the token from {self._name}: no answer within {LOAD_TIMEOUT_SECONDS:g} s"
+                error = f"cannot load the token from {self._name}: no response within {LOAD_TIMEOUT_SECONDS:g} s"
             load.error.set(error.replace(previous, "[token]") if previous else error)

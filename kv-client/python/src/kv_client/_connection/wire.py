@@ -1,11 +1,11 @@
-"""All that touches gRPC: one channel, the threads that use it, and closing all channels before a fork.
+"""A fork-safe wrapper around a gRPC channel and its threads.
 
-gRPC does not survive a fork while it is in use: the child hangs, and may take the parent's answers. So nothing outside
-of this module holds one of its objects, and before a fork all wires are cut. To the parent that is a connection that
-broke: its requests are sent again under their sessions, and its watches go on where they were.
+gRPC does not survive a fork while in use: the child hangs, and may consume the parent's responses. So only this module
+holds gRPC objects, and it closes all channels before a fork. The parent treats that as a broken connection: it retries
+its requests under their sessions and resumes its watches.
 
-This is why the blocking interface of gRPC is used also for asyncio: `grpc.aio` can be closed only by a loop that runs,
-and the thread that forks may be that of the loop.
+For the same reason, the asyncio client also uses gRPC's blocking API. Only a running event loop can close `grpc.aio`
+channels, and the forking thread may be the one that runs the loop.
 """
 
 import gc
@@ -28,7 +28,7 @@ from .._waiting import Cell
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
 MESSAGE_BYTES_MAX = 8 << 20
-FORKING = "the process forks"
+FORKING = "the process is forking"
 FORK_SECONDS = 5.0
 """A fork waits no longer for wires to end, which takes them milliseconds."""
 STATUS_SECONDS = 0.2
@@ -212,7 +212,7 @@ class Wire:
                 with suppress(DecodeError):
                     return decode(pb.Failure.FromString(value))
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return silent(Silence.TIMED_OUT, "no answer in time")
+            return silent(Silence.TIMED_OUT, "no response in time")
         if code in _BREAKS:
             return silent(Silence.LOST, _plainly(message or code.name))
         return decode(pb.Failure(code=code.value[0], message=_plainly(message)))
@@ -228,7 +228,7 @@ def is_unknown_ca(why: str) -> bool:
 
 def _plainly(message: str) -> str:
     if "http1.x server" in message or "http2 header with status" in message:
-        return "what answers there does not speak gRPC; a node's HTTP port is not the one for clients"
+        return "the server does not speak gRPC; use the node's gRPC port, not its HTTP port"
     message = message.rpartition("last error: ")[2].removeprefix("UNKNOWN: ").removeprefix("UNAVAILABLE: ")
     if "CERTIFICATE_VERIFY_FAILED" in message:
         why = message.partition("CERTIFICATE_VERIFY_FAILED")[2].removesuffix(": OK").strip(":. ") or "not verified"

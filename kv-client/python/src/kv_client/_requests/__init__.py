@@ -1,1 +1,1 @@
-"""The requests, as coroutines that both clients run. Not here: how one is carried out (execute)."""
+"""The client's operations, as coroutines that both clients share. Not here: routing and retries (execute)."""

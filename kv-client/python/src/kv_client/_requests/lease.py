@@ -1,6 +1,6 @@
-"""Leases: keys that their owner renews, and that other keys live as long as.
+"""Grants and renews leases. A lease is a key that its owner renews and that keeps attached keys alive.
 
-Invariant: a lease counts as over here once it may be over for the cluster.
+Invariant: the client considers a lease lost as soon as it may have expired in the cluster.
 """
 
 import os
@@ -47,7 +47,7 @@ class Kept:
                 self.abandon()
             raise
         if not written:
-            raise KvError("the number that was drawn is another lease's: try again", reason="ALREADY_EXISTS")
+            raise KvError("the random id collides with an existing lease: try again", reason="ALREADY_EXISTS")
         self.version, self._until = written.version, sent + self.ttl
         core.background.spawn(self._renew(self._scope.behind(), sent))
 

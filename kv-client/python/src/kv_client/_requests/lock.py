@@ -1,6 +1,6 @@
-"""Locks: a queue of claims, each a lease of its own whose version is its place and its token.
+"""Distributed locks: a queue of claims, each a lease whose version is its queue position and fencing token.
 
-Invariants: whoever came first is served first; nobody holds a lock beside an exclusive holder.
+Invariants: claims are granted in FIFO order; an exclusive holder excludes all others.
 """
 
 import re
@@ -83,7 +83,7 @@ async def acquire(
         kept.abandon()
         raise
     await kept.leave()
-    raise LockBusyError(f"others held the lock {name!r} for all of {patience:g} s")
+    raise LockBusyError(f"the lock {name!r} was not acquired within {patience:g} s")
 
 
 async def _holds(scope: Scope, name: str, kept: Kept, deadline: Deadline) -> bool:

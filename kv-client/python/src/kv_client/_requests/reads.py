@@ -1,4 +1,4 @@
-"""Reading one key or many, and taking a snapshot to read at."""
+"""Single-key reads, multi-key reads and snapshots."""
 
 import math
 from collections.abc import Iterable

@@ -1,6 +1,6 @@
-"""Reading a range of keys, page by page and shard after shard.
+"""Paginated range scans across shards.
 
-Invariant: a key that exists during the whole scan comes exactly once, also if shards are split or merged meanwhile.
+Invariant: a key that exists throughout the scan is returned exactly once, even if shards split or merge.
 """
 
 from .. import _arguments as arguments

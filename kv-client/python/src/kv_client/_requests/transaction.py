@@ -1,10 +1,10 @@
-"""Reads and writes that take effect together, as if nobody else did anything meanwhile.
+"""Serializable transactions with optimistic concurrency control.
 
-A transaction reads as it goes and keeps its writes to itself. To commit, it sends them on the condition that whatever
-it read is as it was. If that does not hold, all of it runs again, until it holds or the time is up.
+A transaction records its reads and buffers its writes. It commits by sending the writes as one batch, conditional on
+the reads being unchanged. On a conflict, the function runs again until the deadline.
 
-Invariants: nothing is written unless every read still holds at that moment; an error of the caller is told only if they
-do.
+Invariants: nothing is written unless all reads are valid at commit; an error from the caller's function is propagated
+only if its reads were consistent.
 """
 
 import random
@@ -58,7 +58,7 @@ class Run:
 
     def _check_running(self) -> None:
         if self.is_over:
-            raise arguments.invalid("transaction", "is over: use it only within its function")
+            raise arguments.invalid("transaction", "has ended: use it only within its function")
 
     def write(self, given: Put | Delete) -> None:
         self._check_running()
@@ -96,8 +96,8 @@ class Run:
         if keys.is_empty():
             raise arguments.invalid("end", "must come after start")
         if (await known_routes(self._scope, self.deadline)).layout.encode_range(keys) is None:
-            why = "in a hash keyspace a transaction scans keys of one hash tag, as of the prefix `{user1}:`"
-            raise arguments.invalid("prefix", f"{why}; a snapshot, or a range keyspace, has no such bound")
+            why = "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix `{user1}:`"
+            raise arguments.invalid("prefix", f"{why}; otherwise use a snapshot or a range keyspace")
         # Some of what is found may be deleted by the transaction itself.
         wanted = most + sum(keys.holds(key) and self._seen(key) is None for key in self._writes)
         scan = Scan(bounds, page_size=min(wanted, PAGE_SIZE), read=self._read)
@@ -110,7 +110,7 @@ class Run:
             # A key that was found missing stays so for this run, which then does not commit.
             found = [entry for entry in found if self._reads.get(entry.key) or not self._was_read(entry.key)]
             if min(len(found), wanted) > SCANNED_MAX:
-                why = f"a transaction reads at most {SCANNED_MAX} keys of a range; a snapshot reads any number"
+                why = f"a transaction reads at most {SCANNED_MAX} keys of a range; use a snapshot to read more"
                 raise arguments.invalid("limit", why)
         # Only now: a scan that failed has read nothing that the run goes by.
         self._requests += pages
@@ -233,7 +233,7 @@ async def transact(scope: Scope, function: Callable[[Run], Awaitable[T]], deadli
             run.end_turn()
         pause = min(PAUSE_MAX / 100 * (1 << min(runs, 8)), PAUSE_MAX) * random.random()
         if deadline.remaining() <= pause:
-            raise deadline.exceeded(f"in {runs} runs of the transaction: others changed what it had read")
+            raise deadline.exceeded(f"in {runs} runs of the transaction: each conflicted with concurrent writes")
         if not run.reserve:
             await scope.pause(pause)
         last = run
@@ -262,4 +262,4 @@ async def _once(run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T] |
 
 
 def too_slow(run: Run) -> KvError:
-    return run.deadline.exceeded("since the transaction's function took longer")
+    return run.deadline.exceeded("because the transaction's function took too long")

@@ -1,9 +1,10 @@
-"""Being told of changes as they are committed.
+"""Watches, which stream changes as they are committed.
 
-A follower in the background reads from one node after the other, and hands whole commits to the caller.
+A background task reads from one node at a time, reconnects on failure, and passes whole commits to the caller.
 
-Invariants: each change of a key comes once and in order, whatever breaks meanwhile, or the watch ends with an error;
-the position that the caller sees is that of what it was given.
+Invariants: the changes of a key arrive exactly once and in order, even across node and connection failures, or the
+watch ends with an error; the changes that one request made in a shard arrive together; the position covers only the
+changes that the caller has consumed.
 """
 
 from itertools import groupby
@@ -43,7 +44,7 @@ def start_of(key: Data | None, bounds: tuple[Data, Data, Data], keys_only: bool,
     start, keys = pb.StartWatch(keys_only=bool(keys_only), previous=bool(previous)), arguments.bounds(*bounds)
     if key is not None:
         if any(bounds):
-            raise arguments.invalid("key", "not together with prefix, start or end")
+            raise arguments.invalid("key", "cannot be combined with prefix, start or end")
         start.key = arguments.key(key)
     elif bounds[0]:
         start.prefix = keys.start
@@ -146,7 +147,7 @@ class _Follower:
     async def _take(self, feed: Feed, until: float) -> pb.WatchResponse | Failure:
         message = await feed.messages.take(self._scope.wait, until)
         if message is None:
-            return feed.failure if feed.messages.closed.value else silent(Silence.TIMED_OUT, "no answer in time")
+            return feed.failure if feed.messages.closed.value else silent(Silence.TIMED_OUT, "no response in time")
         told = pb.WatchResponse.FromString(message)
         return decode(told.ended) if told.HasField("ended") else told
 
@@ -178,7 +179,7 @@ class _Follower:
                 untrusted = untrusted or node.untrusted()
                 troubles.note(address, failure)
                 if not deadline.remaining():
-                    late = deadline.exceeded(f"no node began the watch: {troubles}")
+                    late = deadline.exceeded(f"no node started the watch: {troubles}")
                     raise late if search.evidence is None else search.evidence.error()
             if (end := search.after_round(answers, untrusted, monotonic())) is not None:
                 raise end.error()

@@ -1,4 +1,4 @@
-"""Writing one key, or several at one moment."""
+"""Single-key writes and atomic batches."""
 
 from collections.abc import Iterable, Sequence
 
@@ -68,7 +68,7 @@ async def write(
             keys.append(condition.no_others_before or b"\xff")
     keys += [operation.put.key or operation.delete.key or operation.expire.key for operation in operations]
     if not keys:
-        raise arguments.invalid("operations", "a batch holds at least one operation")
+        raise arguments.invalid("operations", "a batch needs at least one operation")
     request = Request(scope, deadline, keys)
     call = request.call.batch_write
     call.conditions.extend(conditions)

@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Where a node is reached, as people write it, and what is wrong with what is not {@code host:port}. */
+/** Parses and validates {@code host:port} endpoints. */
 final class Addresses {
     private static final Pattern ADDRESS = Pattern.compile("([\\w.-]+|\\[[0-9a-fA-F:.]+\\]):(\\d{1,5})");
     private static final Pattern LOOPBACK =
@@ -33,15 +33,15 @@ final class Addresses {
         String why;
         if (address.contains("@")) {
             // What is before it may be a password, and is not shown.
-            throw KvException.invalid("endpoints", "one names a user: write host:port, and give credentials");
+            throw KvException.invalid("endpoints", "an endpoint names a user: write host:port, and pass credentials");
         } else if (address.contains("/")) {
             why = "is a URL: write host:port alone";
         } else if (!address.contains(":") || address.endsWith("]")) {
             why = "has no port: write " + address + ":7001";
         } else if (!parts.matches()) {
-            why = "is not host:port, as 10.0.0.1:7001 and [::1]:7001 are";
+            why = "is not host:port, such as 10.0.0.1:7001 or [::1]:7001";
         } else if (Integer.parseInt(parts.group(2)) > 65_535 || Integer.parseInt(parts.group(2)) == 0) {
-            why = "has no port from 1 to 65535";
+            why = "has no port in the range 1 to 65535";
         } else {
             return;
         }

@@ -12,9 +12,9 @@ import java.util.function.Function;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The calls of a {@link Keyspace} as futures, which fail with a {@link KvException}. They are completed on the client's
- * executor, so what depends on them never holds up a request. Cancelling one, or completing it as {@code orTimeout} does, ends its call; a
- * write that was sent may be applied all the same.
+ * The asynchronous form of {@link Keyspace}. Futures fail with a {@link KvException}. They complete on the client's
+ * executor, so callbacks never delay requests. Cancelling a future, or completing it as {@code orTimeout} does, ends
+ * its call, but a write that was already sent may still be applied.
  */
 public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permits AsyncKvClient {
     final Requests requests;
@@ -23,22 +23,22 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         this.requests = requests;
     }
 
-    /** Another keyspace of the same client. It need not exist yet; calls fail until it does. */
+    /** Returns another keyspace of the same client. It need not exist yet, but calls fail until it does. */
     public AsyncKeyspace keyspace(String name) {
         return new AsyncKeyspace(requests.in(name));
     }
 
-    /** The same keyspace, where each call, page of a scan, or whole transaction gets this time. */
+    /** Returns a view with this timeout for each call, scan page or whole transaction. */
     public AsyncKeyspace withTimeout(Duration timeout) {
         return new AsyncKeyspace(requests.withTimeout(timeout));
     }
 
-    /** The same keyspace, where reads outside of transactions and locks promise this. */
+    /** Returns a view with this consistency level for reads outside transactions and locks. */
     public AsyncKeyspace withReads(ReadMode mode) {
         return new AsyncKeyspace(requests.withReads(mode));
     }
 
-    /** The same with calls that block. */
+    /** Returns a blocking view of this keyspace. */
     public Keyspace blocking() {
         return new Keyspace(requests);
     }
@@ -52,7 +52,7 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return get(Bytes.of(key));
     }
 
-    /** Reads keys of any shards, with an answer for each in their order. Only those of one shard are read at one moment. */
+    /** Reads keys from any shards, and returns the results in request order. Not atomic across shards. */
     public CompletableFuture<List<Optional<Entry>>> getMany(List<Bytes> keys) {
         return requests.jobs().start(GetMany.of(requests, keys));
     }
@@ -61,13 +61,13 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return getMany(Arrays.stream(keys).map(Bytes::of).toList());
     }
 
-    /** Writes a key, and gives its version. */
+    /** Writes a key and returns its new version. */
     @Override
     public CompletableFuture<Long> put(Bytes key, Bytes value, Expiry expiry) {
         return requests.jobs().start(requests.put(key, value, expiry));
     }
 
-    /** Deletes a key; that there is none is no failure. */
+    /** Deletes a key. A missing key is not an error. */
     public CompletableFuture<Deleted> delete(Bytes key) {
         return requests.jobs().start(requests.delete(key));
     }
@@ -76,7 +76,7 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return delete(Bytes.of(key));
     }
 
-    /** Writes the key of the condition, if that holds. */
+    /** Writes the condition's key if the condition holds. */
     public CompletableFuture<WriteResult> compareAndSet(Condition condition, Bytes value, Expiry expiry) {
         return requests.jobs()
                 .start(requests.compareAndSet(condition, Optional.of(requireNonNull(value, "value")), expiry));
@@ -94,17 +94,17 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return compareAndSet(condition, value, Expiry.NEVER);
     }
 
-    /** Deletes the key of the condition, if that holds. */
+    /** Deletes the condition's key if the condition holds. */
     public CompletableFuture<WriteResult> compareAndDelete(Condition condition) {
         return requests.jobs().start(requests.compareAndSet(condition, Optional.empty(), Expiry.NEVER));
     }
 
-    /** Applies all writes of the batch at one moment if all its conditions hold, and otherwise none. */
+    /** Applies the batch atomically if all its conditions hold, and otherwise writes nothing. */
     public CompletableFuture<WriteResult> write(Batch batch) {
         return requests.jobs().start(requests.write(batch));
     }
 
-    /** Changes when a key ceases to exist, and tells whether there is one. It gets a new version. */
+    /** Sets or removes a key's expiry, which creates a new version. Returns whether the key exists. */
     public CompletableFuture<Boolean> expire(Bytes key, Expiry expiry) {
         return requests.jobs().start(requests.expire(key, expiry));
     }
@@ -113,7 +113,7 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return expire(Bytes.of(key), expiry);
     }
 
-    /** Reads for how long a key still exists. */
+    /** Returns a key's remaining TTL. */
     public CompletableFuture<TimeToLive> timeToLive(Bytes key) {
         return requests.jobs().start(requests.timeToLive(key));
     }
@@ -122,22 +122,25 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return timeToLive(Bytes.of(key));
     }
 
-    /** Gives a moment at which {@link ReadMode#snapshot} reads the whole keyspace for so long, an hour at most. */
+    /**
+     * Takes a snapshot of the keyspace, and returns its timestamp for {@link ReadMode#snapshot}. It stays readable for
+     * {@code keep}, at most one hour.
+     */
     public CompletableFuture<Long> snapshot(Duration keep) {
         return requests.jobs().start(requests.snapshot(keep));
     }
 
-    /** Starts a watch, which tells all that is written from then on. */
+    /** Starts a watch, which delivers all subsequent changes. */
     public CompletableFuture<AsyncWatcher> watch(Watch watch) {
         return requests.jobs().start(Watching.start(requests, watch).map(AsyncWatcher::new), AsyncWatcher::close);
     }
 
-    /** Begins a lease that outlasts this process by so long, a second at least. */
+    /** Grants a lease that expires if it is not renewed within {@code ttl}, which is at least one second. */
     public CompletableFuture<Lease> lease(Duration ttl) {
         return requests.jobs().start(Lease.grant(requests, ttl), lease -> lease.kept.abandon());
     }
 
-    /** Claims a lock and waits for its turn, for as long as that takes. */
+    /** Acquires a lock, waiting indefinitely. */
     public CompletableFuture<Lock> lock(LockRequest request) {
         return requests.jobs().start(Locking.lock(requests, request), lock -> lock.kept.abandon());
     }
@@ -146,7 +149,7 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return lock(LockRequest.named(name));
     }
 
-    /** The same, but empty if others held the lock for all of the wait. */
+    /** Acquires a lock, or returns empty if it is not granted within {@code wait}. */
     public CompletableFuture<Optional<Lock>> tryLock(LockRequest request, Duration wait) {
         return requests.jobs()
                 .start(Locking.tryLock(requests, request, wait), held -> held.ifPresent(lock -> lock.kept.abandon()));
@@ -156,23 +159,23 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return tryLock(LockRequest.named(name), wait);
     }
 
-    /** Who holds a lock and who waits for it, the first first. */
+    /** Returns the holders and waiters of a lock in queue order. */
     public CompletableFuture<List<Claim>> claims(String name) {
         return requests.jobs().start(Locking.claims(requests, name));
     }
 
-    /** Reads the first page of a scan, which leads to the others. */
+    /** Reads the first page of a scan. {@link Page#next} reads the following pages. */
     public CompletableFuture<Page> scan(Scan scan) {
         return requests.jobs().start(Page.first(requests, scan));
     }
 
-    /** See {@link Keyspace#transaction}. The function runs on the client's executor, and is given up when the time is over. */
+    /** See {@link Keyspace#transaction}. The function runs on the client's executor and is abandoned on timeout. */
     public <T extends @Nullable Object> CompletableFuture<T> transaction(
             Function<AsyncTransaction, ? extends CompletionStage<T>> body) {
         return requests.jobs().start(AsyncTransaction.run(requests, body).map(Committed::value));
     }
 
-    /** The same, and tells the version of what it wrote. */
+    /** Like {@link #transaction}, but also returns the version of the written keys. */
     public <T extends @Nullable Object> CompletableFuture<Committed<T>> versionedTransaction(
             Function<AsyncTransaction, ? extends CompletionStage<T>> body) {
         return requests.jobs().start(AsyncTransaction.run(requests, body));

@@ -3,23 +3,23 @@ package kv.client;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 
-/** A connection to a cluster whose calls give futures, and its default keyspace. See {@link KvClient}. */
+/** An asynchronous client for a cluster, which also acts as its default keyspace. See {@link KvClient}. */
 public final class AsyncKvClient extends AsyncKeyspace implements AutoCloseable {
     AsyncKvClient(Requests requests) {
         super(requests);
     }
 
-    /** Connects with default options; {@link KvClient#builder} has others. */
+    /** Connects with default options. Use {@link KvClient#builder} to change them. */
     public static CompletableFuture<AsyncKvClient> connect(String... endpoints) {
         return KvClient.builder(endpoints).connectAsync();
     }
 
-    /** Empty until a node has told it. */
+    /** Returns the cluster's id, or empty if it is not known yet. */
     public Optional<String> clusterId() {
         return blocking().clusterId();
     }
 
-    /** The same client with calls that block. Closing either closes both. */
+    /** Returns a blocking view of this client. Closing either closes both. */
     @Override
     public KvClient blocking() {
         return new KvClient(requests);

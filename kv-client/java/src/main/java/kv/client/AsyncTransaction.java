@@ -13,7 +13,7 @@ import java.util.function.Consumer;
 import java.util.function.Function;
 import org.jspecify.annotations.Nullable;
 
-/** A {@link Transaction} whose reads give futures. Its function's stage must not complete before they have. */
+/** An asynchronous {@link Transaction}. The function's stage must not complete before all its reads have. */
 public final class AsyncTransaction implements Puts<AsyncTransaction> {
     private final Run run;
 

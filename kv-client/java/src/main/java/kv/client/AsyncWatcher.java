@@ -6,7 +6,7 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import org.jspecify.annotations.Nullable;
 
-/** A {@link Watcher} whose commits come as futures, one at a time. */
+/** An asynchronous {@link Watcher}, which returns one future per commit. */
 public final class AsyncWatcher implements AutoCloseable {
     private final Watching watching;
 
@@ -17,10 +17,10 @@ public final class AsyncWatcher implements AutoCloseable {
         this.watching = watching;
     }
 
-    /** The next commit; empty once the watcher is closed. The future before must be done. */
+    /** Returns the next commit, or empty once the watcher is closed. The previous future must have completed. */
     public synchronized CompletableFuture<Optional<Commit>> next() {
         if (!settle()) {
-            return failedFuture(KvException.invalid("watch", "is waited for already"));
+            return failedFuture(KvException.invalid("watch", "already has a pending next()"));
         }
         offered = watching.core.jobs.start(watching::peek);
         return offered;

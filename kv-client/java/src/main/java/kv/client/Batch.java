@@ -5,13 +5,13 @@ import static java.util.Objects.requireNonNull;
 import kv.v1.Kv;
 
 /**
- * Writes and conditions on any keys of a keyspace: if all conditions hold, all writes are applied at one moment, and
- * otherwise none. One thread fills it; what is added after it was handed to a client is not sent.
+ * Writes and conditions on any keys of a keyspace. The writes are applied atomically if all conditions hold. A batch is
+ * not thread-safe, and additions made after submitting it are not sent.
  */
 public final class Batch implements Puts<Batch> {
     private final Kv.BatchWriteRequest.Builder wire = Kv.BatchWriteRequest.newBuilder();
 
-    /** An empty one. */
+    /** Creates an empty batch. */
     public Batch() {}
 
     public Batch require(Condition condition) {

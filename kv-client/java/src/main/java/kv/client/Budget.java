@@ -1,6 +1,9 @@
 package kv.client;
 
-/** How many retries the whole client may spend: a bucket that successes fill, so that clients never multiply an overload. */
+/**
+ * The client-wide retry budget: a token bucket that successful requests refill. It keeps retries from amplifying an
+ * overload.
+ */
 final class Budget {
     /** In thousandths of a retry, as the others: some hundred requests that wait for an election. */
     private static final int CAPACITY = 4_000_000;

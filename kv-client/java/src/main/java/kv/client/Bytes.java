@@ -6,9 +6,9 @@ import com.google.protobuf.ByteString;
 import java.util.HexFormat;
 import org.jspecify.annotations.Nullable;
 
-/** A key or a value: bytes that never change, ordered as the cluster orders them. */
+/** An immutable byte string for keys and values, with the same ordering as in the cluster. */
 public final class Bytes implements Comparable<Bytes> {
-    /** No bytes. */
+    /** The empty byte string. */
     public static final Bytes EMPTY = new Bytes(ByteString.EMPTY);
 
     final ByteString wire;
@@ -17,22 +17,22 @@ public final class Bytes implements Comparable<Bytes> {
         this.wire = wire;
     }
 
-    /** The text in UTF-8. */
+    /** Encodes text as UTF-8. */
     public static Bytes of(String text) {
         return new Bytes(ByteString.copyFromUtf8(requireNonNull(text, "a key or value is null")));
     }
 
-    /** A copy of the array. */
+    /** Copies an array. */
     public static Bytes of(byte[] bytes) {
         return new Bytes(ByteString.copyFrom(requireNonNull(bytes, "a key or value is null")));
     }
 
-    /** Read as UTF-8. */
+    /** Decodes the bytes as UTF-8. */
     public String text() {
         return wire.toStringUtf8();
     }
 
-    /** A copy. */
+    /** Returns a copy of the bytes. */
     public byte[] toArray() {
         return wire.toByteArray();
     }
@@ -64,7 +64,7 @@ public final class Bytes implements Comparable<Bytes> {
         return wire.hashCode();
     }
 
-    /** The text, or hexadecimal digits if it is none. */
+    /** Returns the bytes as text, or in hexadecimal if they are not valid text. */
     @Override
     public String toString() {
         return wire.isValidUtf8() ? text() : "0x" + HexFormat.of().formatHex(toArray());

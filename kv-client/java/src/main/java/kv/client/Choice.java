@@ -10,12 +10,14 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * Which node an attempt goes to: the leader, if it can be reached. One that just failed is about to be replaced, which the
- * other replicas know first. One that was never reached may be alive in a network that is not ours: then whoever is
- * connected sends the request on.
+ * Chooses the node for each attempt of a request.
  *
- * @param id of the replica's node; 0 if it only sends the request on
- * @param isOnly whether connecting may take all the time there is
+ * <p>The shard's leader is preferred. If it has just failed, another replica is tried, because replicas learn of the
+ * new leader first. A leader that was never reachable may be alive on another network, such as a container's, so the
+ * request is then forwarded through a connected node.
+ *
+ * @param id the replica's node id, or 0 if the node only forwards the request
+ * @param isOnly whether connecting may use all the remaining time
  */
 record Choice(Node node, long id, boolean isOnly) {
     boolean forwards() {

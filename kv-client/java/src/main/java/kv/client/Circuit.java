@@ -3,8 +3,9 @@ package kv.client;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Whether a node may be asked now. After a failure nobody waits for it. Once a pause is over one probe goes out, whose
- * success closes the circuit and whose failure doubles the pause. Times are nanoseconds.
+ * A circuit breaker for one node. A failure opens the circuit, and requests to the node then fail fast. After a
+ * backoff, one probe is allowed: its success closes the circuit, and its failure doubles the backoff. Times are in
+ * nanoseconds.
  */
 final class Circuit {
     /** A node that restarts listens again within tens of milliseconds. */

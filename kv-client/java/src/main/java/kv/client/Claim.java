@@ -4,9 +4,9 @@ import java.util.ArrayList;
 import java.util.List;
 
 /**
- * Somebody who holds a lock or waits for it.
+ * A holder of a lock, or a client that is waiting for it.
  *
- * @param token its place in the queue
+ * @param token the fencing token, which also orders the queue
  */
 public record Claim(String owner, LockMode mode, long token, boolean holds) {
     /** The claims that these keys are, the first first. Nobody holds a lock beside, or after, an exclusive claim. */

@@ -9,7 +9,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import org.jspecify.annotations.Nullable;
 
-/** How to connect; {@link KvClient#builder} makes one. */
+/** Configures a client. Obtain one from {@link KvClient#builder}. */
 public final class ClientBuilder {
     private final List<String> endpoints;
     private Duration timeout = Duration.ofSeconds(5);
@@ -27,55 +27,55 @@ public final class ClientBuilder {
                 .toList());
     }
 
-    /** Time that a call gets, retries included. Default 5 s, in which several elections fit. */
+    /** Sets the timeout of a call, including retries. The default of 5 s allows for several elections. */
     public ClientBuilder timeout(Duration timeout) {
         this.timeout = Durations.positive("timeout", timeout);
         return this;
     }
 
-    /** Time that one attempt gets before another node is asked. Default 2 s. */
+    /** Sets the timeout of one attempt, after which another node is tried. The default is 2 s. */
     public ClientBuilder attemptTimeout(Duration timeout) {
         this.attemptTimeout = Durations.positive("attemptTimeout", timeout);
         return this;
     }
 
-    /** Time that a node gets to accept a connection, and a login. Default 1 s. */
+    /** Sets the timeout for connecting to a node and for logging in. The default is 1 s. */
     public ClientBuilder connectTimeout(Duration timeout) {
         this.connectTimeout = Durations.positive("connectTimeout", timeout);
         return this;
     }
 
-    /** Refuses any other cluster. Without it the first answer tells which cluster the client is of. */
+    /** Rejects nodes of any other cluster. By default, the client adopts the cluster id of the first response. */
     public ClientBuilder clusterId(String id) {
         this.clusterId = requireNonNull(id, "id");
         return this;
     }
 
-    /** The keyspace of calls on the client itself; "default" unless set. */
+    /** Sets the keyspace of calls made directly on the client. The default is "default". */
     public ClientBuilder keyspace(String name) {
         this.keyspace = requireNonNull(name, "name");
         return this;
     }
 
-    /** How connections are secured; without it they are not. */
+    /** Enables TLS. Connections are plaintext by default. */
     public ClientBuilder tls(Tls tls) {
         this.tls = requireNonNull(tls, "tls");
         return this;
     }
 
-    /** Who the client is, to clusters that ask. */
+    /** Sets the credentials for clusters that require authentication. */
     public ClientBuilder credentials(Credentials credentials) {
         this.credentials = requireNonNull(credentials, "credentials");
         return this;
     }
 
-    /** Where futures are completed, in the place of a pool of the client's own. It must have threads of its own. */
+    /** Sets the executor that completes futures, instead of the client's pool. It must not be a direct executor. */
     public ClientBuilder executor(Executor executor) {
         this.executor = requireNonNull(executor, "executor");
         return this;
     }
 
-    /** A client that connects when it is first used. */
+    /** Returns a client that connects on first use. */
     public KvClient build() {
         Core core = new Core(
                 new Settings(endpoints, attemptTimeout, connectTimeout, clusterId, tls, credentials, executor));
@@ -83,9 +83,9 @@ public final class ClientBuilder {
     }
 
     /**
-     * A client that has reached the cluster.
+     * Returns a client once it has reached the cluster.
      *
-     * @throws KvException.Unreachable if no endpoint answers
+     * @throws KvException.Unreachable if no endpoint responds
      */
     public KvClient connect() {
         KvClient client = build();
@@ -98,7 +98,7 @@ public final class ClientBuilder {
         }
     }
 
-    /** The same, without blocking. */
+    /** The asynchronous form of {@link #connect}. */
     public CompletableFuture<AsyncKvClient> connectAsync() {
         KvClient client = build();
         CompletableFuture<AsyncKvClient> connected =

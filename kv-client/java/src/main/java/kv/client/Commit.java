@@ -3,8 +3,8 @@ package kv.client;
 import java.util.List;
 
 /**
- * What one request changed, as far as the watch is of it and one shard holds it.
+ * The changes that one request made to the watched keys in one shard.
  *
- * @param position after which another watch goes on with the next commit
+ * @param position the position from which a watch resumes after this commit
  */
 public record Commit(List<Event> events, Position position) {}

@@ -3,9 +3,9 @@ package kv.client;
 import org.jspecify.annotations.Nullable;
 
 /**
- * What came of a transaction.
+ * The result of a committed transaction.
  *
- * @param value what its function returned in the run that was committed
- * @param version of every key it wrote; 0 if it wrote none
+ * @param value the function's return value in the attempt that committed
+ * @param version the version of the written keys, or 0 if nothing was written
  */
 public record Committed<T extends @Nullable Object>(T value, long version) {}

@@ -4,7 +4,7 @@ import static java.util.Objects.requireNonNull;
 
 import kv.v1.Kv;
 
-/** What a key must be for a write to be applied. */
+/** A precondition of a write. */
 public final class Condition {
     final Kv.Condition wire;
 

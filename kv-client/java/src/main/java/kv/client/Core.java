@@ -16,7 +16,10 @@ import java.util.stream.Stream;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** What all handles of one client share. But for {@link #jobs}, {@link #scope} and {@link #close}, it is of the loop alone. */
+/**
+ * The state that all views of one client share. Confined to the event loop, except for {@link #jobs}, {@link #scope}
+ * and {@link #close}.
+ */
 final class Core {
     /** Most time that is kept for an answer on its way. */
     private static final long WAY_BACK = TimeUnit.MILLISECONDS.toNanos(50);

@@ -6,7 +6,7 @@ import java.nio.file.Path;
 import java.util.concurrent.Callable;
 import org.jspecify.annotations.Nullable;
 
-/** Who a client is. No message shows what it holds, and without TLS it is said only to nodes on loopback. */
+/** A client's credentials. They never appear in messages, and without TLS are sent only to loopback addresses. */
 public final class Credentials {
     /** Null if the secret is a key or token. */
     final @Nullable String user;
@@ -22,18 +22,19 @@ public final class Credentials {
         this.loader = loader;
     }
 
-    /** By a key that {@code kvctl key create} made, or a token that a login gave. */
+    /** Authenticates with an API key from {@code kvctl api-key create}, or with a login token. */
     public static Credentials bearer(String keyOrToken) {
         String text = keyOrToken.strip();
         if (!text.matches("[!-~]+")) {
-            throw KvException.invalid("credentials", "a key or token is one word of ASCII");
+            throw KvException.invalid("credentials", "an API key or token must be one word of ASCII");
         }
         return new Credentials(null, text, null);
     }
 
     /**
-     * By the token or API key in a file, which may be replaced while the client runs. The file is read again when the token
-     * is older than 10 s, and when a node refuses it. If that fails, the previous token stays in use.
+     * Authenticates with the token or API key in a file, which may be replaced while the client runs. The file is read
+     * again when the token is older than 10 s, and when a node refuses it. If that fails, the previous token stays in
+     * use.
      */
     public static Credentials tokenFile(Path file) {
         if (requireNonNull(file, "file").toString().isEmpty()) {
@@ -43,14 +44,15 @@ public final class Credentials {
     }
 
     /**
-     * By the token that a function returns. It is called when {@link #tokenFile} would read its file, on a thread of its
-     * own, so it may block. That thread is interrupted after 10 s, or when the client is closed.
+     * Authenticates with the token that a function returns. The function is called whenever {@link #tokenFile} would
+     * read its file. It runs on a dedicated thread and may block. That thread is interrupted after 10 s, or when the
+     * client is closed.
      */
     public static Credentials tokenProvider(Callable<String> provider) {
         return new Credentials(null, "", TokenLoader.ofProvider(requireNonNull(provider, "provider")));
     }
 
-    /** By a password. The client logs in when it connects, and again when its token has expired. */
+    /** Authenticates with a password. The client logs in when it connects, and again when its token expires. */
     public static Credentials password(String user, String password) {
         return new Credentials(requireNonNull(user, "user"), requireNonNull(password, "password"), null);
     }

@@ -3,10 +3,10 @@ package kv.client;
 import java.time.Duration;
 
 /**
- * When something ends.
+ * The deadline of a call.
  *
- * @param at by {@link System#nanoTime}
- * @param timeout how long that was from its beginning
+ * @param at the expiry time, by {@link System#nanoTime}
+ * @param timeout the original timeout
  */
 record Deadline(long at, Duration timeout) {
     static Deadline after(Duration timeout) {
@@ -33,6 +33,6 @@ record Deadline(long at, Duration timeout) {
         return KvException.of(
                 "DEADLINE_EXCEEDED",
                 outcome,
-                "no success within " + Durations.words(timeout) + ", in " + tries + ": " + why);
+                "timed out after " + Durations.words(timeout) + ", in " + tries + ": " + why);
     }
 }

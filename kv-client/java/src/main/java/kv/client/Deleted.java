@@ -1,7 +1,7 @@
 package kv.client;
 
 /**
- * What a delete did.
+ * The result of a delete.
  *
  * @param existed whether there was a key to delete
  */

@@ -4,7 +4,7 @@ import static java.util.Objects.requireNonNull;
 
 import java.time.Duration;
 
-/** Times as callers give them and as messages tell them. */
+/** Validates duration arguments, and formats durations for error messages. */
 final class Durations {
     /** Who asks for more means for ever, and nanoseconds would overflow. */
     private static final Duration LONGEST = Duration.ofDays(100 * 366);
@@ -13,7 +13,7 @@ final class Durations {
 
     static Duration positive(String field, Duration duration) {
         if (requireNonNull(duration, field).isNegative() || duration.isZero()) {
-            throw KvException.invalid(field, "must be more than zero, is " + words(duration));
+            throw KvException.invalid(field, "must be positive, is " + words(duration));
         }
         return bounded(duration);
     }

@@ -6,7 +6,7 @@ import kv.v1.Kv;
 /**
  * A key with its value.
  *
- * @param version the timestamp of the write; later writes have higher ones
+ * @param version the commit timestamp of the last write, which increases with each write
  */
 public record Entry(Bytes key, Bytes value, long version) {
     /** The value, read as UTF-8. */

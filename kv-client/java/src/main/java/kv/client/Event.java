@@ -4,10 +4,10 @@ import java.util.Optional;
 import kv.v1.Kv;
 
 /**
- * What became of a key.
+ * A change to one key.
  *
- * @param value empty if it was deleted, or has expired
- * @param previous if the watch asked for it: what the key held before
+ * @param value the new value, or empty if the key was deleted or has expired
+ * @param previous the previous entry, if the watch requested it and the key existed
  */
 public record Event(Bytes key, Optional<Bytes> value, long version, Optional<Entry> previous) {
     static Event of(Kv.KeyChange change) {

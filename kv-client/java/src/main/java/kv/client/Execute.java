@@ -9,11 +9,11 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * One request from its first attempt to its result: find the shard, choose a node, send, and do what {@link Retry} decides.
- * Of the loop alone.
+ * Executes one request with retries: finds the shard, chooses a node, sends, and applies the retry policy. Confined to
+ * the client's event loop.
  *
- * <p>All attempts of a write carry the same client and sequence. The request ends by its deadline. The outcome that is told
- * is unknown once that of any attempt was.
+ * <p>Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a
+ * request ends by its deadline; if the outcome of any attempt is unknown, so is the request's.
  */
 final class Execute {
     /** A reply and the route it came by. */

@@ -5,9 +5,9 @@ import java.util.function.Consumer;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** When a key ceases to exist by itself. */
+/** Determines when a key expires. */
 public final class Expiry {
-    /** It exists until it is deleted, also if it had an expiry before. */
+    /** The key never expires, even if it had a TTL before. */
     public static final Expiry NEVER = new Expiry(null);
 
     private final Kv.@Nullable Expiry wire;
@@ -16,18 +16,18 @@ public final class Expiry {
         this.wire = wire;
     }
 
-    /** So long after the write. */
+    /** The key expires {@code ttl} after the write. */
     public static Expiry after(Duration ttl) {
         return new Expiry(
                 Kv.Expiry.newBuilder().setAfterMs(Durations.millis("ttl", ttl)).build());
     }
 
-    /** Soon after the lease has ended, which is of the same keyspace. */
+    /** Attaches the key to a lease of the same keyspace. The key is deleted soon after the lease ends. */
     public static Expiry with(Lease lease) {
         return withLease(lease.id());
     }
 
-    /** The same, of a lease that another process keeps. */
+    /** Attaches the key to a lease by id, such as a lease that another process holds. */
     public static Expiry withLease(long id) {
         return new Expiry(Kv.Expiry.newBuilder().setLeaseId(id).build());
     }

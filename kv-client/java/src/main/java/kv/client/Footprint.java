@@ -13,7 +13,7 @@ import java.util.TreeMap;
 import java.util.TreeSet;
 import java.util.stream.Stream;
 
-/** What one run of a transaction has read and written. The caller's threads and the loop both come here. */
+/** The read set and write buffer of one transaction attempt. Shared by the caller's threads and the event loop. */
 final class Footprint {
     private record Written(Optional<Entry> entry, Expiry expiry) {}
 

@@ -12,7 +12,7 @@ import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.Supplier;
 
-/** The few ways to join futures that the JDK lacks. */
+/** Combinators for futures that the JDK lacks. */
 final class Futures {
     private Futures() {}
 

@@ -16,7 +16,7 @@ import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
 import kv.v1.Kv;
 
-/** Reads many keys, from all their shards at once. Of the loop alone. */
+/** Reads many keys, querying their shards in parallel. Confined to the client's event loop. */
 final class GetMany {
     /** Of one request. */
     static final int KEYS_MAX = 4096;

@@ -11,8 +11,8 @@ import java.util.function.Supplier;
 import org.jspecify.annotations.Nullable;
 
 /**
- * One call of the caller, or one task in the background, with all that it waits for. To stop it is to fail those waits:
- * what depends on them then unwinds as after any failure. Of the loop alone.
+ * The cancellation scope of one call or background task. Stopping a job fails all futures that it awaits, so dependent
+ * stages unwind as after any other failure. Confined to the client's event loop.
  */
 final class Job {
     /** What a job does. It is begun on the loop. */

@@ -19,7 +19,7 @@ import java.util.function.Consumer;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The door between callers' threads and the loop: it begins jobs, hands their results over, and ends them when a future is
+ * Bridges callers' threads and the event loop. Starts jobs, delivers their results, and stops them when a future is
  * cancelled, a thread is interrupted or the client is closed.
  */
 final class Jobs {

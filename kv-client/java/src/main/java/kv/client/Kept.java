@@ -10,8 +10,8 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * A key that is renewed until it is ended, or the cluster says that it is gone: a lease, or the claim of a lock. It counts
- * as over here once it may be over for the cluster.
+ * Renews a lease or lock claim until it is released or the cluster reports it gone. The client considers it lost as
+ * soon as it may have expired in the cluster.
  */
 final class Kept {
     /** So many times while it lasts. */

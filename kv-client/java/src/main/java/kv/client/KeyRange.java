@@ -2,7 +2,7 @@ package kv.client;
 
 import com.google.protobuf.ByteString;
 
-/** Keys from {@code start} on and before {@code end}; an empty end is none. */
+/** The keys in {@code [start, end)}. An empty end means no upper bound. */
 record KeyRange(Bytes start, Bytes end) {
     static KeyRange of(ByteString start, ByteString end) {
         return new KeyRange(new Bytes(start), new Bytes(end));

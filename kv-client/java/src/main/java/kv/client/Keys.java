@@ -4,8 +4,8 @@ import java.nio.ByteBuffer;
 import java.util.Optional;
 
 /**
- * From a user's key to the encoded key that shards are cut by: the keyspace's id, in a hash keyspace the slot, then the
- * key. Slots are those of Redis Cluster.
+ * Converts user keys to encoded keys, by which data is partitioned into shards. An encoded key is the keyspace id (4
+ * bytes, big endian), then in a hash keyspace the Redis Cluster hash slot (2 bytes), then the user key.
  */
 record Keys(int keyspace, boolean hashed) {
     private static final int SLOTS = 16_384;

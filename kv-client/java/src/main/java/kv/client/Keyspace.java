@@ -16,8 +16,8 @@ import java.util.stream.StreamSupport;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The calls on one keyspace, with a timeout and a read mode. It never changes, is cheap to make and safe to share. Calls block,
- * fail with a {@link KvException}, and end when their thread is interrupted.
+ * A view of one keyspace with a timeout and a read mode. It is immutable, cheap to create and thread-safe. Calls block,
+ * throw {@link KvException}, and can be interrupted.
  */
 public sealed class Keyspace implements Puts<Long> permits KvClient {
     final Requests requests;
@@ -26,22 +26,22 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         this.requests = requests;
     }
 
-    /** Another keyspace of the same client. It need not exist yet; calls fail until it does. */
+    /** Returns another keyspace of the same client. It need not exist yet, but calls fail until it does. */
     public Keyspace keyspace(String name) {
         return new Keyspace(requests.in(name));
     }
 
-    /** The same keyspace, where each call, page of a scan, or whole transaction gets this time. */
+    /** Returns a view with this timeout for each call, scan page or whole transaction. */
     public Keyspace withTimeout(Duration timeout) {
         return new Keyspace(requests.withTimeout(timeout));
     }
 
-    /** The same keyspace, where reads outside of transactions and locks promise this. */
+    /** Returns a view with this consistency level for reads outside transactions and locks. */
     public Keyspace withReads(ReadMode mode) {
         return new Keyspace(requests.withReads(mode));
     }
 
-    /** The same with futures. */
+    /** Returns an asynchronous view of this keyspace. */
     public AsyncKeyspace async() {
         return new AsyncKeyspace(requests);
     }
@@ -55,7 +55,7 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return get(Bytes.of(key));
     }
 
-    /** Reads keys of any shards, with an answer for each in their order. Only those of one shard are read at one moment. */
+    /** Reads keys from any shards, and returns the results in request order. Not atomic across shards. */
     public List<Optional<Entry>> getMany(List<Bytes> keys) {
         return requests.jobs().await(GetMany.of(requests, keys));
     }
@@ -64,13 +64,13 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return getMany(Arrays.stream(keys).map(Bytes::of).toList());
     }
 
-    /** Writes a key, and gives its version. */
+    /** Writes a key and returns its new version. */
     @Override
     public Long put(Bytes key, Bytes value, Expiry expiry) {
         return requests.jobs().await(requests.put(key, value, expiry));
     }
 
-    /** Deletes a key; that there is none is no failure. */
+    /** Deletes a key. A missing key is not an error. */
     public Deleted delete(Bytes key) {
         return requests.jobs().await(requests.delete(key));
     }
@@ -79,7 +79,7 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return delete(Bytes.of(key));
     }
 
-    /** Writes the key of the condition, if that holds. */
+    /** Writes the condition's key if the condition holds. */
     public WriteResult compareAndSet(Condition condition, Bytes value, Expiry expiry) {
         return requests.jobs()
                 .await(requests.compareAndSet(condition, Optional.of(requireNonNull(value, "value")), expiry));
@@ -97,17 +97,17 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return compareAndSet(condition, value, Expiry.NEVER);
     }
 
-    /** Deletes the key of the condition, if that holds. */
+    /** Deletes the condition's key if the condition holds. */
     public WriteResult compareAndDelete(Condition condition) {
         return requests.jobs().await(requests.compareAndSet(condition, Optional.empty(), Expiry.NEVER));
     }
 
-    /** Applies all writes of the batch at one moment if all its conditions hold, and otherwise none. */
+    /** Applies the batch atomically if all its conditions hold, and otherwise writes nothing. */
     public WriteResult write(Batch batch) {
         return requests.jobs().await(requests.write(batch));
     }
 
-    /** Changes when a key ceases to exist, and tells whether there is one. It gets a new version. */
+    /** Sets or removes a key's expiry, which creates a new version. Returns whether the key exists. */
     public boolean expire(Bytes key, Expiry expiry) {
         return requests.jobs().await(requests.expire(key, expiry));
     }
@@ -116,7 +116,7 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return expire(Bytes.of(key), expiry);
     }
 
-    /** Reads for how long a key still exists. */
+    /** Returns a key's remaining TTL. */
     public TimeToLive timeToLive(Bytes key) {
         return requests.jobs().await(requests.timeToLive(key));
     }
@@ -125,22 +125,25 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return timeToLive(Bytes.of(key));
     }
 
-    /** Gives a moment at which {@link ReadMode#snapshot} reads the whole keyspace for so long, an hour at most. */
+    /**
+     * Takes a snapshot of the keyspace, and returns its timestamp for {@link ReadMode#snapshot}. It stays readable for
+     * {@code keep}, at most one hour.
+     */
     public long snapshot(Duration keep) {
         return requests.jobs().await(requests.snapshot(keep));
     }
 
-    /** Starts a watch, which tells all that is written from then on. */
+    /** Starts a watch, which delivers all subsequent changes. */
     public Watcher watch(Watch watch) {
         return requests.jobs().await(Watching.start(requests, watch).map(Watcher::new));
     }
 
-    /** Begins a lease that outlasts this process by so long, a second at least. */
+    /** Grants a lease that expires if it is not renewed within {@code ttl}, which is at least one second. */
     public Lease lease(Duration ttl) {
         return requests.jobs().await(Lease.grant(requests, ttl));
     }
 
-    /** Claims a lock and waits for its turn, for as long as that takes. */
+    /** Acquires a lock, waiting indefinitely. */
     public Lock lock(LockRequest request) {
         return requests.jobs().await(Locking.lock(requests, request));
     }
@@ -149,7 +152,7 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return lock(LockRequest.named(name));
     }
 
-    /** The same, but empty if others held the lock for all of the wait. */
+    /** Acquires a lock, or returns empty if it is not granted within {@code wait}. */
     public Optional<Lock> tryLock(LockRequest request, Duration wait) {
         return requests.jobs().await(Locking.tryLock(requests, request, wait));
     }
@@ -158,14 +161,14 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return tryLock(LockRequest.named(name), wait);
     }
 
-    /** Who holds a lock and who waits for it, the first first. */
+    /** Returns the holders and waiters of a lock in queue order. */
     public List<Claim> claims(String name) {
         return requests.jobs().await(Locking.claims(requests, name));
     }
 
     /**
-     * Reads pages as the stream is consumed; it need not be closed. A key that exists all the while comes once, also if shards
-     * are split or merged.
+     * Returns a stream that fetches pages on demand and need not be closed. A key that exists throughout the scan is
+     * returned exactly once, even if shards split or merge.
      */
     public Stream<Entry> scan(Scan scan) {
         requireNonNull(scan, "scan");
@@ -194,14 +197,14 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
     }
 
     /**
-     * Runs a function whose reads and writes take effect together, again and again until what it read still holds or the time is
-     * up. What it throws ends the transaction, and nothing is written.
+     * Runs a function as a serializable transaction. The function is retried on a conflict, so it should have no side
+     * effects. The timeout covers all retries. If the function throws, nothing is written.
      */
     public <T extends @Nullable Object, X extends Exception> T transaction(Transaction.Body<T, X> body) throws X {
         return versionedTransaction(body).value();
     }
 
-    /** The same, and tells the version of what it wrote. */
+    /** Like {@link #transaction}, but also returns the version of the written keys. */
     public <T extends @Nullable Object, X extends Exception> Committed<T> versionedTransaction(
             Transaction.Body<T, X> body) throws X {
         return Transaction.run(requests, body);

@@ -3,7 +3,7 @@ package kv.client;
 import java.util.Optional;
 
 /**
- * A connection to a cluster whose calls block, and its default keyspace. One is enough for a program: all threads share it.
+ * A blocking client for a cluster, which also acts as its default keyspace. Share one instance among all threads.
  *
  * <pre>{@code
  * try (KvClient kv = KvClient.connect("10.0.0.1:7001")) {
@@ -16,28 +16,31 @@ public final class KvClient extends Keyspace implements AutoCloseable {
         super(requests);
     }
 
-    /** Connects with default options. Any {@code host:port} that answers is enough; the others are learned from it. */
+    /** Connects with default options. One reachable {@code host:port} is enough to discover the other nodes. */
     public static KvClient connect(String... endpoints) {
         return builder(endpoints).connect();
     }
 
-    /** Begins with default options. */
+    /** Returns a builder with default options. */
     public static ClientBuilder builder(String... endpoints) {
         return new ClientBuilder(endpoints);
     }
 
-    /** Empty until a node has told it. */
+    /** Returns the cluster's id, or empty if it is not known yet. */
     public Optional<String> clusterId() {
         return Optional.of(requests.scope().core.cluster).filter(id -> !id.isEmpty());
     }
 
-    /** The same client with futures. Closing either closes both. */
+    /** Returns an asynchronous view of this client. Closing either closes both. */
     @Override
     public AsyncKvClient async() {
         return new AsyncKvClient(requests);
     }
 
-    /** Fails what is in flight, closes all connections and waits for that. Leases and locks that are left expire. */
+    /**
+     * Closes all connections and waits for them to end. Pending calls fail. Leases and locks that are still held are
+     * left to expire.
+     */
     @Override
     public void close() {
         requests.scope().core.close();

@@ -1,6 +1,6 @@
 package kv.client;
 
-/** Why a call failed for good. What programs commonly tell apart has a class of its own; the rest has its reason. */
+/** The final error of a call, after any retries. Common errors have subclasses; all have a {@link #reason()}. */
 public sealed class KvException extends RuntimeException {
     private static final long serialVersionUID = 1;
 
@@ -38,12 +38,15 @@ public sealed class KvException extends RuntimeException {
         return new Interrupted(Outcome.NOT_APPLIED, "the caller stopped waiting");
     }
 
-    /** As docs/clients.md lists them, or the client's own; empty if the answer came from a proxy or a later version. */
+    /**
+     * Returns a reason from docs/clients.md, or one of the client's own. Empty if the error came from a proxy or is
+     * unknown to this version.
+     */
     public String reason() {
         return reason;
     }
 
-    /** What became of the write, over all attempts. */
+    /** Returns whether any attempt of the write may have been applied. */
     public Outcome outcome() {
         return outcome;
     }
@@ -54,10 +57,10 @@ public sealed class KvException extends RuntimeException {
 
     @Override
     public String getMessage() {
-        return super.getMessage() + (outcome == Outcome.UNKNOWN ? " (the write may be applied)" : "");
+        return super.getMessage() + (outcome == Outcome.UNKNOWN ? " (the write may have been applied)" : "");
     }
 
-    /** An argument is at fault; the message names it, and its limit. */
+    /** An argument is invalid. The message names the argument and its limit. */
     public static final class InvalidRequest extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -66,7 +69,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The time was up, or too short for another attempt; the message has the last word of each node. */
+    /** The deadline passed, or left too little time for another attempt. The message has each node's last error. */
     public static final class DeadlineExceeded extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -93,7 +96,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The thread was interrupted, and still is. */
+    /** The thread was interrupted. Its interrupt flag remains set. */
     public static final class Interrupted extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -102,7 +105,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The cluster does not believe who the caller is, or does not let it do this. */
+    /** Authentication failed, or the caller lacks a permission. */
     public static final class Denied extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -111,7 +114,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** Nobody knows any more what changed after a watch's position: start a new one, then read the keys. */
+    /** The changes after a watch's position have been compacted. Start a new watch, then read the keys. */
     public static final class PositionCollected extends KvException {
         private static final long serialVersionUID = 1;
 

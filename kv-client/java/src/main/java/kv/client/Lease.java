@@ -4,7 +4,7 @@ import java.time.Duration;
 import java.util.HexFormat;
 import java.util.concurrent.CompletableFuture;
 
-/** What keys can live as long as, by {@link Expiry#with}. It is renewed until it is revoked or its client is closed. */
+/** A lease, to which {@link Expiry#with} attaches keys. It is renewed until it is revoked or its client is closed. */
 public final class Lease implements AutoCloseable {
     private final long id;
     final Kept kept;
@@ -24,33 +24,36 @@ public final class Lease implements AutoCloseable {
         Deadline lasts = Deadline.after(ttl);
         return job -> Kept.create(job, requests, key, batch).thenApply(result -> {
             if (!result.applied()) {
-                throw KvException.invalid("lease_id", "is another lease's: ask again");
+                throw KvException.invalid("lease_id", "collides with an existing lease: try again");
             }
             return new Lease(id, new Kept(requests, key, lasts));
         });
     }
 
-    /** By which other processes know it; without a sign. */
+    /** Returns the unsigned id, with which other processes can attach keys. */
     public long id() {
         return id;
     }
 
-    /** Has a write applied only while the lease lives: by the cluster's time, whatever this process thinks. */
+    /**
+     * Returns a condition that holds only while the lease is alive. The cluster evaluates it, so it is safe even if
+     * this process was paused.
+     */
     public Condition guard() {
         return Condition.exists(kept.key);
     }
 
-    /** As far as this process knows: a moment later it may not be. */
+    /** Returns whether the lease is alive as far as this process knows. The result may be outdated immediately. */
     public boolean isAlive() {
         return kept.lasts();
     }
 
-    /** Completed once it is over, or nobody can tell any more that it is not. */
+    /** Returns a future that completes when the lease has ended or may have expired. */
     public CompletableFuture<Void> lost() {
         return kept.lost();
     }
 
-    /** Ends it; its keys are deleted within about a second. If this fails it ends by itself. */
+    /** Revokes the lease, and its keys are deleted within about a second. On failure, the lease is left to expire. */
     public void revoke() {
         kept.end();
     }
@@ -59,7 +62,7 @@ public final class Lease implements AutoCloseable {
         return kept.endAsync();
     }
 
-    /** Revokes it, and keeps a failure to itself. */
+    /** Revokes the lease and ignores errors. */
     @Override
     public void close() {
         kept.close();

@@ -3,8 +3,8 @@ package kv.client;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * A lock that is held, until it is released, or lost because the cluster did not hear of its holder in time. A holder that was
- * only paused does not know that yet, so whatever the lock protects is written on its {@link #guard}.
+ * A distributed lock that is held until it is released or its renewal fails for too long. A paused holder may not know
+ * that it has lost the lock, so make protected writes conditional on {@link #guard}.
  */
 public final class Lock implements AutoCloseable {
     private final long token;
@@ -15,27 +15,33 @@ public final class Lock implements AutoCloseable {
         this.kept = kept;
     }
 
-    /** Later holders have higher ones. Systems outside of the cluster keep the highest they have seen, and refuse lower ones. */
+    /**
+     * Returns the fencing token, which is higher for each later holder. External systems should remember the highest
+     * token they have seen and reject lower ones.
+     */
     public long token() {
         return token;
     }
 
-    /** Has a write applied only while the lock is held: by the cluster's time, whatever this process thinks. */
+    /**
+     * Returns a condition that holds only while the lock is held. The cluster evaluates it, so it is safe even if this
+     * process was paused.
+     */
     public Condition guard() {
         return Condition.version(kept.key, token);
     }
 
-    /** As far as this process knows: a moment later it may not be. */
+    /** Returns whether the lock is held as far as this process knows. The result may be outdated immediately. */
     public boolean isHeld() {
         return kept.lasts();
     }
 
-    /** Completed once it is released or lost, or nobody can tell any more that it is not. */
+    /** Returns a future that completes when the lock is released, is lost or may have expired. */
     public CompletableFuture<Void> lost() {
         return kept.lost();
     }
 
-    /** Gives it to the next. If this fails it goes to the next once it has expired. */
+    /** Releases the lock. On failure, the lock is freed when its claim expires. */
     public void release() {
         kept.end();
     }
@@ -44,7 +50,7 @@ public final class Lock implements AutoCloseable {
         return kept.endAsync();
     }
 
-    /** Releases it, and keeps a failure to itself. */
+    /** Releases the lock and ignores errors. */
     @Override
     public void close() {
         kept.close();

@@ -1,19 +1,19 @@
 package kv.client;
 
-/** Beside whom a lock is held. */
+/** The mode of a lock: exclusive, shared or semaphore. */
 public sealed interface LockMode {
     LockMode EXCLUSIVE = new Exclusive();
     LockMode SHARED = new Shared();
 
-    /** So many at once: a semaphore. */
+    /** Returns the mode of a semaphore with up to {@code most} holders. */
     static LockMode among(int most) {
         if (most < 1) {
-            throw KvException.invalid("mode", "a lock is held among at least 1, not " + most);
+            throw KvException.invalid("mode", "a semaphore must allow at least 1 holder, not " + most);
         }
         return new Among(most);
     }
 
-    /** Beside nobody. */
+    /** Excludes all other holders. */
     record Exclusive() implements LockMode {
         @Override
         public String toString() {
@@ -21,7 +21,7 @@ public sealed interface LockMode {
         }
     }
 
-    /** Beside others that share it. */
+    /** Allows other holders in shared mode. */
     record Shared() implements LockMode {
         @Override
         public String toString() {
@@ -29,7 +29,7 @@ public sealed interface LockMode {
         }
     }
 
-    /** So many at once, this one included. */
+    /** Allows up to {@code most} holders in total. */
     record Among(long most) implements LockMode {
         @Override
         public String toString() {

@@ -5,10 +5,10 @@ import static java.util.Objects.requireNonNull;
 import java.time.Duration;
 
 /**
- * Which lock to claim, and how.
+ * The name and options of a lock to acquire.
  *
- * @param owner who claims it, for people who look
- * @param ttl for how long the lock stays with a holder of which nothing is heard; a second at least
+ * @param owner a human-readable label for the holder
+ * @param ttl how long a holder keeps the lock after its last renewal; at least one second
  */
 public record LockRequest(String name, LockMode mode, String owner, Duration ttl) {
     public LockRequest {
@@ -20,7 +20,7 @@ public record LockRequest(String name, LockMode mode, String owner, Duration ttl
         ttl = Kept.ttl(ttl);
     }
 
-    /** Exclusive, in the name of this process, for 10 s. */
+    /** Returns a request for an exclusive lock, with this process as the owner and a TTL of 10 s. */
     public static LockRequest named(String name) {
         return new LockRequest(name, LockMode.EXCLUSIVE, Kept.OWNER, Duration.ofSeconds(10));
     }

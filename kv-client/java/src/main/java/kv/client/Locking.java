@@ -12,7 +12,10 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import org.jspecify.annotations.Nullable;
 
-/** A claim on its way through the queue of a lock, by the keys that docs/clients.md describes. Of the loop alone. */
+/**
+ * Acquires a lock: writes a claim key, and waits until the lock's queue grants it. docs/clients.md describes the keys.
+ * Confined to the client's event loop.
+ */
 final class Locking {
     /** Before another look, if one failed. */
     private static final long PAUSE = TimeUnit.MILLISECONDS.toNanos(100);

@@ -9,7 +9,10 @@ import java.util.concurrent.CompletableFuture;
 import kv.access.v1.Access;
 import org.jspecify.annotations.Nullable;
 
-/** What a client says of itself on a connection: its key, or the token that it got for its password. Of the loop alone. */
+/**
+ * Supplies a connection's bearer credential: an API key, or a token from a password login. Confined to the client's
+ * event loop.
+ */
 final class Login {
     /** What is left of a token when new connections ask for the next one. */
     private static final Duration LEFT = Duration.ofMinutes(5);

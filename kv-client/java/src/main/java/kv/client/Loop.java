@@ -7,8 +7,8 @@ import java.util.concurrent.TimeUnit;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The one thread of a client. Routes, sessions, connections and gRPC's listeners are touched by it alone, so they need no
- * locks. Nothing on it blocks, and no code of the caller runs on it.
+ * The client's single-threaded event loop. Only this thread accesses routes, sessions, connections and gRPC listeners,
+ * so they need no locks. It never blocks and never runs the caller's code.
  */
 final class Loop implements Executor {
     private final ScheduledThreadPoolExecutor executor;

@@ -11,8 +11,8 @@ import java.util.concurrent.CompletableFuture;
 import java.util.stream.Collectors;
 
 /**
- * How a client comes to know its cluster. Endpoints of two clusters are refused, or the first answer would decide where
- * writes go. Of the loop alone.
+ * Discovers the cluster id on first contact. Endpoints that belong to different clusters are rejected, because the
+ * fastest response would otherwise decide where writes go. Confined to the client's event loop.
  */
 final class Meeting {
     /** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
@@ -114,11 +114,12 @@ final class Meeting {
         if (Set.copyOf(clusters.values()).size() > 1) {
             String which = core.settings.endpoints().stream()
                     .filter(clusters::containsKey)
-                    .map(address -> address + " is of cluster " + clusters.get(address))
+                    .map(address -> address + " belongs to cluster " + clusters.get(address))
                     .collect(Collectors.joining(", "));
             throw Refusal.foreseen(
                     "INVALID_REQUEST",
-                    "invalid request: endpoints: " + which + ": leave some out, or say which cluster is meant");
+                    "invalid request: endpoints: " + which
+                            + ": use the endpoints of one cluster, or set the cluster id");
         }
         clusters.values().forEach(core::checkCluster);
         return true;

@@ -1,6 +1,6 @@
 package kv.client;
 
-/** Why one attempt failed: a node answered with an error, or did not answer. Callers see a {@link KvException} instead. */
+/** The failure of one attempt: a node's error or a transport failure. Callers see a {@link KvException} instead. */
 abstract sealed class Miss extends RuntimeException permits Refusal, Silence {
     private static final long serialVersionUID = 1;
 

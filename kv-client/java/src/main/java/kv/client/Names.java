@@ -18,8 +18,8 @@ import java.util.List;
 import java.util.Objects;
 
 /**
- * Looks up the names that gRPC refuses, since {@link URI} takes them for no host: {@code shop_kv_1}, as docker compose
- * makes them. It is known only to the channel that needs it.
+ * Resolves host names that gRPC rejects because {@link URI} considers them invalid, such as Docker Compose's {@code
+ * shop_kv_1}. Registered only for the channel that needs it.
  */
 final class Names extends NameResolverProvider {
     private static final String SCHEME = "dns";

@@ -11,7 +11,10 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import org.jspecify.annotations.Nullable;
 
-/** A node by its address: its circuit, and at most one current connection or attempt to connect. Of the loop alone. */
+/**
+ * The state of one node address: its circuit breaker, and at most one current connection or connection attempt.
+ * Confined to the client's event loop.
+ */
 final class Node {
     /** Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked. */
     static final Duration PATIENCE = Duration.ofMillis(200);
@@ -116,7 +119,7 @@ final class Node {
         if (!(miss instanceof Refusal refusal && refusal.is("CLUSTER_MISMATCH"))) {
             return miss;
         }
-        String why = "a node of another cluster answers there: " + refusal.why();
+        String why = "the node belongs to another cluster: " + refusal.why();
         if (pipeline != null) {
             pipeline.end(true, why);
         }

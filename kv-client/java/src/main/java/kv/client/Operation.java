@@ -6,7 +6,7 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * One request: what it is about, what it does there, and until when.
+ * A request to execute: its target keys, its kind and its deadline.
  *
  * @param keys not empty
  * @param message builds the message of one attempt around its header
@@ -49,7 +49,7 @@ record Operation(
                     throw KvException.of(
                             "CROSS_SHARD",
                             Outcome.NOT_APPLIED,
-                            "the keys lie in shards " + first.shard + " and " + other.shard);
+                            "the keys span shards " + first.shard + " and " + other.shard);
                 }
             }
         }

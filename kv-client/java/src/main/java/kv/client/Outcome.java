@@ -1,9 +1,9 @@
 package kv.client;
 
-/** What became of a write that failed. */
+/** Whether a failed write may have been applied. */
 public enum Outcome {
-    /** It was not applied and never will be. Reads always fail so. */
+    /** The write was not applied and never will be. Failed reads always have this outcome. */
     NOT_APPLIED,
-    /** It may be applied, now or later. */
+    /** The write may have been applied, or may be applied later. */
     UNKNOWN
 }

@@ -14,7 +14,7 @@ import java.util.function.Consumer;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** One page of a scan. It may hold fewer entries than asked, even none, before the end. */
+/** One page of a scan. A short or empty page does not mean that the scan is complete. */
 public final class Page {
     private final Requests requests;
     private final Scan scan;
@@ -51,7 +51,7 @@ public final class Page {
         return requests.jobs().start(following());
     }
 
-    /** The entries of this page and of all after it. */
+    /** Returns the entries of this page and all following pages. */
     public CompletableFuture<List<Entry>> toList() {
         return requests.jobs().start(this::rest);
     }

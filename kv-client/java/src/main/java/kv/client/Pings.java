@@ -7,8 +7,8 @@ import java.time.Duration;
 import java.util.function.Consumer;
 
 /**
- * Finds out that a node has fallen silent while calls or watches wait for it. gRPC for Java pings every ten seconds at
- * best, which is longer than a request has; so the node's health is asked for instead. Of the loop alone.
+ * Detects an unresponsive node while calls or watches are pending. grpc-java pings at most every ten seconds, which
+ * exceeds a request's timeout, so this class sends health checks instead. Confined to the client's event loop.
  */
 final class Pings {
     private static final Duration QUIET = Duration.ofMillis(500);
@@ -82,7 +82,7 @@ final class Pings {
                 Deadline.after(TIMEOUT.multipliedBy(60)));
         Runnable judge = () -> {
             if (!answer.isDone() && !isHeard) {
-                dead.accept("no answer to a ping within " + Durations.words(TIMEOUT));
+                dead.accept("no response to a ping within " + Durations.words(TIMEOUT));
             }
             answer.cancel(false);
         };

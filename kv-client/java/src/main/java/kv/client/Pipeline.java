@@ -21,11 +21,11 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * One connection to one node, with the one stream that carries all requests. Calls that wait together share a message;
- * alone a call leaves at once. Of the loop alone.
+ * Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message. A lone call is
+ * sent immediately. Confined to the client's event loop.
  *
- * <p>A call that was given up before it was written is never sent. Once the stream has ended, every call in it has failed
- * and no other one enters.
+ * <p>Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
+ * never sent; when the stream ends, all its calls fail and it accepts no more.
  */
 final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private static final int CALLS_MAX = 4096;
@@ -263,7 +263,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
             call.reply.complete(reply);
         } else {
             call.reply.completeExceptionally(
-                    Refusal.foreign(Status.Code.INTERNAL, "the node's reply is to another request"));
+                    Refusal.foreign(Status.Code.INTERNAL, "the node's reply has the wrong type"));
         }
     }
 
@@ -296,7 +296,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         if (denied != null || !miss.is("UNAUTHENTICATED") || !login.renew(token)) {
             return miss;
         }
-        String why = "the client logs in again";
+        String why = "the client is logging in again";
         end(false, why);
         return Silence.lost(why, false);
     }

@@ -15,8 +15,8 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * One {@link Node} for each address. Each connection has a channel of its own, so that the circuit decides when a node is
- * tried again and not gRPC's backoff. Of the loop alone.
+ * The connection pool, with one {@link Node} per address. Each connection has its own channel, so that the circuit
+ * breaker, not gRPC's backoff, decides when to reconnect. Confined to the client's event loop.
  */
 final class Pool {
     /** The first connection of a process loads Netty and TLS, which says nothing of the node. */
@@ -63,7 +63,7 @@ final class Pool {
             throw KvException.closed();
         }
         if (settings.credentials() != null && tls == null && !Addresses.isLoopback(address)) {
-            throw Silence.unreachable("whoever is between could read the password or key: say whom to trust over TLS");
+            throw Silence.unreachable("credentials cannot be sent in plaintext: connect over TLS");
         }
         ManagedChannel channel = Names.channel(address, tls == null ? InsecureChannelCredentials.create() : tls.wire)
                 .executor(loop)
@@ -78,8 +78,8 @@ final class Pool {
         Duration limit = IS_LOADED.get()
                 ? settings.connectTimeout()
                 : settings.connectTimeout().plus(LOADING);
-        Runnable dropTimer =
-                loop.schedule(limit.toNanos(), () -> pipeline.end(true, "no answer within " + Durations.words(limit)));
+        Runnable dropTimer = loop.schedule(
+                limit.toNanos(), () -> pipeline.end(true, "no response within " + Durations.words(limit)));
         Futures.whenEnded(pipeline.opened, () -> {
             IS_LOADED.set(true);
             dropTimer.run();

@@ -9,7 +9,7 @@ import java.util.List;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** Where a watch has come to with each part of its keys. It never changes; stored, a client of any language goes on from it. */
+/** The immutable resume position of a watch. It can be stored, and a client in any language can resume from it. */
 public final class Position {
     static final Position NONE = new Position(List.of());
 
@@ -20,7 +20,7 @@ public final class Position {
         this.parts = parts;
     }
 
-    /** From what {@link #toBytes} gave. */
+    /** Parses the output of {@link #toBytes}. */
     public static Position fromBytes(byte[] stored) {
         try {
             List<Kv.WatchPosition> told = Kv.WatchStarted.parseFrom(stored).getPositionsList();
@@ -34,10 +34,10 @@ public final class Position {
     }
 
     private static KvException damaged() {
-        return KvException.invalid("position", "is not one that a watch gave");
+        return KvException.invalid("position", "is not a valid watch position");
     }
 
-    /** To be stored. */
+    /** Serializes the position for storage. */
     public byte[] toBytes() {
         return Kv.WatchStarted.newBuilder().addAllPositions(parts).build().toByteArray();
     }

@@ -1,12 +1,12 @@
 package kv.client;
 
 /**
- * The ways to write a key, which keyspaces, batches and transactions have in common.
+ * The {@code put} overloads that keyspaces, batches and transactions share.
  *
- * @param <R> what a write gives
+ * @param <R> the result of a write
  */
 public interface Puts<R> {
-    /** Writes a key that ceases to exist by itself. */
+    /** Writes a key with an expiry. */
     R put(Bytes key, Bytes value, Expiry expiry);
 
     default R put(String key, Bytes value, Expiry expiry) {

@@ -3,12 +3,12 @@ package kv.client;
 import java.time.Duration;
 import kv.v1.Kv;
 
-/** What a read promises. */
+/** The consistency level of a read. */
 public final class ReadMode {
     /** Sees every write that was acknowledged before it began. The default. */
     public static final ReadMode LINEARIZABLE = new ReadMode(options(Kv.Consistency.CONSISTENCY_LINEARIZABLE));
 
-    /** The same while clocks drift less than they may; the leader need not ask the others. */
+    /** Linearizable as long as clock drift stays within its bound. Saves a quorum round trip. */
     public static final ReadMode LEASE = new ReadMode(options(Kv.Consistency.CONSISTENCY_LEASE));
 
     /** Any replica's state, however old. */
@@ -20,12 +20,12 @@ public final class ReadMode {
         this.wire = wire.build();
     }
 
-    /** From any replica; sees every write that was acknowledged so long before it began. */
+    /** Reads from any replica, and sees every write acknowledged more than {@code most} ago. */
     public static ReadMode stale(Duration most) {
         return new ReadMode(STALE.wire.toBuilder().setMaxStalenessMs(Durations.millis("staleness", most)));
     }
 
-    /** The state at a timestamp, as {@link Keyspace#snapshot} gives one. */
+    /** Reads the state as of a timestamp, such as one from {@link Keyspace#snapshot}. */
     public static ReadMode snapshot(long at) {
         return new ReadMode(options(Kv.Consistency.CONSISTENCY_SNAPSHOT).setSnapshotTimestamp(at));
     }

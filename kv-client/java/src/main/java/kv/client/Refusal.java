@@ -15,7 +15,7 @@ import java.util.Optional;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** What a node answered instead of a response, read by the table of kv-proto/src/errors.rs. */
+/** An error returned by a node, decoded according to the table in kv-proto/src/errors.rs. */
 final class Refusal extends Miss {
     private static final long serialVersionUID = 1;
 

@@ -14,11 +14,11 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The requests for data, as both clients hand them to the loop. Each is made on the caller's thread, where its arguments are
- * checked and its time begins.
+ * Builds the data requests that the blocking and asynchronous clients submit to the event loop. Arguments are
+ * validated, and the timeout starts, on the caller's thread.
  *
- * @param until of a transaction: the deadline of all requests together
- * @param reserve of a transaction that runs again: its number, for which the keys that it reads are held
+ * @param until in a transaction, the deadline that all requests share
+ * @param reserve in a retried transaction, the id for which the keys that it reads are reserved
  */
 record Requests(
         RouteCache scope,
@@ -144,7 +144,7 @@ record Requests(
         Kv.BatchWriteRequest request = batch.build();
         List<Bytes> keys = keysOf(request);
         if (keys.isEmpty()) {
-            return job -> failedFuture(KvException.invalid("operations", "a batch holds at least one operation"));
+            return job -> failedFuture(KvException.invalid("operations", "a batch needs at least one operation"));
         }
         return execute(
                         Operation.Target.SPREAD,

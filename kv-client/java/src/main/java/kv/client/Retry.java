@@ -5,8 +5,10 @@ import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 
 /**
- * What to do about a failed attempt; pure. Every request may be sent again, since writes carry a session. Waits are random
- * within their window, so that clients that failed together do not return together.
+ * The retry policy: decides whether, where and when to retry a failed attempt. Does no I/O.
+ *
+ * <p>Every request is safe to retry, because sessions deduplicate writes. Backoff has random jitter, so that clients
+ * that failed together do not retry together.
  */
 final class Retry {
     private static final long WINDOW_MIN_MS = 10;

@@ -14,8 +14,8 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * A keyspace by its name, with its routes: fetched when they are needed, and corrected by hints. There is one fetch at a
- * time, for which all wait who need routes meanwhile. Of the loop alone.
+ * Caches the routing table of one keyspace, which is fetched on demand and corrected by route hints. Concurrent callers
+ * share one fetch. Confined to the client's event loop.
  */
 final class RouteCache {
     static final String DEFAULT = "default";

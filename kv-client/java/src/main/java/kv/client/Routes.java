@@ -11,8 +11,10 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses. Routes do not overlap, and that of a shard
- * is never replaced by one of a lower epoch. Of the loop alone.
+ * The routing table of a keyspace: each shard's range, epoch, leader and addresses. Confined to the client's event
+ * loop.
+ *
+ * <p>Invariants: routes are sorted and disjoint; a route is never replaced by one with a lower epoch.
  */
 final class Routes {
     /** Where one shard is served. */

@@ -16,7 +16,7 @@ import kv.access.v1.Access;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** The five methods of gRPC that the client calls, and how their failures are read. */
+/** The five gRPC methods that the client calls, and the decoding of their errors. */
 final class Rpc {
     /** Largest message either way. */
     static final int MESSAGE_BYTES_MAX = 8 << 20;
@@ -87,7 +87,7 @@ final class Rpc {
         call.request(1);
         call.sendMessage(request);
         call.halfClose();
-        Futures.then(result, response -> {}, error -> call.cancel("given up", null));
+        Futures.then(result, response -> {}, error -> call.cancel("cancelled", null));
         return result;
     }
 
@@ -119,7 +119,7 @@ final class Rpc {
             String said = Objects.requireNonNullElse(
                     status.getDescription(), status.getCode().name());
             return said.startsWith("HTTP status code")
-                    ? "what answers there does not speak gRPC; a node's HTTP port is not the one for clients"
+                    ? "the server does not speak gRPC; use the node's gRPC port, not its HTTP port"
                     : said;
         }
         StringBuilder text = new StringBuilder();
@@ -131,7 +131,7 @@ final class Rpc {
             }
         }
         if (text.indexOf("First received frame was not SETTINGS") >= 0) {
-            return "what answers there does not speak gRPC in the clear: it wants TLS, or is a node's HTTP port";
+            return "the server does not speak gRPC in plaintext: it requires TLS, or this is a node's HTTP port";
         }
         return text.isEmpty() ? String.valueOf(status.getCause()) : text.toString();
     }

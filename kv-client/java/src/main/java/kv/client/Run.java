@@ -18,10 +18,13 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * One run of a transaction's function, and what follows it. It reads as it goes and keeps its writes to itself; to commit it
- * sends them on the condition that whatever it read is as it was. If that does not hold there is another run.
+ * One attempt of a serializable transaction with optimistic concurrency control.
  *
- * <p>Nothing is written unless every read still holds, and a failure of the caller's own is told only if they do as well.
+ * <p>A transaction records its reads and buffers its writes. It commits by sending the writes as one batch, conditional
+ * on the reads being unchanged. On a conflict, the function runs again until the deadline.
+ *
+ * <p>Invariants: nothing is written unless all reads are valid at commit; an error from the caller's function is
+ * propagated only if its reads were consistent.
  */
 final class Run {
     private static final long PAUSE_MAX = TimeUnit.MILLISECONDS.toNanos(100);
@@ -91,8 +94,8 @@ final class Run {
                     if (routes.keys.range(range).isEmpty()) {
                         throw KvException.invalid(
                                 "prefix",
-                                "in a hash keyspace a transaction scans keys of one hash tag, as of the prefix"
-                                        + " {user1}:; a snapshot, or a range keyspace, has no such bound");
+                                "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix"
+                                        + " {user1}:; otherwise use a snapshot or a range keyspace");
                     }
                     return Page.first(requests, scan.limit(Math.min(wanted, SCANNED_MAX + 1)))
                             .run(job);
@@ -108,7 +111,7 @@ final class Run {
         if (found.size() > SCANNED_MAX) {
             throw KvException.invalid(
                     "limit",
-                    "a transaction reads at most " + SCANNED_MAX + " keys of a range; a snapshot reads any number");
+                    "a transaction reads at most " + SCANNED_MAX + " keys of a range; use a snapshot to read more");
         }
         Bytes end = found.size() < wanted
                 ? range.end()
@@ -194,7 +197,7 @@ final class Run {
         long pause = ThreadLocalRandom.current().nextLong(most);
         end();
         if (requests.deadline().remaining() <= pause) {
-            return failedFuture(late("what it read was changed by others each time"));
+            return failedFuture(late("every attempt conflicted with concurrent writes"));
         }
         Requests plain = requests.withReads(ReadMode.LINEARIZABLE).reserving(0);
         return job.sleep(requests.reserve() == 0 ? pause : 0)

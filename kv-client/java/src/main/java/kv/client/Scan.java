@@ -3,8 +3,8 @@ package kv.client;
 import kv.v1.Kv;
 
 /**
- * Which keys to read, and how; it never changes. A range keyspace gives them in order, a hash keyspace by slot and in order
- * within one. Pages are read one after another, so only a snapshot gives one moment.
+ * The immutable range and options of a scan. A range keyspace returns keys in order. A hash keyspace orders them by
+ * slot, and by key within a slot. Each page is a separate request, so read at a snapshot for a consistent view.
  */
 public final class Scan {
     private static final int PAGE_SIZE = 1000;
@@ -25,7 +25,7 @@ public final class Scan {
         return new Scan(Kv.ScanRequest.newBuilder().setPageSize(PAGE_SIZE), Long.MAX_VALUE);
     }
 
-    /** The keys that begin so. */
+    /** All keys with this prefix. */
     public static Scan prefix(Bytes prefix) {
         return new Scan(all().wire.toBuilder().setPrefix(prefix.wire), Long.MAX_VALUE);
     }
@@ -34,7 +34,7 @@ public final class Scan {
         return prefix(Bytes.of(prefix));
     }
 
-    /** The keys from {@code start} on and before {@code end}; an empty one is no bound. */
+    /** The keys in {@code [start, end)}. An empty bound leaves that side open. */
     public static Scan range(Bytes start, Bytes end) {
         return new Scan(all().wire.toBuilder().setStart(start.wire).setEnd(end.wire), Long.MAX_VALUE);
     }
@@ -43,7 +43,7 @@ public final class Scan {
         return range(Bytes.of(start), Bytes.of(end));
     }
 
-    /** Most entries in all. */
+    /** Sets the maximum total number of entries. */
     public Scan limit(long entries) {
         if (entries < 0) {
             throw KvException.invalid("limit", "must not be negative, is " + entries);
@@ -51,7 +51,7 @@ public final class Scan {
         return new Scan(wire.toBuilder(), entries);
     }
 
-    /** Most entries of one page; 1,000 unless set. */
+    /** Sets the maximum number of entries per page. The default is 1,000. */
     public Scan pageSize(int entries) {
         if (entries < 1 || entries > PAGE_SIZE_MAX) {
             throw KvException.invalid("page_size", "must be between 1 and " + PAGE_SIZE_MAX + ", is " + entries);
@@ -59,7 +59,7 @@ public final class Scan {
         return new Scan(wire.toBuilder().setPageSize(entries), limit);
     }
 
-    /** Leaves the values out. */
+    /** Omits values. */
     public Scan keysOnly() {
         return new Scan(wire.toBuilder().setKeysOnly(true), limit);
     }

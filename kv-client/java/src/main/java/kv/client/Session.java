@@ -7,9 +7,9 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * Numbers for writes, so that one that is sent again is applied once: a client id with its sequence.
+ * Assigns a client id and a sequence number to each write, so that a retried write is applied exactly once.
  *
- * <p>A sequence is given once, and the lowest unfinished one never passes a write that is still awaited.
+ * <p>Invariants: a sequence number is never reused; the lowest unfinished sequence never passes a pending write.
  */
 final class Session {
     /** A shard remembers no more writes of one client id, from the lowest unfinished one to the newest. */

@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.concurrent.Executor;
 import org.jspecify.annotations.Nullable;
 
-/** What a {@link ClientBuilder} was told, checked. */
+/** The validated options of a {@link ClientBuilder}. */
 record Settings(
         List<String> endpoints,
         Duration attemptTimeout,

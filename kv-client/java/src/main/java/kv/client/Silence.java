@@ -1,6 +1,6 @@
 package kv.client;
 
-/** A node did not answer. */
+/** An attempt that received no response, because of a connection failure or a timeout. */
 final class Silence extends Miss {
     private static final long serialVersionUID = 1;
 
@@ -29,7 +29,7 @@ final class Silence extends Miss {
     }
 
     static Silence timedOut(boolean sent) {
-        return new Silence(Kind.TIMED_OUT, "no answer in time", sent);
+        return new Silence(Kind.TIMED_OUT, "no response in time", sent);
     }
 
     @Override

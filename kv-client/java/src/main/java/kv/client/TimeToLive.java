@@ -4,8 +4,8 @@ import java.time.Duration;
 import java.util.Optional;
 
 /**
- * For how long a key still exists.
+ * A key's remaining TTL.
  *
- * @param left empty if the key does not exist, or nothing ends it by itself
+ * @param left empty if the key does not exist or has no TTL
  */
 public record TimeToLive(boolean exists, Optional<Duration> left) {}

@@ -10,7 +10,7 @@ import java.io.IOException;
 import java.io.UncheckedIOException;
 import org.jspecify.annotations.Nullable;
 
-/** Whom a client trusts over TLS, and by which certificate it shows who it is. A node's certificate must hold the host that is dialled. */
+/** TLS options: the trusted CAs and an optional client certificate. A node's certificate must match its host name. */
 public final class Tls {
     private final @Nullable String authorities;
     final ChannelCredentials wire;
@@ -31,17 +31,17 @@ public final class Tls {
         wire = builder.build();
     }
 
-    /** Trusts the authorities that the JVM trusts. */
+    /** Trusts the JVM's default CAs. */
     public static Tls system() {
         return new Tls(null, null, null);
     }
 
-    /** Trusts these authorities alone, given as PEM. */
+    /** Trusts only the given CA certificates, in PEM format. */
     public static Tls trusting(String authorities) {
         return new Tls(requireNonNull(authorities, "authorities"), null, null);
     }
 
-    /** Shows a certificate. Both are PEM, the key in PKCS #8 without a password. */
+    /** Adds a client certificate for mutual TLS. Both arguments are PEM; the key must be unencrypted PKCS #8. */
     public Tls withCertificate(String chain, String key) {
         requireNonNull(chain, "chain");
         if (requireNonNull(key, "key").contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("4,ENCRYPTED")) {
@@ -54,7 +54,7 @@ public final class Tls {
     private static ByteArrayInputStream pem(String field, String text, String kind) {
         String begin = "-----BEGIN " + kind + "-----";
         if (!text.contains(begin)) {
-            throw KvException.invalid(field, "has no line " + begin + ": give what the file holds, not its name");
+            throw KvException.invalid(field, "has no line " + begin + ": pass the file's content, not its name");
         }
         return new ByteArrayInputStream(text.getBytes(UTF_8));
     }

@@ -10,11 +10,11 @@ import java.util.concurrent.CompletableFuture;
 import org.jspecify.annotations.Nullable;
 
 /**
- * The cached token of a token file or provider. Tokens of a login are in {@link Login}. Of the loop alone; each load runs
- * on a thread of its own.
+ * Caches the token of a token file or provider. Login tokens are in {@link Login}. Confined to the client's event loop.
+ * Each load runs on a dedicated thread.
  *
- * <p>Concurrent callers share one load. Once a load has succeeded there is always a token, and a call waits for a load only
- * after a node has refused its token. No message shows a token.
+ * <p>Concurrent callers share one load. Once a load has succeeded there is always a token, and a call waits for a load
+ * only after a node has refused its token. Tokens never appear in messages.
  */
 final class TokenSource {
     /** How long the result of a load is cached. */
@@ -122,7 +122,7 @@ final class TokenSource {
         thread.setDaemon(true);
         Futures.whenEnded(load, loop.schedule(loadTimeout.toNanos(), () -> {
             thread.interrupt();
-            finish(load, token, "no answer within " + Durations.words(loadTimeout));
+            finish(load, token, "no response within " + Durations.words(loadTimeout));
         }));
         threads.removeIf(earlier -> !earlier.isAlive());
         if (threads.size() < THREADS_MAX) {

@@ -7,11 +7,11 @@ import java.util.Optional;
 import org.jspecify.annotations.Nullable;
 
 /**
- * Reads and writes that take effect together. It may find keys as they were at different moments; then it does not commit,
- * and its function runs again.
+ * One attempt of a serializable transaction. Its reads may be mutually inconsistent, in which case it does not commit
+ * and the function is retried.
  */
 public final class Transaction implements Puts<Transaction> {
-    /** It may run several times, so it does nothing but read, write and compute. */
+    /** A transaction's function. It may run several times, so it should have no side effects. */
     @FunctionalInterface
     public interface Body<T extends @Nullable Object, X extends Exception> {
         T run(Transaction transaction) throws X;
@@ -23,7 +23,7 @@ public final class Transaction implements Puts<Transaction> {
         this.run = run;
     }
 
-    /** A key as it will be after what the transaction wrote before; what it wrote itself has version 0. */
+    /** Reads a key. Sees the transaction's own writes, which have version 0. */
     public Optional<Entry> get(Bytes key) {
         return run.requests.jobs().await(run.get(key));
     }
@@ -33,8 +33,8 @@ public final class Transaction implements Puts<Transaction> {
     }
 
     /**
-     * At most 4,000 keys in order, in a hash keyspace of one hash tag. The transaction goes by what is in the range and by
-     * what is not.
+     * Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms). In a hash
+     * keyspace, the range must be within one hash tag.
      */
     public List<Entry> scan(Scan scan) {
         return run.requests.jobs().await(run.scan(scan));

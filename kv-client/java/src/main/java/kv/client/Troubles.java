@@ -5,7 +5,10 @@ import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
 
-/** What keeps a request from succeeding: the last word of each node, since the last attempt alone says little. */
+/**
+ * Collects each node's last error, to explain why a request failed. The final attempt alone can mislead: it may have
+ * reached a replica that is itself waiting for a leader.
+ */
 final class Troubles {
     private final Map<String, Miss> last = new LinkedHashMap<>();
 
@@ -32,7 +35,9 @@ final class Troubles {
         if (answers.isEmpty()) {
             boolean isLate = last.values().stream().anyMatch(miss -> ((Silence) miss).kind == Silence.Kind.TIMED_OUT);
             return new Silence(
-                    isLate ? Silence.Kind.TIMED_OUT : Silence.Kind.UNREACHABLE, "no node answers: " + tell(), false);
+                    isLate ? Silence.Kind.TIMED_OUT : Silence.Kind.UNREACHABLE,
+                    "no node is reachable: " + tell(),
+                    false);
         }
         return answers.stream().filter(answer -> !answer.passes()).findFirst().orElse(answers.get(0));
     }

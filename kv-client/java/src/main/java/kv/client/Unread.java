@@ -7,7 +7,7 @@ import java.util.List;
 import java.util.Optional;
 import kv.v1.Kv;
 
-/** The commits of a watch that have come and that the caller has not taken. The loop adds, and the caller's threads take. */
+/** The queue of a watch's undelivered commits. The event loop produces, and the caller's threads consume. */
 final class Unread {
     private final Deque<Commit> commits = new ArrayDeque<>();
 

@@ -4,7 +4,7 @@ import static java.util.Objects.requireNonNull;
 
 import kv.v1.Kv;
 
-/** Which keys to watch, and what to tell of them; it never changes. */
+/** The immutable key selection and options of a watch. */
 public final class Watch {
     /** Without header and position. */
     final Kv.StartWatch wire;
@@ -29,7 +29,7 @@ public final class Watch {
         return key(Bytes.of(key));
     }
 
-    /** The keys that begin so. */
+    /** All keys with this prefix. */
     public static Watch prefix(Bytes prefix) {
         return new Watch(Kv.StartWatch.newBuilder().setPrefix(prefix.wire), Position.NONE);
     }
@@ -38,7 +38,7 @@ public final class Watch {
         return prefix(Bytes.of(prefix));
     }
 
-    /** The keys from {@code start} on and before {@code end}; an empty one is no bound. */
+    /** The keys in {@code [start, end)}. An empty bound leaves that side open. */
     public static Watch range(Bytes start, Bytes end) {
         return new Watch(
                 Kv.StartWatch.newBuilder()
@@ -50,17 +50,17 @@ public final class Watch {
         return range(Bytes.of(start), Bytes.of(end));
     }
 
-    /** Leaves the values out. */
+    /** Omits values. */
     public Watch keysOnly() {
         return new Watch(wire.toBuilder().setKeysOnly(true), after);
     }
 
-    /** Tells what each key held before as well. Of keyspaces that keep old versions. */
+    /** Includes each key's previous entry in events. Requires a keyspace with retention. */
     public Watch previous() {
         return new Watch(wire.toBuilder().setPrevious(true), after);
     }
 
-    /** Goes on where an earlier watch of the same keys had come to. */
+    /** Resumes from the position of an earlier watch of the same keys. */
     public Watch after(Position position) {
         return new Watch(wire.toBuilder(), requireNonNull(position, "position"));
     }

@@ -12,7 +12,7 @@ import java.util.function.UnaryOperator;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** One watch at one node, which is read only as fast as somebody asks. Of the loop alone. */
+/** The gRPC stream of one watch on one node, read on demand for backpressure. Confined to the client's event loop. */
 final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
     private final Pipeline pipeline;
     private final ClientCall<Kv.WatchRequest, Kv.WatchResponse> call;

@@ -9,8 +9,8 @@ import java.util.concurrent.CompletableFuture;
 import java.util.stream.Stream;
 
 /**
- * The changes of the keys that are watched, commit after commit. It goes on by itself at another node when one is lost. One
- * thread reads it, and any may close it, which ends a loop over it.
+ * Delivers changes one commit at a time, and resumes on another node if its node fails. Only one thread may read it.
+ * Any thread may close it, which ends the iteration.
  */
 public final class Watcher implements Iterable<Commit>, AutoCloseable {
     private final Watching watching;
@@ -20,15 +20,15 @@ public final class Watcher implements Iterable<Commit>, AutoCloseable {
     }
 
     /**
-     * Waits for the next commit; empty once the watcher is closed.
+     * Waits for the next commit. Returns empty once the watcher is closed.
      *
-     * @throws KvException.PositionCollected if what changed while no node could be reached is not known any more
+     * @throws KvException.PositionCollected if changes that were missed during an outage have been compacted
      */
     public Optional<Commit> next() {
         return taken(watching.core.jobs.await(watching::peek));
     }
 
-    /** The same; empty also if none came for so long. */
+    /** Like {@link #next()}, but also returns empty if no commit arrives within {@code most}. */
     public Optional<Commit> next(Duration most) {
         long nanos = Durations.positive("timeout", most).toNanos();
         Jobs jobs = watching.core.jobs;
@@ -46,7 +46,7 @@ public final class Watcher implements Iterable<Commit>, AutoCloseable {
         return commit;
     }
 
-    /** Where it has come to with what it gave: another watch of the same keys can go on after that. */
+    /** Returns the position after the commits delivered so far. See {@link Watch#after(Position)}. */
     public Position position() {
         return watching.unread.taken();
     }

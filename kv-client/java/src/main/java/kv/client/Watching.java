@@ -15,8 +15,8 @@ import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
 /**
- * A watch that goes on at another node when one is lost, for as long as that takes. Each change of a key comes once and in
- * order, or the watch ends with an error. Of the loop alone, but for {@link #unread}.
+ * Keeps a watch running across node failures, reconnecting indefinitely. The changes of a key arrive exactly once and
+ * in order, or the watch ends with an error. Confined to the event loop, except for {@link #unread}.
  */
 final class Watching {
     /** Between two rounds over all nodes. */
@@ -211,7 +211,7 @@ final class Watching {
                             wait -> job.own(wait, until, () -> Silence.timedOut(false)))
                     .thenApply(first -> {
                         if (!first.hasStarted()) {
-                            throw Silence.lost("the node did not say that the watch has started", false);
+                            throw Silence.lost("the node did not confirm that the watch has started", false);
                         }
                         unread.started(Position.of(first.getStarted().getPositionsList()));
                         stream = asked;

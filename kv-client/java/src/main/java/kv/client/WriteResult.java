@@ -3,11 +3,11 @@ package kv.client;
 import java.util.Optional;
 
 /**
- * What a write with conditions did. A refusal is an answer, not an exception.
+ * The result of a conditional write. A failed condition is reported here, not as an exception.
  *
- * @param version of every key it wrote; 0 if it was refused
- * @param failedCondition the position of the first condition that did not hold; -1 if it was applied
- * @param current the key of that condition as it is
+ * @param version the version of the written keys, or 0 if a condition failed
+ * @param failedCondition the index of the first failed condition, or -1 if the write was applied
+ * @param current the current entry of the failed condition's key
  */
 public record WriteResult(boolean applied, long version, int failedCondition, Optional<Entry> current) {
     static WriteResult appliedAt(long version) {
