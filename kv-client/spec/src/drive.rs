@@ -1,6 +1,6 @@
-//! The driver of the Rust client: each line of the input is a request, and all are worked on at once.
+//! The Rust client's test driver. Reads one JSON request per line and executes the requests concurrently.
 //!
-//! Not here: the caller's end (driver).
+//! Not here: controlling a driver from a test (driver).
 
 mod transaction;
 mod data;
@@ -28,13 +28,16 @@ use crate::driver::{Answer, Failure};
 /// Answers requests until the input ends.
 ///
 /// # Errors
-/// If a line is no request.
+/// Fails if a line is not a valid request.
 pub fn serve() -> anyhow::Result<()> {
-    let (runtime, made, mut tasks) = (tokio::runtime::Runtime::new()?, Arc::new(Made::default()), JoinSet::new());
+    let runtime = tokio::runtime::Runtime::new()?;
+    let objects = Arc::new(DriverObjects::default());
+    let mut tasks = JoinSet::new();
     for line in std::io::stdin().lock().lines() {
-        let (request, made): (Request, _) = (serde_json::from_str(&line?)?, Arc::clone(&made));
+        let request: Request = serde_json::from_str(&line?)?;
+        let objects = Arc::clone(&objects);
         let answered = async move {
-            match made.obey(&request).await {
+            match objects.obey(&request).await {
                 Ok(ok) => println!("{}", json!({"id": request.id, "ok": ok})),
                 Err(error) => println!("{}", json!({"id": request.id, "error": error})),
             }
@@ -45,7 +48,7 @@ pub fn serve() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Things of one kind, by the names that the caller gave them.
+/// Objects of one type, indexed by the names that the caller assigned.
 struct Named<T>(Mutex<BTreeMap<String, Arc<T>>>);
 
 impl<T> Default for Named<T> {
@@ -71,7 +74,7 @@ impl<T> Named<T> {
 }
 
 #[derive(Default)]
-struct Made {
+struct DriverObjects {
     clients: Named<Client>,
     transactions: Named<Running>,
     watches: Named<(tokio::sync::Mutex<Option<WatchStream>>, CancellationToken)>,
@@ -79,7 +82,7 @@ struct Made {
     locks: Named<Lock>,
 }
 
-impl Made {
+impl DriverObjects {
     async fn obey(&self, request: &Request) -> Answer {
         let Request { client, txn, watch, lease, lock, .. } = request;
         match request.op.as_str() {
@@ -99,9 +102,9 @@ impl Made {
                 watch.0.lock().await.take();
             }
             "lease" => {
-                let made = self.keyspace(request)?.lease(given(request.ttl())?).await?;
-                let id = format!("{:016x}", made.id().0);
-                return self.leases.add(lease.as_ref(), made).map(|()| json!({"lease_id": id}));
+                let objects = self.keyspace(request)?.lease(given(request.ttl())?).await?;
+                let id = format!("{:016x}", objects.id().0);
+                return self.leases.add(lease.as_ref(), objects).map(|()| json!({"lease_id": id}));
             }
             "revoke" => self.leases.take(lease.as_ref())?.revoke().await?,
             "lock" => return self.lock(request).await,
@@ -217,7 +220,8 @@ fn position(stream: &WatchStream) -> String {
 
 fn events(commit: &Commit) -> Vec<Value> {
     let event = |(place, event): (usize, &kv_client::Event)| {
-        let (value, previous) = (event.value().map(|value| text(value)), commit.previous.get(place).cloned().flatten());
+        let value = event.value().map(|value| text(value));
+        let previous = commit.previous.get(place).cloned().flatten();
         let version = event.version().0.to_string();
         json!({"key": text(event.key()), "value": value, "version": version, "previous": previous.map(entry)})
     };

@@ -1,8 +1,9 @@
-//! The caller's end of the driver's protocol: a process that makes requests through the client of some language.
+//! Starts and controls a test driver: a child process that executes JSON commands through one language's client.
 //!
-//! Invariants: every request is answered, by a failure of unknown outcome if the process ends or hangs; the process ends with this.
+//! Invariants: every request gets a response, which is an error with an unknown outcome if the process exits or hangs;
+//! the process does not outlive its handle.
 //!
-//! Not here: the other end (drive).
+//! Not here: the Rust client's driver (drive).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,30 +23,30 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Longer than any request of a test may take.
-const PATIENCE: Duration = Duration::from_secs(180);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// From the end of its input until the process has ended.
-const ENDS_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
+/// How long the process may take to exit after its input is closed.
+const EXIT_TIMEOUT: Duration = kv_tier::HANG_TIMEOUT;
 
-/// The reason of a failure that no client told: the driver is at fault.
+/// The error reason for a failure of the driver itself, rather than of its client.
 pub const BROKEN: &str = "DRIVER_BROKEN";
 
-/// What a request is answered.
+/// The result of a driver request.
 pub type Answer<T = Value> = Result<T, Failure>;
 
 /// An error of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// As `NO_LEADER`.
+    /// The error reason, such as `NO_LEADER`.
     pub reason: String,
     /// `NOT_APPLIED` or `UNKNOWN`.
     pub outcome: String,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
 }
 
 impl Failure {
-    /// One that the driver is at fault for.
+    /// Returns a failure of the driver itself.
     pub fn broken(message: impl Into<String>) -> Self {
         Self { reason: BROKEN.to_owned(), outcome: "UNKNOWN".to_owned(), message: message.into() }
     }
@@ -67,15 +68,15 @@ struct Line {
     error: Option<Failure>,
 }
 
-/// None once the driver's output has ended.
-type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Answer>>>>>;
+/// The response channels of pending requests, by id. `None` once the driver's output has ended.
+type PendingRequests = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Answer>>>>>;
 
-/// A driver at work.
+/// A running driver process.
 #[derive(Debug)]
 pub struct Driver {
     process: tokio::sync::Mutex<(Child, JoinSet<Result<()>>)>,
     input: tokio::sync::Mutex<Option<ChildStdin>>,
-    waiting: Waiting,
+    waiting: PendingRequests,
     ids: AtomicU64,
 }
 
@@ -87,9 +88,10 @@ impl Pending {
     /// Waits for its answer.
     ///
     /// # Errors
-    /// The client's, or [`BROKEN`].
+    /// Returns the client's error, or [`BROKEN`].
     pub async fn answer(self) -> Answer {
-        let answer = timeout(PATIENCE, self.0).await.map_err(|_| Failure::broken("the driver does not answer"))?;
+        let answer =
+            timeout(REQUEST_TIMEOUT, self.0).await.map_err(|_| Failure::broken("the driver does not answer"))?;
         answer.map_err(|_| Failure::broken("the driver has ended"))?
     }
 }
@@ -104,8 +106,10 @@ impl Driver {
         let mut command = Command::new(name);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("starting {name}"))?;
-        let (input, output) = (child.stdin.take(), child.stdout.take().context("it is piped")?);
-        let (waiting, mut reader) = (Arc::new(Mutex::new(Some(BTreeMap::new()))), JoinSet::new());
+        let input = child.stdin.take();
+        let output = child.stdout.take().context("it is piped")?;
+        let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let mut reader = JoinSet::new();
         let answered = Arc::clone(&waiting);
         reader.spawn(async move {
             let read = read(output, &answered).await;
@@ -117,13 +121,14 @@ impl Driver {
 
     /// Sends a request, whose fields are an object.
     pub async fn send(&self, op: &str, mut fields: Value) -> Pending {
-        let (id, (sender, receiver)) = (self.ids.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let id = self.ids.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
         if let Some(fields) = fields.as_object_mut() {
             fields.extend([("id".to_owned(), json!(id)), ("op".to_owned(), json!(op))]);
         }
         self.waiting.lock().as_mut().map(|waiting| waiting.insert(id, sender));
         if let Some(input) = self.input.lock().await.as_mut() {
-            // If it has ended, the reader says so.
+            // If the process has exited, the reader task reports it.
             let _ = input.write_all(format!("{fields}\n").as_bytes()).await;
         }
         Pending(receiver)
@@ -132,32 +137,33 @@ impl Driver {
     /// Sends a request and waits for its answer.
     ///
     /// # Errors
-    /// The client's, or [`BROKEN`].
+    /// Returns the client's error, or [`BROKEN`].
     pub async fn ask(&self, op: &str, fields: Value) -> Answer {
         self.send(op, fields).await.answer().await
     }
 
-    /// Ends its input.
+    /// Closes the driver's input and waits for it to exit.
     ///
     /// # Errors
-    /// If it does not end well by itself then, or has printed what is no answer.
+    /// Fails if the driver does not exit successfully, or has printed an invalid response.
     pub async fn finish(&self) -> Result<()> {
         self.input.lock().await.take();
         let (child, reader) = &mut *self.process.lock().await;
-        let status = timeout(ENDS_WITHIN, child.wait()).await.context("the driver does not end with its input")??;
+        let status = timeout(EXIT_TIMEOUT, child.wait()).await.context("the driver does not end with its input")??;
         reader.join_next().await.transpose()?.transpose()?;
         ensure!(status.success(), "the driver ended with {status}");
         Ok(())
     }
 }
 
-async fn read(output: ChildStdout, waiting: &Waiting) -> Result<()> {
+async fn read(output: ChildStdout, waiting: &PendingRequests) -> Result<()> {
     let mut lines = BufReader::new(output).lines();
     while let Some(text) = lines.next_line().await? {
         let line: Line = serde_json::from_str(&text).with_context(|| format!("the driver printed {text:?}"))?;
         let sender = waiting.lock().as_mut().and_then(|waiting| waiting.remove(&line.id));
-        // Whoever asked may have gone.
-        let _ = sender.with_context(|| format!("nobody asked for {text:?}"))?.send(line.error.map_or(Ok(line.ok), Err));
+        // The caller may have stopped waiting.
+        let _ =
+            sender.with_context(|| format!("unexpected response {text:?}"))?.send(line.error.map_or(Ok(line.ok), Err));
     }
     Ok(())
 }

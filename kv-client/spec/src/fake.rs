@@ -1,7 +1,7 @@
-//! A cluster in one process that behaves as scripts tell it: nodes that serve, refuse, point elsewhere, stay silent,
-//! drop their streams, or die. Data is one map that all nodes share, since replication is not what is tested here.
+//! A scriptable in-process cluster for client tests. Its nodes can serve, reject, redirect or ignore a request, drop
+//! their streams, or crash. All nodes share one map of data, because replication is not under test.
 //!
-//! It panics where a client breaks the protocol.
+//! Panics if a client violates the protocol.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod admin;
@@ -33,18 +33,18 @@ pub const KEYSPACE: KeyspaceId = KeyspaceId(2);
 /// A timeout that no test reaches, not even one that moves its clock ahead.
 pub const NEVER: Duration = Duration::from_secs(3600);
 
-/// What a node does with the next call instead of serving it.
+/// A node's scripted reaction to its next call.
 #[derive(Clone, Debug)]
 pub enum Act {
-    /// Serves it all the same.
+    /// Serves the call normally.
     Serve,
-    /// Answers so.
+    /// Returns this error.
     Fail(ServiceError),
-    /// The same, with what the node knows of the cause.
+    /// Returns this error with its cause.
     Explain(wire::Explained),
-    /// Answers that another node leads; 0: it does not know which.
+    /// Redirects to this leader; 0 if the leader is unknown.
     NotLeader(u64),
-    /// Answers so when the time that it was given is up.
+    /// Returns this error when the call's timeout expires.
     Late(wire::Explained),
     /// Never answers.
     Hold,
@@ -67,9 +67,9 @@ pub struct Sent {
     pub seen: u64,
     /// How long the node was given to answer.
     pub timeout: Duration,
-    /// Whether it named the cluster.
+    /// Whether the header had a cluster id.
     pub named: bool,
-    /// Whether it was to be sent on.
+    /// Whether the client requested forwarding.
     pub onward: bool,
 }
 
@@ -78,9 +78,9 @@ pub struct Shard {
     pub id: u64,
     pub epoch: u64,
     pub range: KeyRange,
-    /// Who serves it.
+    /// The actual leader.
     pub leader: u64,
-    /// Who the routes say serves it.
+    /// The leader that the routes report.
     pub told: u64,
 }
 
@@ -153,7 +153,7 @@ impl Fake {
         Self::start(nodes, true, keys::split_by_slots(KEYSPACE, shards))
     }
 
-    /// A range keyspace cut at these keys.
+    /// A range keyspace split at these keys.
     pub fn ranged(nodes: u64, cuts: &[&'static str]) -> Self {
         let cuts: Vec<Bytes> = cuts.iter().map(|cut| Bytes::from(*cut)).collect();
         Self::start(nodes, false, keys::split_by_keys(KEYSPACE, &cuts).unwrap())
@@ -175,7 +175,8 @@ impl Fake {
 
     fn start(nodes: u64, hashed: bool, ranges: Vec<KeyRange>) -> Self {
         let shard = |(index, range)| {
-            let (index, leader) = (index as u64, index as u64 % nodes.max(1) + 1);
+            let index = index as u64;
+            let leader = index % nodes.max(1) + 1;
             Shard { id: 10 + index, epoch: 1, range, leader, told: leader }
         };
         let inner = Inner {
@@ -213,7 +214,7 @@ impl Fake {
         self.state.inner.lock().addresses.values().cloned().collect()
     }
 
-    /// What the node does with its next calls.
+    /// Scripts the node's reactions to its next calls.
     pub fn script(&self, node: u64, acts: impl IntoIterator<Item = Act>) {
         self.state.inner.lock().scripts.entry(node).or_default().extend(acts);
     }
@@ -234,7 +235,7 @@ impl Fake {
         std::thread::spawn(move || runtime.shutdown_timeout(HANG_TIMEOUT)).join().unwrap();
     }
 
-    /// The node goes on, but only other nodes reach it, as behind the network of containers.
+    /// Makes the node reachable only by other nodes, as on a container network.
     pub fn hide(&mut self, node: u64) {
         self.kill(node);
         self.state.inner.lock().alive.insert(node);
@@ -247,7 +248,7 @@ impl Fake {
         self.state.inner.lock().alive.insert(node);
     }
 
-    /// All shards are led by this node, and the routes say so or not.
+    /// Makes `node` the leader of all shards, while the routes report `told` as the leader.
     pub fn lead(&self, node: u64, told: u64) {
         for shard in &mut self.state.inner.lock().shards {
             (shard.leader, shard.told) = (node, told);
@@ -331,7 +332,7 @@ pub fn stale_route(inner: &Inner) -> wire::ServiceError {
     wire::ServiceError::StaleRoute { hint: Box::new(pb::RouteHint { shard: None, current }) }
 }
 
-/// A port that takes connections and says nothing, as a node that was stopped does.
+/// A port that accepts connections but never responds, like a suspended node.
 pub struct Silent {
     pub address: String,
     pub connections: Arc<std::sync::atomic::AtomicUsize>,

@@ -1,7 +1,7 @@
-//! What holds the clients of all languages to one behaviour: scenarios, the fake cluster that they are played against, and both ends
-//! of the driver's protocol. README.md beside this crate describes them.
+//! Conformance tests for the clients of all languages: scenarios, the fake cluster that they run against, and both
+//! sides of the test driver protocol. See this crate's README.md.
 //!
-//! Not here: the vectors, which kv-client's unit tests write; real nodes (kv-tests).
+//! Not here: the test vectors, which kv-client's unit tests generate; tests with real nodes (kv-tests).
 
 pub mod scenario;
 pub mod stage;

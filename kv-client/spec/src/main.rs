@@ -1,4 +1,5 @@
-//! The program `kv-spec`: plays the scenarios against a client, is a fake cluster, or is the driver of the Rust client.
+//! The `kv-spec` binary: runs the conformance scenarios against a client, a fake cluster, or the Rust client's test
+//! driver.
 
 use std::io::BufRead as _;
 use std::path::PathBuf;
@@ -9,21 +10,21 @@ use kv_spec::stage::Stage;
 use kv_spec::{drive, scenario};
 use serde_json::json;
 
-/// Holds the clients of all languages to one behaviour; see kv-client/spec/README.md
+/// Conformance tests for the clients of all languages; see kv-client/spec/README.md
 #[derive(Debug, Parser)]
 enum Command {
-    /// Play the scenarios against a driver
+    /// Run the scenarios against a driver
     Play {
-        /// One scenario, or a folder of them
+        /// One scenario, or a directory of scenarios
         #[arg(long, default_value = scenario::FOLDER)]
         scenarios: PathBuf,
         /// The driver's program and its arguments
         #[arg(last = true, required = true)]
         driver: Vec<String>,
     },
-    /// Be a fake cluster that does what is typed
+    /// Run a fake cluster, controlled by commands on standard input
     Fake,
-    /// Be the driver of the Rust client
+    /// Run the Rust client's test driver
     Drive,
 }
 
@@ -32,7 +33,8 @@ fn main() -> Result<()> {
         Command::Play { scenarios, driver } => scenario::play_all(&scenarios, &driver),
         Command::Drive => drive::serve(),
         Command::Fake => {
-            let (runtime, mut stage) = (tokio::runtime::Runtime::new()?, Stage::default());
+            let runtime = tokio::runtime::Runtime::new()?;
+            let mut stage = Stage::default();
             for line in std::io::stdin().lock().lines() {
                 let answer = runtime.block_on(stage.obey(&line?));
                 println!("{}", answer.unwrap_or_else(|error| json!({"error": format!("{error:#}")})));

@@ -1,9 +1,11 @@
-//! Plays scenarios: a driver makes requests, fake nodes answer as they were told, and what was sent where is compared with the script.
+//! Runs conformance scenarios: a client sends requests to scripted fake nodes, and the calls that they receive are
+//! compared with the scenario's expected output.
 //!
-//! `connect [nN]` makes the client, which knows that node or all. `put KEY VALUE`, `get KEY`, `add KEY` (one more, in a transaction) and `scan`
-//! make a request, within `timeout=MS` if that is given, and print its calls and its result; with `calls=no` the result alone.
-//! `start put KEY VALUE` only waits until the call has come, and `finish` for its result. `applied` counts the writes that took effect, and `seen` is what the
-//! last call said that its client has seen.
+//! - `connect [nN]` creates the client, with one node or all nodes as endpoints.
+//! - `put KEY VALUE`, `get KEY`, `add KEY` (a transactional increment) and `scan` send a request, and print its calls
+//!   and its result. `timeout=MS` sets the timeout, and `calls=no` prints only the result.
+//! - `start put KEY VALUE` waits only until the call arrives, and `finish` waits for its result.
+//! - `applied` prints the number of applied writes, and `seen` the `seen_timestamp` of the last call.
 //!
 //! Not here: the commands for nodes (stage).
 
@@ -18,22 +20,22 @@ use tokio::runtime::Runtime;
 use crate::driver::{Answer, Driver, Pending};
 use crate::stage::{Stage, Words, node};
 
-/// Where the scenarios of the project lie.
+/// The directory of the project's scenarios.
 pub const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 
-/// What no request takes unless it hangs.
-const PATIENCE_MS: u64 = kv_tier::HANG_TIMEOUT.as_secs() * 1000;
+/// A timeout that only a hung request reaches.
+const HANG_TIMEOUT_MS: u64 = kv_tier::HANG_TIMEOUT.as_secs() * 1000;
 
 /// How many times longer a `timeout=MS` is in the gate, where a busy client may need over a second to send a request.
 const GATE_SLOWDOWN: u64 = 4;
 
-/// No machine stands still while each of so many clients connects.
+/// How often to reconnect when a busy machine delays some of the client's connections.
 const CONNECTS_MAX: usize = 10;
 
-/// Plays a scenario or all of a folder, and prints how each went.
+/// Runs one scenario, or all in a directory, and prints each result.
 ///
 /// # Errors
-/// If one goes otherwise than its script says, or the driver does not end by itself.
+/// Fails if a scenario's output differs from its script, or the driver does not exit.
 pub fn play_all(scenarios: &Path, program: &[String]) -> Result<()> {
     let mut files = vec![scenarios.to_owned()];
     if scenarios.is_dir() {
@@ -63,7 +65,7 @@ pub fn play_all(scenarios: &Path, program: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The first paragraph that is not the same.
+/// Describes the first paragraph that differs.
 fn difference(script: &str, played: &str) -> String {
     let pair = script.split("\n\n").zip(played.split("\n\n")).find(|(expected, found)| expected != found);
     let (expected, found) = pair.unwrap_or((script, played));
@@ -73,7 +75,7 @@ fn difference(script: &str, played: &str) -> String {
 struct Player<'a> {
     runtime: &'a Runtime,
     driver: &'a Driver,
-    /// Of the scenario, and of its client.
+    /// The name of the scenario and of its client.
     name: &'a str,
     stage: Stage,
     started: Option<Pending>,
@@ -142,9 +144,9 @@ impl Player<'_> {
         let fields = json!({
             "client": self.name,
             "endpoints": endpoints,
-            "timeout_ms": PATIENCE_MS,
-            "connect_timeout_ms": PATIENCE_MS,
-            "attempt_timeout_ms": PATIENCE_MS,
+            "timeout_ms": HANG_TIMEOUT_MS,
+            "connect_timeout_ms": HANG_TIMEOUT_MS,
+            "attempt_timeout_ms": HANG_TIMEOUT_MS,
         });
         for _ in 0..CONNECTS_MAX {
             fake.with(|inner| inner.met.clear());
@@ -159,8 +161,9 @@ impl Player<'_> {
 
     async fn request(&self, words: &Words<'_>) -> Result<Answer<String>> {
         let given: Option<u64> = words.option("timeout").map(str::parse).transpose()?;
-        let timeout = given.map_or(PATIENCE_MS, |ms| ms * kv_tier::choose(GATE_SLOWDOWN, 1));
-        let (client, key) = (self.name, words.at(1));
+        let timeout = given.map_or(HANG_TIMEOUT_MS, |ms| ms * kv_tier::choose(GATE_SLOWDOWN, 1));
+        let client = self.name;
+        let key = words.at(1);
         Ok(match words.at(0)? {
             "put" => {
                 let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "value": words.at(2)?});

@@ -1,6 +1,6 @@
-//! The commands that tell a fake cluster what to do, and its account of what it was sent.
+//! The text commands that script a fake cluster and list the requests that it received.
 //!
-//! Not here: what a client is told to do (scenario).
+//! Not here: the commands for the client under test (scenario).
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 
 use crate::fake::{Act, Fake, KEYSPACE, Sent};
 
-/// What `yielded` says that the write began at.
+/// The `began` timestamp of a scripted `yielded` error.
 const BEGAN: u64 = 77;
 
-/// A fake cluster, once it was begun.
+/// Starts a fake cluster and controls it with text commands.
 #[derive(Default)]
 pub struct Stage {
     fake: Option<Fake>,
-    /// How many of the calls were told.
+    /// The number of calls already reported.
     told: usize,
     /// Client ids as they appear, since they are random.
     clients: Vec<Bytes>,
@@ -50,7 +50,8 @@ pub(crate) fn node(word: &str) -> Result<u64> {
 }
 
 fn act(what: &str, hint: u64) -> Result<Act> {
-    let (shard, retry_after) = (ShardId(10), Duration::from_millis(1));
+    let shard = ShardId(10);
+    let retry_after = Duration::from_millis(1);
     let fail = |error: ServiceError| Act::Explain(error.into());
     Ok(match what {
         "not_leader" => Act::NotLeader(hint),
@@ -72,7 +73,7 @@ impl Stage {
     /// Carries out one command.
     ///
     /// # Errors
-    /// If it is none, or no cluster was begun.
+    /// Fails if the command is invalid or no cluster has been started.
     pub async fn obey(&mut self, line: &str) -> Result<Value> {
         let words = Words::of(line);
         let subject = || node(words.at(1)?);
@@ -111,7 +112,7 @@ impl Stage {
         Ok(())
     }
 
-    /// The calls that came since this was asked last, once there are so many.
+    /// Waits for at least `least` new calls, and returns all calls received since the last report.
     pub(crate) async fn sent(&mut self, least: usize) -> Result<Vec<String>> {
         let told = self.told;
         let fake = self.fake()?;
@@ -121,7 +122,7 @@ impl Stage {
         Ok(sent.iter().skip(told).map(|sent| self.describe(sent)).collect())
     }
 
-    /// What is as a rule so goes without saying.
+    /// Formats a call, omitting fields that have their usual values.
     fn describe(&mut self, sent: &Sent) -> String {
         let mut line = format!("send n{} {} shard={} epoch={}", sent.node, sent.kind, sent.shard, sent.epoch);
         let mut add = |word: String| write!(line, " {word}").expect("writing to text");

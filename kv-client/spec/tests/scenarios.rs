@@ -1,4 +1,4 @@
-//! The Rust client goes as the scenarios say, through the same driver's protocol as all others.
+//! Runs the conformance scenarios against the Rust client, through the same driver protocol as the other clients.
 
 use std::path::Path;
 

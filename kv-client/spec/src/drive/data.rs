@@ -1,4 +1,4 @@
-//! The driver's reads and writes outside of transactions.
+//! The reads and writes that the Rust client's test driver executes outside transactions.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::request::{Condition, Expected, Operation, Request, entry, given};
 use crate::driver::{Answer, Failure};
 
-/// The request with each option for which there is a value.
+/// Applies each option that has a value to the request.
 macro_rules! with {
     ($request:expr $(, $option:ident = $value:expr)*) => {{
         let request = $request;
@@ -20,7 +20,9 @@ macro_rules! with {
 pub(super) use with;
 
 pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<LeaseId>, guard: Option<&Lock>) -> Answer {
-    let (key, timeout, read) = (given(request.key.as_ref()), request.timeout(), request.consistency());
+    let key = given(request.key.as_ref());
+    let timeout = request.timeout();
+    let read = request.consistency();
     Ok(match request.op.as_str() {
         "get" => json!({"entry": with!(keys.get(key?).consistency(read), timeout = timeout).await?.map(entry)}),
         "get_many" => {

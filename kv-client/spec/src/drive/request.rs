@@ -1,4 +1,4 @@
-//! The fields of the driver's requests and answers.
+//! Parses the JSON fields of the test driver's requests, and encodes its responses.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub(super) struct Request {
     pub(super) owner: Option<String>,
 }
 
-/// Bytes, as text in which each character is one.
+/// Bytes, encoded as one character per byte.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Latin(Vec<u8>);

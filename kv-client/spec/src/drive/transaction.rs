@@ -1,4 +1,4 @@
-//! A transaction whose function is the driver's caller: each run waits until it is told to end.
+//! Interactive transactions for the test driver: each attempt of the transaction's function waits for an `end` command.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use super::data::with;
 use super::request::{Request, entry, given};
 use crate::driver::{Answer, Failure};
 
-/// A run, and where it is told whether it fails.
+/// One attempt, and the channel that ends it. Sending `true` makes the function fail.
 type Run = (Transaction, oneshot::Sender<bool>);
 
-enum News {
+enum TransactionEvent {
     Called(Run),
     Ended(Answer),
 }
@@ -33,18 +33,20 @@ impl From<Error> for Fault {
 
 pub(super) struct Running {
     run: Mutex<Option<Run>>,
-    news: tokio::sync::Mutex<mpsc::Receiver<News>>,
+    events: tokio::sync::Mutex<mpsc::Receiver<TransactionEvent>>,
     _task: JoinSet<()>,
 }
 
 impl Running {
     pub(super) fn begin(keys: &Keyspace, timeout: Option<Duration>) -> Self {
-        let ((sender, news), mut task) = (mpsc::channel(1), JoinSet::new());
+        let (sender, events) = mpsc::channel(1);
+        let mut task = JoinSet::new();
         let calls = sender.clone();
         let transaction = keys.transaction(move |transaction| {
-            let (calls, (end, ended)) = (calls.clone(), oneshot::channel());
+            let calls = calls.clone();
+            let (end, ended) = oneshot::channel();
             async move {
-                let _ = calls.send(News::Called((transaction, end))).await;
+                let _ = calls.send(TransactionEvent::Called((transaction, end))).await;
                 if ended.await.unwrap_or(true) { Err(Fault::Caller) } else { Ok(()) }
             }
         });
@@ -54,16 +56,16 @@ impl Running {
                 Err(Fault::Caller) => Ok(json!({"state": "failed"})),
                 Err(Fault::Client(error)) => Err(error.into()),
             };
-            let _ = sender.send(News::Ended(ended)).await;
+            let _ = sender.send(TransactionEvent::Ended(ended)).await;
         });
-        Self { run: Mutex::default(), news: news.into(), _task: task }
+        Self { run: Mutex::default(), events: events.into(), _task: task }
     }
 
     /// Waits until the function is called, or the transaction has ended.
     pub(super) async fn state(&self) -> Answer {
-        match given(self.news.lock().await.recv().await)? {
-            News::Ended(answer) => answer,
-            News::Called(run) => {
+        match given(self.events.lock().await.recv().await)? {
+            TransactionEvent::Ended(answer) => answer,
+            TransactionEvent::Called(run) => {
                 *self.run.lock() = Some(run);
                 Ok(json!({"state": "running"}))
             }
@@ -73,12 +75,13 @@ impl Running {
     pub(super) async fn obey(&self, request: &Request) -> Answer {
         if request.op == "end" {
             let (_, end) = given(self.run.lock().take())?;
-            // If its time is up, it has ended already.
+            // The attempt may already have timed out.
             let _ = end.send(request.fail);
             return self.state().await;
         }
         let run = given(self.run.lock().as_ref().map(|(run, _)| run.clone()))?;
-        let (key, value) = (given(request.key.as_ref()), given(request.value.as_ref()));
+        let key = given(request.key.as_ref());
+        let value = given(request.value.as_ref());
         match (request.op.as_str(), request.ttl()) {
             ("get", _) => return Ok(json!({"entry": run.get(key?).await?.map(entry)})),
             ("scan", _) => {

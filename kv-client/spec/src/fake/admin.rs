@@ -1,4 +1,4 @@
-//! The administrative side of a fake node: it says which cluster it is of, creates keyspaces on paper, and knows no more.
+//! A stub admin service for fake nodes. It only reports the cluster id and pretends to create keyspaces.
 
 use std::pin::Pin;
 

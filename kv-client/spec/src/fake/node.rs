@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Act, KEYSPACE, Sent, State, not_leader, stale_route};
 
-/// Before a shard has another leader.
+/// The retry delay while a shard elects a new leader.
 const SOON: Duration = Duration::from_millis(5);
 
 pub fn runtime() -> Runtime {
@@ -56,7 +56,7 @@ pub struct Node {
 
 enum Done {
     Reply(Reply),
-    /// After so long.
+    /// A reply that is sent after a delay.
     Late(Reply, Duration),
     Nothing,
     Break,
@@ -83,7 +83,7 @@ fn failure(error: &ServiceError) -> Done {
     Done::Reply(Reply::Failure(error.to_failure()))
 }
 
-/// Says who served what was sent on, and when.
+/// Sets the serving node and the timestamp in a reply's header.
 fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
     let header = Some(pb::ResponseHeader { node_id, timestamp, ..Default::default() });
     match &mut reply {

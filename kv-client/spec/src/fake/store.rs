@@ -17,7 +17,7 @@ use super::KEYSPACE;
 /// A value, its version and its time to live, which does not pass here.
 type Row = (Bytes, u64, Option<u64>);
 
-/// A node's clock would say more of a moment.
+/// Returns the TTL to report for an expiry. The fake store has no wall clock to convert an absolute time.
 fn ttl_ms(expiry: Option<pb::Expiry>) -> Option<u64> {
     match expiry?.when? {
         When::AfterMs(ms) | When::AtMs(ms) | When::LeaseMs(ms) => Some(ms),
