@@ -102,7 +102,8 @@ pub trait Caller: Send + Sync {
 pub struct Identity {
     /// The user name; `default` in an insecure cluster.
     pub user: String,
-    /// Identifies the user, because a token's subject may have the name of another user. 0 for a caller that is no user.
+    /// Identifies the user, because a token's subject may have the name of another user. 0 for a caller that is no
+    /// user.
     pub user_id: u64,
     /// The names of the user's roles.
     pub roles: Vec<String>,

@@ -113,8 +113,8 @@ impl Decoder {
         }
     }
 
-    /// Parses the next request. `is_authenticated` reports whether the client has authenticated, and is called only for large
-    /// requests.
+    /// Parses the next request. `is_authenticated` reports whether the client has authenticated, and is called only for
+    /// large requests.
     pub(crate) fn next(&mut self, is_authenticated: &dyn Fn() -> bool) -> Option<Decoded> {
         self.request(is_authenticated).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
     }

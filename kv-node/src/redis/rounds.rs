@@ -188,7 +188,8 @@ impl Redis {
         };
         let reader = RowReader::new(database.clone(), local.clone());
         let now = self.shared().clock.stamp().ok_or_else(|| RoundFailure::Failed(no_time()))?;
-        // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at once.
+        // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at
+        // once.
         let last_commit = local.as_ref().map(|local| local.view.last_commit()).or_else(|| {
             // An encrypted keyspace is not read from the local replica.
             Some(self.shared().host.replica(ShardId(queue_id.shard?))?.last_commit())

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 /// Well below the minute for which replicas keep changes: the remainder is the time that a client has to reconnect.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
 
-/// A periodic barrier aims this far into the past, because a leader refuses a timestamp that is too far ahead of its own clock.
+/// A periodic barrier aims this far into the past, because a leader refuses a timestamp that is too far ahead of its
+/// own clock.
 const TARGET_AGE_MS: u64 = 1000;
 
 /// The bounds of a watch's encoded keys. Watches with the same bounds have the same shards, and share barriers.
@@ -37,10 +38,11 @@ struct BarrierTasks {
 }
 
 impl Barriers {
-    /// Runs `barrier` with the timestamp that it must reach, unless the watch's lowest position or the scope's last barrier is recent.
+    /// Runs `barrier` with the timestamp that it must reach, unless the watch's lowest position or the scope's last
+    /// barrier is recent.
     ///
-    /// The timestamp comes from the clock. A watch's own position may be old or forged, and the other watches of the scope depend on
-    /// this barrier.
+    /// The timestamp comes from the clock. A watch's own position may be old or forged, and the other watches of the
+    /// scope depend on this barrier.
     pub(crate) fn start_if_due<F: Future<Output = ()> + Send + 'static>(
         &self,
         scope: &Scope,

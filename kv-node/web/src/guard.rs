@@ -26,7 +26,8 @@ pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bo
         // Browsers send Sec-Fetch-Site only to HTTPS and loopback addresses.
         (None, Some(origin)) => match origin.split_once("://") {
             Some((_, page)) if page.eq_ignore_ascii_case(named) || head.uri.path() == SCRIPT => true,
-            // A proxy may have replaced Host. Another origin can set neither header without a preflight, which is never granted.
+            // A proxy may have replaced Host. Another origin can set neither header without a preflight, which is never
+            // granted.
             Some((_, page))
                 if header("x-requested-with") == Some(CONSOLE)
                     || header("x-forwarded-host").is_some_and(|host| host.eq_ignore_ascii_case(page)) =>

@@ -16,7 +16,8 @@ pub(crate) fn encode(bytes: impl AsRef<[u8]>) -> String {
 
 /// The relative reference from a request's path to the node's root, as in `../`.
 ///
-/// All links and redirects begin with it. They therefore work below a proxy's path prefix, and no forwarded header can alter them.
+/// All links and redirects begin with it. They therefore work below a proxy's path prefix, and no forwarded header can
+/// alter them.
 pub(crate) fn root(uri: &axum::http::Uri) -> String {
     "../".repeat(uri.path().matches('/').count().saturating_sub(1))
 }

@@ -73,7 +73,8 @@ fn user(client: &Client) -> Option<String> {
     client.caller().identity().ok().map(|identity| identity.user)
 }
 
-/// Percent-encodes spaces and control characters, which a token's subject may have: they separate the fields and lines of CLIENT LIST.
+/// Percent-encodes spaces and control characters, which a token's subject may have: they separate the fields and lines
+/// of CLIENT LIST.
 fn escape_field(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

@@ -158,8 +158,8 @@ pub type JobResult = (Result<JobResponse>, bool);
 /// Runs one job by calling its second argument, and returns `None` if that panicked.
 pub type Guard<'a> = &'a dyn Fn(&Job, &mut dyn FnMut() -> JobResult) -> Option<JobResult>;
 
-/// [`evaluate`], with each job run through `guard`. A job that panics is answered with an error and changes nothing; the other jobs
-/// of the round are not affected.
+/// [`evaluate`], with each job run through `guard`. A job that panics is answered with an error and changes nothing;
+/// the other jobs of the round are not affected.
 pub fn evaluate_guarded(
     job_batches: &[impl Borrow<JobBatch>],
     rows: &Rc<dyn Rows>,

@@ -25,7 +25,8 @@ pub fn is_script(key: &[u8]) -> bool {
 
 #[cfg(test)]
 thread_local! {
-    /// If set, new ids count up from it. The sweep goes by the order of ids, so a seeded test must not draw them at random.
+    /// If set, new ids count up from it. The sweep goes by the order of ids, so a seeded test must not draw them at
+    /// random.
     pub(crate) static NEXT_ID_NUMBER: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 

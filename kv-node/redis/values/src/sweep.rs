@@ -57,8 +57,8 @@ fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
         return Ok(());
     }
     let owner = owner.filter(|_| listed.is_empty());
-    // Newer pages come from a copy that is still staging them, or from a standby's first copy. The owner row lets `orphans` find them
-    // later, and the garbage row keeps the copy from publishing a value whose older pages are gone.
+    // Newer pages come from a copy that is still staging them, or from a standby's first copy. The owner row lets
+    // `orphans` find them later, and the garbage row keeps the copy from publishing a value whose older pages are gone.
     if found.has_newer && owner.is_some() {
         return Ok(());
     }

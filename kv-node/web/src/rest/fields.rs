@@ -32,7 +32,8 @@ pub(super) fn base64(name: &str, mut encoded: String) -> Result<Bytes, Problem> 
     STANDARD.decode(encoded).map(Bytes::from).map_err(|error| invalid(name, format!("is not base64: {error}")))
 }
 
-/// A version, bare or as an ETag. A proxy that compresses a response marks its ETag as weak, but the version is still exact.
+/// A version, bare or as an ETag. A proxy that compresses a response marks its ETag as weak, but the version is still
+/// exact.
 pub(super) fn version(name: &str, text: &str) -> Result<u64, Problem> {
     text.strip_prefix("W/")
         .unwrap_or(text)

@@ -1,4 +1,5 @@
-//! Keeps REST from reading or changing a part of a Redis value. Strings are ordinary keys, and any key can be replaced or deleted whole.
+//! Keeps REST from reading or changing a part of a Redis value. Strings are ordinary keys, and any key can be replaced
+//! or deleted whole.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::KeyValue;

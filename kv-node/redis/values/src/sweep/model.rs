@@ -1,7 +1,8 @@
-//! A seeded model test: Redis commands, expiry, row writes, backups, copies (restore and import) and sweeps in random order.
+//! A seeded model test: Redis commands, expiry, row writes, backups, copies (restore and import) and sweeps in random
+//! order.
 //!
-//! A copy advances a few rows at a time, and other steps also run between a sweep's reads and its batches. The database must always hold
-//! exactly what a plain map holds, and no row may remain at the end.
+//! A copy advances a few rows at a time, and other steps also run between a sweep's reads and its batches. The database
+//! must always hold exactly what a plain map holds, and no row may remain at the end.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -243,7 +244,8 @@ impl World {
         }
         self.write(edits(writes.staged));
         transfer.ready = writes.complete;
-        // Now and then the tool is killed. An overdue one is spared: only it can still find pages whose owner row was swept.
+        // Now and then the tool is killed. An overdue one is spared: only it can still find pages whose owner row was
+        // swept.
         self.transfer = (transfer.is_overdue || self.random.random_bool(0.97)).then_some(transfer);
     }
 

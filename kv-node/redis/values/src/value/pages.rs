@@ -25,7 +25,8 @@ pub(crate) struct RowSource {
     pub(crate) mismatch: Cell<Option<Mismatch>>,
 }
 
-/// A head, and a page or owner row that does not fit it. Either the value changed between the two reads, or it is damaged.
+/// A head, and a page or owner row that does not fit it. Either the value changed between the two reads, or it is
+/// damaged.
 pub(crate) struct Mismatch {
     pub(crate) key: Bytes,
     /// The owner row names another key.

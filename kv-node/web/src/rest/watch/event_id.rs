@@ -46,8 +46,9 @@ struct PackedParts {
     /// For each part: 0 at the floor; else 1 + 2 × its age in milliseconds, plus 1 if its logical counter follows.
     #[prost(uint64, repeated, tag = "2")]
     places: Vec<u64>,
-    /// For each boundary, compared with the previous one: 2 × the increase of the last two bytes, if nothing else differs (the
-    /// slots of a hash keyspace); else 1 + 2 × the length of the common prefix, followed by the length of the suffix.
+    /// For each boundary, compared with the previous one: 2 × the increase of the last two bytes, if nothing else
+    /// differs (the slots of a hash keyspace); else 1 + 2 × the length of the common prefix, followed by the length of
+    /// the suffix.
     #[prost(uint64, repeated, tag = "3")]
     boundaries: Vec<u64>,
     #[prost(bytes = "vec", tag = "4")]
@@ -203,7 +204,8 @@ fn next_boundary(codes: &mut impl Iterator<Item = u64>, suffixes: &mut &[u8], pr
 pub(super) struct EventIds {
     /// The position in the last id.
     issued: Positions,
-    /// `issued` with the commits that were sent since. It omits progress without changes, which costs bytes and repeats nothing.
+    /// `issued` with the commits that were sent since. It omits progress without changes, which costs bytes and repeats
+    /// nothing.
     sent: Positions,
 }
 
