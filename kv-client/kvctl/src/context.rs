@@ -168,6 +168,13 @@ impl Context {
         }
     }
 
+    /// Warns that a query lacks the records of unreachable nodes.
+    pub(crate) fn note_missing(&self, nodes: &[u64]) {
+        if !nodes.is_empty() {
+            self.output.note(&format!("the result is incomplete: {} did not respond", human::nodes(nodes)));
+        }
+    }
+
     /// Awaits a write. If a signal interrupts it, the outcome is reported as unknown.
     pub(crate) async fn writing<T>(&self, doing: &str, call: impl IntoFuture<Output = T>) -> T {
         self.if_stopped(Failure::interrupted_write(doing));

@@ -81,12 +81,6 @@ impl Context {
         self.note_missing(&view.unreached_nodes);
         Ok(if view.requests.is_empty() { Exit::No } else { Exit::Ok })
     }
-
-    fn note_missing(&self, nodes: &[u64]) {
-        if !nodes.is_empty() {
-            self.output.note(&format!("the result is incomplete: {} did not respond", human::nodes(nodes)));
-        }
-    }
 }
 
 fn outcome(request: &RequestView) -> Text {

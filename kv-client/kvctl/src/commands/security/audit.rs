@@ -50,7 +50,7 @@ impl Context {
                     QueryAuditRequest { since_ms: ago, text: text.clone(), key, limit: *limit, ..Default::default() };
                 let found =
                     self.admin().query_audit(request).await.map_err(|error| error.read("read the audit log"))?;
-                self.note_unreached(&found.unreached_node_ids);
+                self.note_missing(&found.unreached_node_ids);
                 let lines: Vec<Value> = found
                     .lines
                     .iter()
@@ -62,7 +62,7 @@ impl Context {
             AuditCommand::Verify => {
                 let found = self.admin().verify_audit(VerifyAuditRequest::default()).await;
                 let found = found.map_err(|error| error.read("verify the audit log"))?;
-                self.note_unreached(&found.unreached_node_ids);
+                self.note_missing(&found.unreached_node_ids);
                 let is_intact = found.nodes.iter().all(|node| node.wrong.is_empty());
                 let json =
                     json!({ "intact": is_intact, "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>() });
