@@ -1,4 +1,4 @@
-//! What the fake node answers to administration.
+//! The fake node's implementation of the admin service.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1 as admin;

@@ -1,4 +1,4 @@
-//! What the fake node remembers of its administration, and the actions it begins.
+//! The fake node's administrative state, including the actions that it has started.
 
 use bytes::Bytes;
 use kv_proto::keys::{self, Layout};

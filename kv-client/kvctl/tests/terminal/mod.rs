@@ -147,7 +147,7 @@ async fn ctrl_c_never_ends_an_interactive_session() {
     // It takes connections and says nothing, so that the session begins with waiting.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut terminal = Terminal::start(&silent.local_addr().unwrap().to_string(), &["shell"]);
-    terminal.reads("leaves.").await;
+    terminal.reads("quits.").await;
     terminal.press(CTRL_C).await;
     terminal.reads("kv> ").await;
 

@@ -200,7 +200,7 @@ impl Context {
 
 /// Formats the wall-clock part of a version, which is its commit time.
 pub(crate) fn written(version: u64) -> String {
-    human::time(version >> 16)
+    human::moment(version >> 16)
 }
 
 /// Returns an entry's JSON fields, including its remaining TTL.

@@ -334,6 +334,7 @@ impl Context {
         }
         drop(progress);
         stats.left_out.iter().for_each(|what| self.output.note(&format!("not imported: {what}")));
+        // These prefixes come from the summary of a Redis dump in kv-dumps.
         if stats.left_out.iter().any(|what| what.starts_with("streams") || what.starts_with("keys of database")) {
             self.output.note("--typed imports a whole Redis dump with its types, for Redis clients");
         }
