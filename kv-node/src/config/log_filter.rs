@@ -23,6 +23,10 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("kv_node::audit", "kv_node::security::audit"),
     ("kv_node::keyring", "kv_node::security::keyring"),
     ("kv_node::tenants", "kv_node::security::tenants"),
+    ("kv_node::serve::ending", "kv_node::serve::txn::resolve"),
+    ("kv_raft::data_engine::migrate", "kv_raft::data_engine::layout::migrate"),
+    ("kv_raft::replica::handover", "kv_raft::replica::leader_transfer"),
+    ("kv_raft::replica::sleep", "kv_raft::replica::hibernation"),
 ];
 
 /// Parses a log filter.
