@@ -128,7 +128,9 @@ fn transaction_table(record: &Record) -> String {
     if record.transactions.is_empty() {
         return String::new();
     }
-    let mut text = "### Transactions\n\nMeasured on an ordinary release build with a keyspace of eight shards. Latencies are in microseconds. The runs column is the mean number of attempts per commit.\n\n| load | clients | /s | p50 | p99 | runs |\n|---|--:|--:|--:|--:|--:|\n"
+    let mut text = "### Transactions\n\nMeasured on an ordinary release build with a keyspace of eight shards. \
+        Latencies are in microseconds. The runs column is the mean number of attempts per commit.\n\n| load | \
+        clients | /s | p50 | p99 | runs |\n|---|--:|--:|--:|--:|--:|\n"
         .to_owned();
     for row in &record.transactions {
         let figures = [row.per_second, row.p50_us, row.p99_us].map(whole);
@@ -143,7 +145,9 @@ fn transaction_table(record: &Record) -> String {
 fn expiry_table(record: &Record) -> String {
     let Some(found) = &record.expiring else { return String::new() };
     let mut text = format!(
-        "### Key expiry\n\n{} keys of 128 B expired within a minute. The last were removed {} s later. A node's data took {} MiB before expiry and {} MiB half a minute after removal. Put latency of 16 concurrent clients, in microseconds:\n\n| | p50 | p99 |\n|---|--:|--:|\n",
+        "### Key expiry\n\n{} keys of 128 B expired within a minute. The last were removed {} s later. A node's data \
+        took {} MiB before expiry and {} MiB half a minute after removal. Put latency of 16 concurrent clients, in \
+        microseconds:\n\n| | p50 | p99 |\n|---|--:|--:|\n",
         whole(found.keys as f64),
         tenth(found.gone_after_seconds),
         whole(found.loaded_mib),
@@ -161,8 +165,7 @@ fn splitting_table(record: &Record) -> String {
     let Some(found) = &record.splitting else { return String::new() };
     let mut text = format!(
         "### Shard splits\n\nA shard was split {} times while 16 clients wrote {} keys per second. Latency of the \
-        slowest write during each split, in \
-         milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
+        slowest write during each split, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
         found.cuts,
         whole(found.writes_per_second)
     );
@@ -178,7 +181,9 @@ fn splitting_table(record: &Record) -> String {
 fn backups_table(record: &Record) -> String {
     let Some(found) = &record.backups else { return String::new() };
     let mut text = format!(
-        "### Backups\n\n{} keys of 128 B in one shard: one client wrote {} keys per second in batches of 100, a backup copied {} and a restore wrote {}. The change archive lagged by {} s at most. Put latency of 16 concurrent clients, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
+        "### Backups\n\n{} keys of 128 B in one shard: one client wrote {} keys per second in batches of 100, a \
+        backup copied {} and a restore wrote {}. The change archive lagged by {} s at most. Put latency of 16 \
+        concurrent clients, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
         whole(found.keys as f64),
         whole(found.loaded_per_second),
         whole(found.copied_per_second),
@@ -226,14 +231,14 @@ fn watched_table(record: &Record) -> String {
 
 fn redis_table(record: &Record) -> String {
     let Some(found) = &record.redis else { return String::new() };
-    let mut text = "### Redis\n\nKeys are 16 B and values 128 B, with one connection per client. kv runs as a three-node cluster, and clients connect to the leader unless the row says otherwise."
+    let mut text = "### Redis\n\nKeys are 16 B and values 128 B, with one connection per client. kv runs as a \
+        three-node cluster, and clients connect to the leader unless the row says otherwise."
         .to_owned();
     if !found.version.is_empty() {
         let _ = write!(
             text,
             " Every instance of Redis {} has `appendonly yes` and `appendfsync always`. With replicas, each SET or \
-        pipeline ends with \
-             `WAIT 2 0`, which is not counted as an operation.",
+        pipeline ends with `WAIT 2 0`, which is not counted as an operation.",
             found.version
         );
     }
