@@ -6,6 +6,8 @@
 //!
 //! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
+mod view;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,17 +23,16 @@ use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
 use kv_proto::timestamp;
 use kv_view::human;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use self::view::{table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
 use crate::context::Context;
 use crate::context::signals;
 use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, toned};
 use crate::io::progress::Progress;
-use crate::io::style::Tone;
 use crate::io::values;
 
 /// Interval between checks for new keyspaces on the primary.
@@ -456,60 +457,6 @@ fn summary(statuses: &BTreeMap<String, News>) -> String {
     }
     let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::moment(at.millis()));
     oldest.map_or_else(|| "waiting".to_owned(), text)
-}
-
-fn word(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Copying => "copying",
-        Phase::Comparing => "comparing",
-        Phase::CatchingUp => "catching up",
-        Phase::Following => "following",
-    }
-}
-
-fn state_word(standby: &Standby) -> &'static str {
-    match (standby.link.role(), &standby.state) {
-        (LinkRole::TookOver, _) => "took over",
-        (LinkRole::HandedOver, _) => "handed over",
-        (LinkRole::Follows | LinkRole::Merges | LinkRole::Unspecified, None) => "waiting",
-        (LinkRole::Follows | LinkRole::Merges | LinkRole::Unspecified, Some(state)) => word(state.phase()),
-    }
-}
-
-/// Returns the latest timestamp at which the standby was a complete copy of the primary, if any.
-fn as_of(standby: &Standby) -> Option<kv_client::Timestamp> {
-    standby.state.as_ref().map(|state| state.whole).filter(|at| at.0 > 0)
-}
-
-fn to_json(standby: &Standby, now_ms: u64) -> Value {
-    let at = as_of(standby);
-    json!({
-        "name": standby.name,
-        "state": state_word(standby),
-        "cluster_id": standby.link.cluster_id,
-        "address": standby.link.address,
-        "conflicts": if standby.link.role() == LinkRole::Merges { "overwrite" } else { "refuse" },
-        "timestamp": at.map(|at| at.0.to_string()),
-        "as_of_ms": at.map(|at| at.millis()),
-        "behind_ms": at.map(|at| now_ms.saturating_sub(at.millis())),
-    })
-}
-
-fn table(found: &[Standby], now_ms: u64) -> Grid {
-    let mut grid = Grid::new(&["KEYSPACE", "STATE", "OTHER CLUSTER", "AS OF", ">BEHIND"]);
-    for standby in found {
-        let at = as_of(standby);
-        let word = state_word(standby);
-        let tone = if standby.follows() && !standby.is_whole() { Tone::Warn } else { Tone::Good };
-        grid.row(vec![
-            values::show(standby.name.as_bytes()).into(),
-            toned(word, tone),
-            standby.link.address.as_str().into(),
-            at.map_or_else(|| human::NOTHING.to_owned(), |at| human::moment(at.millis())).into(),
-            at.map_or_else(|| human::NOTHING.to_owned(), |at| human::age(now_ms, at.millis())).into(),
-        ]);
-    }
-    grid
 }
 
 fn failed(error: MirrorError) -> Failure {
