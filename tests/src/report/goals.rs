@@ -56,7 +56,7 @@ const GOALS: [Goal; 14] = [
     },
     Goal {
         name: "load during faults",
-        target: "2,000 operations/s, a million judged, none undecided",
+        target: "2,000 operations/s, a million checked, none undecided",
         parts: &["storms"],
         kind: "cluster",
         reached: |sum| {
@@ -68,7 +68,7 @@ const GOALS: [Goal; 14] = [
             let (slowest, _) = sum.bounds("per_second").unwrap_or_default();
             let (operations, undecided) = (sum.total("operations"), sum.total("undecided"));
             let figure = format!(
-                "{}/s (slowest storm {}/s), {} judged, {undecided} undecided",
+                "{}/s (slowest storm {}/s), {} checked, {undecided} undecided",
                 number(mean),
                 number(slowest),
                 number(operations)
@@ -197,7 +197,7 @@ const GOALS: [Goal; 14] = [
     },
     Goal {
         name: "overload",
-        target: "10,000 silent connections and 64 MiB messages: a normal client is served within 1 s, memory is bounded",
+        target: "10,000 idle connections and 64 MiB messages: a normal client is served within 1 s, memory is bounded",
         parts: &["cluster"],
         kind: "overload",
         reached: |sum| {

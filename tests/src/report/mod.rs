@@ -1,7 +1,7 @@
 //! Writes `docs/proof.md` and the README's summary from the results of the long tier in `tests/proof`.
 //!
 //! The output depends on those files alone, so parts may run on different days and machines. The headline counts only
-//! operations of the product that a checker judged from a history, and only the faults of the same runs.
+//! operations of the product that a checker verified from a history, and only the faults of the same runs.
 //!
 //! Not here: running anything (`scripts/proof`).
 
@@ -33,14 +33,14 @@ const INTRODUCTION: &str = "# Results of the long test tier
 each promise and its test, and [testing/README.md](testing/README.md) describes the tiers.
 ";
 
-const RUNS_LEGEND: &str = "\"Operations judged\" are the requests in a recorded history that the checkers examined, failed requests included. A test
+const RUNS_LEGEND: &str = "\"Operations checked\" are the requests in a recorded history that the checkers examined, failed requests included. A test
 without a history counts its acknowledged writes and the values that it read back and compared. The hours of the
 simulation are simulated time. An empty cell means none, or not recorded.
 ";
 
-/// Writes `docs/proof.md` and the README's summary from the results in `folder`.
-pub fn write(folder: &Path, workspace: &Path) -> Result<()> {
-    let parts = parts::read(folder)?;
+/// Writes `docs/proof.md` and the README's summary from the results in `directory`.
+pub fn write(directory: &Path, workspace: &Path) -> Result<()> {
+    let parts = parts::read(directory)?;
     let readme = workspace.join("README.md");
     let text = with_summary(&fs::read_to_string(&readme)?, &parts)?;
     fs::write(workspace.join("docs/proof.md"), page(&parts))?;
@@ -73,7 +73,7 @@ fn summary(parts: &[Part]) -> String {
     let contributing: Vec<&Part> = parts.iter().filter(|part| part.runs.iter().any(Run::is_judged)).collect();
     let mut summary = String::new();
     if contributing.is_empty() {
-        summary.push_str("The long test tier has no run in which checkers judged a history.\n");
+        summary.push_str("The long test tier has no run in which checkers verified a history.\n");
     } else {
         let kinds: Vec<String> = sums::by_kind(runs().filter(|run| run.is_judged()))
             .iter()
@@ -81,7 +81,7 @@ fn summary(parts: &[Part]) -> String {
             .collect();
         let _ = writeln!(
             summary,
-            "In the long test tier, checkers judged **{}** under {} at {} ({}): {}.",
+            "In the long test tier, checkers verified **{}** under {} at {} ({}): {}.",
             counted(judged.total("operations"), "operation"),
             counted(judged.faults(), "injected fault"),
             named("commit", &Vec::from_iter(&judged.commits)),
@@ -161,7 +161,7 @@ fn parts_table(parts: &[Part]) -> String {
     }
     table.push('\n');
     for (machine, names) in grouped(parts, |part| &part.machine) {
-        let _ = writeln!(table, "- The {} ran on {machine}.", named("part", &names));
+        let _ = writeln!(table, "- The {} ran on `{machine}`.", named("part", &names));
     }
     table
 }
@@ -169,7 +169,7 @@ fn parts_table(parts: &[Part]) -> String {
 /// One row for each kind of run in each part, then the figures that have no column.
 fn runs_table(parts: &[Part]) -> String {
     let mut table =
-        "| part | kind | commit | runs | hours | operations judged | writes acknowledged | values read back | \
+        "| part | kind | commit | runs | hours | operations checked | writes acknowledged | values read back | \
                      faults | violations |\n|---|---|---|--:|--:|--:|--:|--:|--:|--:|\n"
             .to_owned();
     let mut notes = String::new();

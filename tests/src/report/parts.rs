@@ -58,8 +58,8 @@ pub(super) struct Part {
 }
 
 /// Reads the parts that have a result, in the order of [`NAMES`].
-pub(super) fn read(folder: &Path) -> Result<Vec<Part>> {
-    for entry in fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))? {
+pub(super) fn read(directory: &Path) -> Result<Vec<Part>> {
+    for entry in fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let file = entry?.path();
         if file.extension().is_some_and(|extension| extension == "json" || extension == "jsonl") {
             let is_known = NAMES.iter().any(|name| file.file_stem().is_some_and(|stem| stem == *name));
@@ -69,9 +69,10 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Part>> {
     }
     let mut parts = Vec::new();
     for name in NAMES {
-        let file = folder.join(format!("{name}.json"));
+        let file = directory.join(format!("{name}.json"));
         if file.is_file() {
-            let part = read_part(&file).with_context(|| format!("reading the part {name} in {}", folder.display()))?;
+            let part =
+                read_part(&file).with_context(|| format!("reading the part {name} in {}", directory.display()))?;
             ensure!(part.name == name, "{} holds the result of the part {}", file.display(), part.name);
             parts.push(part);
         }

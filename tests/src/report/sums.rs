@@ -1,6 +1,6 @@
 //! Runs, and their figures added up.
 //!
-//! A run is one line of JSON. `operations` counts only operations that a checker judged from a history; a test without a
+//! A run is one line of JSON. `operations` counts only operations that a checker verified from a history; a test without a
 //! history reports `acknowledged` and `read_back`.
 //!
 //! A line with `runs` summarises that many runs: its counts are totals, its times and rates are the worst, and an array
@@ -33,7 +33,7 @@ impl Run {
         Ok(Self { kind, commit, fields })
     }
 
-    /// Whether a checker judged a history of the product in this run.
+    /// Whether a checker verified a history of the product in this run.
     pub(super) fn is_judged(&self) -> bool {
         self.kind != NEGATIVE_CONTROL && self.count("operations").is_some_and(|operations| operations > 0)
     }

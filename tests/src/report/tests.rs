@@ -13,11 +13,11 @@ fn result_of(name: &str, result: &str) -> String {
 }
 
 fn read_files(files: &[(String, String)]) -> Result<Vec<Part>> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     for (name, text) in files {
-        fs::write(folder.path().join(name), text)?;
+        fs::write(directory.path().join(name), text)?;
     }
-    parts::read(folder.path())
+    parts::read(directory.path())
 }
 
 /// Parts from their names, results and runs.
@@ -112,7 +112,7 @@ fn a_goal_is_met_by_its_figures_and_by_no_less() {
         let storm = storm.to_string();
         goals::table(&parts_of(&[("storms", "passed", &[storm.as_str(), storm.as_str()])]))
     };
-    assert_shows(&table(2000), "| 2,000/s (slowest storm 2,000/s), 2,000,000 judged, 0 undecided | yes |");
+    assert_shows(&table(2000), "| 2,000/s (slowest storm 2,000/s), 2,000,000 checked, 0 undecided | yes |");
     assert_shows(&table(2000), "| worst of 4: 2.9 s | yes |");
     assert_shows(&table(2000), "| worst of 2: 10.0 s | **no** |");
     assert_shows(&table(1999), "0 undecided | **no** |");
