@@ -55,7 +55,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("missing");
         assert!(check_mounted("/x/y", dir.path()).is_ok() && check_mounted("s3://b", &missing).is_ok());
-        assert!(check_mounted("/x/y", &missing).unwrap_err().contains("not there"));
+        assert!(check_mounted("/x/y", &missing).unwrap_err().contains("does not exist"));
     }
 
     #[test]

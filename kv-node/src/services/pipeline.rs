@@ -118,9 +118,9 @@ impl<H: Unpin> Stream for ReplyStream<H> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.holds.clear();
-        let Some((message, holds)) = ready!(self.messages.poll_recv(context)) else { return Poll::ReplyQueue(None) };
+        let Some((message, holds)) = ready!(self.messages.poll_recv(context)) else { return Poll::Ready(None) };
         self.holds = holds;
-        Poll::ReplyQueue(Some(message))
+        Poll::Ready(Some(message))
     }
 }
 

@@ -237,7 +237,7 @@ impl Feed {
     /// Later reads detect any further loss.
     pub(super) fn knows(&self, position: Timestamp, range: &KeyRange) -> Result<(), Timestamp> {
         let Err(Gap::Since(since)) = self.follower.knows(position, range) else { return Ok(()) };
-        match self.view().map(|view| view.noted_since(position)) {
+        match self.view().map(|view| view.journal_complete_since(position)) {
             Some(Err(DataError::TooOld { oldest, .. })) => Err(since.min(oldest)),
             Some(Ok(()) | Err(_)) | None => Ok(()),
         }

@@ -401,7 +401,7 @@ impl Serve for PanicsAfterProposing {
     type Proposed = String;
     type RequestFuture = std::future::Pending<Served<()>>;
 
-    fn begin(&self, request: Box<Request>, number: usize) -> Beginning<Self> {
+    fn begin(&self, request: Box<Request>, number: usize) -> StartResult<Self> {
         let Request::Get(get) = *request else { panic!("only gets are sent") };
         let key = String::from_utf8(get.key.to_vec()).unwrap();
         self.answers.borrow_mut().push((number, Err(ProposeError::Fatal(key.clone()))));
