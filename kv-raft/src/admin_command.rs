@@ -17,7 +17,7 @@ pub(crate) fn bincode_config() -> impl bincode::config::Config {
 
 /// A log entry that changes or checks the shard itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Order {
+pub enum AdminCommand {
     /// Starts a consistency check: every replica checksums its data as of this entry and reports to the leader.
     Check {
         /// See [`CHECKSUM_ALGORITHM`](crate::command::CHECKSUM_ALGORITHM).
@@ -37,7 +37,7 @@ pub enum Order {
         /// The range epoch to end.
         range_epoch: u64,
     },
-    /// Stops serving until [`Order::Thaw`], while a merge copies keys to another shard.
+    /// Stops serving until [`AdminCommand::Thaw`], while a merge copies keys to another shard.
     Freeze {
         /// The expected range epoch.
         range_epoch: u64,
@@ -50,10 +50,10 @@ pub enum Order {
         start: Vec<u8>,
     },
     /// Extends the shard with keys from the shard that follows it, as one step of a merge.
-    Absorb(Piece),
-    /// Like [`Order::Split`], but the child inherits the parent's change journal. This variant and the next require
+    Absorb(MergePiece),
+    /// Like [`AdminCommand::Split`], but the child inherits the parent's change journal. This variant and the next require
     /// feature level [`kv_proto::levels::LEASES`].
-    SplitWithPast(Split),
+    SplitWithJournal(Split),
     /// Changes how long old versions stay readable.
     Retain {
         /// The previous retention in milliseconds. A recreated replica may have kept more versions than the others.
@@ -63,9 +63,9 @@ pub enum Order {
         /// The keyspace epoch of this setting, so that a leader with an outdated catalog changes nothing.
         epoch: u64,
     },
-    /// As [`Order::Absorb`], and the shard also takes over the recent changes of those keys. From feature level
+    /// As [`AdminCommand::Absorb`], and the shard also takes over the recent changes of those keys. From feature level
     /// [`kv_proto::levels::MERGED_JOURNALS`] on.
-    AbsorbWithJournal(Piece, PieceJournal),
+    AbsorbWithJournal(MergePiece, PieceJournal),
 }
 
 /// The parameters of a shard split.
@@ -84,7 +84,7 @@ pub struct Split {
 /// The data that one step of a merge moves: the first keys of the frozen source shard, with their related state. Rows
 /// are in the storage format, without their extent or journal prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Piece {
+pub struct MergePiece {
     /// The expected range epoch of the target shard.
     pub range_epoch: u64,
     /// The encoded start key of the source shard.
@@ -104,10 +104,10 @@ pub struct Piece {
     /// The source shard's oldest readable timestamp.
     pub safepoint: u64,
     /// The source shard's pinned snapshots, each as its timestamp and its expiry.
-    pub cuts: Vec<(u64, u64)>,
+    pub pins: Vec<(u64, u64)>,
 }
 
-/// The recent changes of the keys of a [`Piece`], which let a watcher that is behind continue after the merge.
+/// The recent changes of the keys of a [`MergePiece`], which let a watcher that is behind continue after the merge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PieceJournal {
     /// The entries hold every change after this timestamp.
@@ -116,7 +116,7 @@ pub struct PieceJournal {
     pub entries: Vec<(u64, Vec<u8>)>,
 }
 
-impl Piece {
+impl MergePiece {
     /// Encodes the piece for the target shard's leader. The encoded journal may be appended.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
@@ -132,7 +132,7 @@ impl PieceJournal {
     }
 }
 
-impl Order {
+impl AdminCommand {
     /// Decodes a piece, with or without a journal, into the command that absorbs it. Returns `None` for invalid bytes.
     #[must_use]
     pub fn absorbing(bytes: &[u8]) -> Option<Self> {

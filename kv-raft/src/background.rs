@@ -93,7 +93,8 @@ mod threads {
                 (found.sched_nice, found.sched_runtime)
             };
             let before = scheduling();
-            let (nice, slice) = ((before.0 + NICE).min(NICE_MAX), if before.1 > 0 { SLICE } else { 0 });
+            let nice = (before.0 + NICE).min(NICE_MAX);
+            let slice = if before.1 > 0 { SLICE } else { 0 };
             let of_both = run(move || (scheduling(), std::thread::spawn(scheduling).join().unwrap()));
             assert_eq!(of_both.unwrap(), ((nice, slice), (nice, slice)), "slices are zero where Linux has none");
             assert_eq!(scheduling(), before);
@@ -104,7 +105,8 @@ mod threads {
             let thread = Thread::start().unwrap();
             let (done, told) = sync_channel(3);
             let (go_on, wait) = sync_channel::<()>(0);
-            let (begun, first) = (done.clone(), done.clone());
+            let begun = done.clone();
+            let first = done.clone();
             let work = move || {
                 begun.send(0).unwrap();
                 wait.recv().unwrap();

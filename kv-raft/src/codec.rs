@@ -87,12 +87,12 @@ pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
             encode_membership(membership, out);
         }
     }
-    seal(out, start);
+    write_checksum(out, start);
 }
 
 /// Decodes exactly one entry; the commands of a batch stay encoded and share the given bytes.
 pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
-    let mut body = unseal(bytes)?;
+    let mut body = verify_checksum(bytes)?;
     let log_id = decode_log_id(&mut body)?;
     let payload = match body.try_get_u8().map_err(|_| CodecError::Short("payload kind"))? {
         KIND_BLANK => EntryPayload::Blank,
@@ -105,16 +105,16 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
 }
 
 /// Writes the checksum of the bytes after `start + 4` into the four bytes at `start`.
-pub(crate) fn seal(out: &mut BytesMut, start: usize) {
+pub(crate) fn write_checksum(out: &mut BytesMut, start: usize) {
     if let Some((checksum, body)) =
-        out.get_mut(start..).and_then(|sealed| sealed.split_first_chunk_mut::<CHECKSUM_BYTES>())
+        out.get_mut(start..).and_then(|checksummed| checksummed.split_first_chunk_mut::<CHECKSUM_BYTES>())
     {
         *checksum = crc32c::crc32c(body).to_be_bytes();
     }
 }
 
 /// Verifies and strips the leading checksum.
-pub(crate) fn unseal(mut bytes: Bytes) -> Result<Bytes, CodecError> {
+pub(crate) fn verify_checksum(mut bytes: Bytes) -> Result<Bytes, CodecError> {
     let recorded = bytes.try_get_u32().map_err(|_| CodecError::Short("checksum"))?;
     let actual = crc32c::crc32c(&bytes);
     if actual == recorded { Ok(bytes) } else { Err(CodecError::Checksum { actual, recorded }) }
@@ -347,14 +347,14 @@ mod tests {
         }
 
         #[test]
-        fn bytes_of_any_origin_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), sealed in any::<bool>()) {
+        fn bytes_of_any_origin_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), checksummed in any::<bool>()) {
             let mut out = BytesMut::new();
-            if sealed {
+            if checksummed {
                 out.put_u32(0);
             }
             out.put_slice(&bytes);
-            if sealed {
-                seal(&mut out, 0);
+            if checksummed {
+                write_checksum(&mut out, 0);
             }
             let _ = decode_entry(out.freeze());
             let _ = decode_vote(&mut Bytes::from(bytes.clone()));

@@ -16,14 +16,14 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
-use crate::admin_command::{Order, bincode_config};
+use crate::admin_command::{AdminCommand, bincode_config};
 use crate::transaction::{Prepared, Step, TransactionId};
 
 /// Format of encoded batches: the first byte of each. Changing the encoding takes a new number and an ADR.
 pub const BATCH_FORMAT: u8 = 1;
 
-/// The format byte of an entry that holds an [`Order`] instead of commands.
-pub const ORDER_FORMAT: u8 = 2;
+/// The format byte of an entry that holds an [`AdminCommand`] instead of commands.
+pub const ADMIN_FORMAT: u8 = 2;
 
 /// The version of the replica checksum (`data_engine::checksum`). Replicas with another version skip the check.
 pub const CHECKSUM_ALGORITHM: u8 = 1;
@@ -77,18 +77,19 @@ pub enum Expected<'a> {
 }
 
 /// The length of an encrypted value's fingerprint.
-pub const SEAL_MARK_BYTES: usize = 24;
+pub const FINGERPRINT_BYTES: usize = 24;
 
 /// Returns the fingerprint that identifies an encrypted value, or `None` if the value is too short to be one.
 ///
 /// It consists of the length (4 bytes, big endian), the first 4 bytes, which identify the encryption key, and the last
 /// 16, the authentication tag, which depends on that key and the whole plaintext.
 #[must_use]
-pub fn seal_mark(value: &[u8]) -> Option<[u8; SEAL_MARK_BYTES]> {
-    let (key, seal) = (value.first_chunk::<4>()?, value.last_chunk::<16>()?);
+pub fn seal_mark(value: &[u8]) -> Option<[u8; FINGERPRINT_BYTES]> {
+    let key = value.first_chunk::<4>()?;
+    let tag = value.last_chunk::<16>()?;
     let length = u32::try_from(value.len()).ok()?.to_be_bytes();
-    let mut mark = [0; SEAL_MARK_BYTES];
-    mark.iter_mut().zip(length.iter().chain(key).chain(seal)).for_each(|(byte, from)| *byte = *from);
+    let mut mark = [0; FINGERPRINT_BYTES];
+    mark.iter_mut().zip(length.iter().chain(key).chain(tag)).for_each(|(byte, from)| *byte = *from);
     Some(mark)
 }
 
@@ -370,25 +371,25 @@ impl CommandBatch {
 
     /// Creates an entry that holds an admin command.
     #[must_use]
-    pub fn order(stamp: Timestamp, order: &Order) -> Self {
-        let order = bincode::encode_to_vec(order, bincode_config()).expect("encoding into a Vec cannot fail");
-        let mut bytes = BytesMut::with_capacity(BATCH_HEADER_BYTES + order.len());
-        bytes.put_u8(ORDER_FORMAT);
+    pub fn admin(stamp: Timestamp, admin: &AdminCommand) -> Self {
+        let admin = bincode::encode_to_vec(admin, bincode_config()).expect("encoding into a Vec cannot fail");
+        let mut bytes = BytesMut::with_capacity(BATCH_HEADER_BYTES + admin.len());
+        bytes.put_u8(ADMIN_FORMAT);
         bytes.put_u64_le(stamp.0);
-        bytes.put_slice(&order);
+        bytes.put_slice(&admin);
         Self(bytes.freeze())
     }
 
     /// Returns the stamp and the admin command if the entry changes the shard's range or retention.
-    pub(crate) fn changes_range(&self) -> Option<(Timestamp, Order)> {
-        let order = self.is_order().then(|| self.decode_order().ok())?;
-        order.filter(|(_, order)| order.changes_range())
+    pub(crate) fn changes_range(&self) -> Option<(Timestamp, AdminCommand)> {
+        let admin = self.is_admin().then(|| self.decode_admin().ok())?;
+        admin.filter(|(_, admin)| admin.changes_range())
     }
 
     /// Returns whether the entry holds an admin command instead of commands.
     #[must_use]
-    pub fn is_order(&self) -> bool {
-        self.0.first() == Some(&ORDER_FORMAT)
+    pub fn is_admin(&self) -> bool {
+        self.0.first() == Some(&ADMIN_FORMAT)
     }
 
     /// Returns the number of commands according to the header, or 0 for an admin command.
@@ -398,25 +399,25 @@ impl CommandBatch {
     }
 
     /// Decodes the stamp and the admin command.
-    pub fn decode_order(&self) -> Result<(Timestamp, Order), DecodeError> {
+    pub fn decode_admin(&self) -> Result<(Timestamp, AdminCommand), DecodeError> {
         let (format, rest) = self.0.split_first().ok_or_else(|| short("format"))?;
-        if *format != ORDER_FORMAT {
+        if *format != ADMIN_FORMAT {
             return Err(DecodeError(format!("format {format} is not an admin command")));
         }
         let (stamp, rest) = rest.split_first_chunk::<8>().ok_or_else(|| short("stamp"))?;
-        let (order, read) =
+        let (admin, read) =
             bincode::decode_from_slice(rest, bincode_config()).map_err(|e| DecodeError(e.to_string()))?;
         if read != rest.len() {
             return Err(DecodeError(format!("{} bytes left over", rest.len() - read)));
         }
-        Ok((Timestamp(u64::from_le_bytes(*stamp)), order))
+        Ok((Timestamp(u64::from_le_bytes(*stamp)), admin))
     }
 
     /// Validates and wraps the output of [`CommandBatch::as_bytes`].
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let batch = Self(bytes);
-        if batch.is_order() {
-            batch.decode_order().map(drop)?
+        if batch.is_admin() {
+            batch.decode_admin().map(drop)?
         } else {
             batch.decode().map(drop)?
         }

@@ -30,7 +30,7 @@ pub(crate) mod tests {
 
     /// A temporary directory on the disk that holds the build. The default one may be on tmpfs, which either refuses direct writes
     /// or accepts them without checking their alignment.
-    pub(crate) fn disk_folder() -> tempfile::TempDir {
+    pub(crate) fn disk_dir() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }
 

@@ -9,7 +9,7 @@
 //! Invariants: without the feature, a failpoint compiles to nothing; the name is recorded before the action runs.
 
 #[cfg(feature = "failpoints")]
-pub use noted::come_to;
+pub use noted::record_hit;
 
 /// Declares a failpoint. With an error argument, the action `return` makes the enclosing function return that error.
 #[macro_export]
@@ -17,7 +17,7 @@ macro_rules! failpoint {
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
         {
-            $crate::failpoint::come_to($name);
+            $crate::failpoint::record_hit($name);
             // `panic` simulates a crash, so no scope contains it.
             let _fatal = $crate::panics::enter(None);
             ::fail::fail_point!($name);
@@ -26,7 +26,7 @@ macro_rules! failpoint {
     ($name:literal, $error:expr) => {
         #[cfg(feature = "failpoints")]
         {
-            $crate::failpoint::come_to($name);
+            $crate::failpoint::record_hit($name);
             let _fatal = $crate::panics::enter(None);
             ::fail::fail_point!($name, |_| Err($error));
         }
@@ -40,7 +40,7 @@ macro_rules! panic_failpoint {
     ($name:literal, $subject:expr) => {
         #[cfg(feature = "failpoints")]
         {
-            $crate::failpoint::come_to($name);
+            $crate::failpoint::record_hit($name);
             let matches = |text: Option<String>| format!("{:?}", $subject).contains(&text.unwrap_or_default());
             assert!(::fail::eval($name, matches) != Some(true), "failpoint {}", $name);
         }
@@ -61,7 +61,7 @@ mod noted {
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
     /// Records that a failpoint was reached. Called by the macros.
-    pub fn come_to(name: &'static str) {
+    pub fn record_hit(name: &'static str) {
         let Some(path) = &*PATH else { return };
         let mut names = NAMES.lock();
         if names.insert(name) {

@@ -13,31 +13,31 @@ use parking_lot::Mutex;
 
 /// The pinned keys, each with its number of guards.
 #[derive(Debug)]
-pub(crate) struct Holds<K>(Arc<Mutex<BTreeMap<K, usize>>>);
+pub(crate) struct PinSet<K>(Arc<Mutex<BTreeMap<K, usize>>>);
 
 /// Keeps a key pinned until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Held<K: Copy + Ord> {
-    holds: Holds<K>,
+pub(crate) struct PinGuard<K: Copy + Ord> {
+    holds: PinSet<K>,
     key: K,
 }
 
-impl<K> Default for Holds<K> {
+impl<K> Default for PinSet<K> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<K> Clone for Holds<K> {
+impl<K> Clone for PinSet<K> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<K: Copy + Ord> Holds<K> {
-    pub(crate) fn hold(&self, key: K) -> Held<K> {
+impl<K: Copy + Ord> PinSet<K> {
+    pub(crate) fn hold(&self, key: K) -> PinGuard<K> {
         *self.0.lock().entry(key).or_default() += 1;
-        Held { holds: self.clone(), key }
+        PinGuard { holds: self.clone(), key }
     }
 
     /// Returns the pinned keys in ascending order.
@@ -46,7 +46,7 @@ impl<K: Copy + Ord> Holds<K> {
     }
 }
 
-impl<K: Copy + Ord> Drop for Held<K> {
+impl<K: Copy + Ord> Drop for PinGuard<K> {
     fn drop(&mut self) {
         let mut holds = self.holds.0.lock();
         if let Some(count) = holds.get_mut(&self.key) {
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_key_is_held_until_its_last_guard_is_dropped() {
-        let holds = Holds::default();
+        let holds = PinSet::default();
         let (one, other, same) = (holds.hold(7), holds.hold(9), holds.hold(7));
         drop(one);
         assert_eq!(holds.keys(), [7, 9]);

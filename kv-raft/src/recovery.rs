@@ -139,7 +139,7 @@ async fn unfinished(
     let mut entries = pin!(reader.entries_stream(applied.map_or(0, |id| id.index + 1)..).await);
     while let Some(entry) = entries.try_next().await? {
         let EntryPayload::Normal(batch) = &entry.payload else { continue };
-        let commands = if batch.is_order() { Vec::new() } else { batch.decode().map_err(io::Error::other)?.1 };
+        let commands = if batch.is_admin() { Vec::new() } else { batch.decode().map_err(io::Error::other)?.1 };
         for command in &commands {
             let Some((step, tag)) = command.step().zip(command.session) else { continue };
             let id = tag.transaction();

@@ -72,7 +72,8 @@ impl Timeline {
     /// Returns the events that overlap the given interval.
     #[must_use]
     pub fn events(&self, since_us: u64, until_us: u64) -> Vec<Event> {
-        let (elections, stalls) = (self.elections.lock(), self.stalls.lock());
+        let elections = self.elections.lock();
+        let stalls = self.stalls.lock();
         elections
             .iter()
             .chain(&*stalls)
@@ -83,13 +84,14 @@ impl Timeline {
 }
 
 fn event(kind: EventKind, subject: u64, taken: Duration) -> Event {
-    let (ended_us, longest_us) = (now_us(), micros(taken));
+    let ended_us = now_us();
+    let longest_us = micros(taken);
     Event { kind: kind.into(), subject, began_us: ended_us.saturating_sub(longest_us), ended_us, longest_us }
 }
 
 fn join(stalls: &mut VecDeque<Event>, new: Event) {
-    let mut lately = stalls.iter_mut().rev().take_while(|old| new.ended_us.abs_diff(old.began_us) < JOINED_US);
-    match lately.find(|old| (old.kind, old.subject) == (new.kind, new.subject)) {
+    let mut recent = stalls.iter_mut().rev().take_while(|old| new.ended_us.abs_diff(old.began_us) < JOINED_US);
+    match recent.find(|old| (old.kind, old.subject) == (new.kind, new.subject)) {
         Some(old) => {
             *old = Event {
                 began_us: old.began_us.min(new.began_us),

@@ -18,11 +18,11 @@ use tokio::sync::Notify;
 use super::DataEngine;
 use super::error::DataError;
 use super::format1;
-use super::layout::parts::Part;
-use super::mvcc::gc::HeldSafepoint;
-use super::replica_state::{Holding, Progress};
+use super::layout::parts::RowKind;
+use super::mvcc::gc::SafepointGuard;
+use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::MembershipRow;
-use super::store::{Pinned, Store};
+use super::store::{DbSnapshot, Store};
 
 /// The bytes read between calls to the rate limiter.
 const PACED_BYTES: usize = 256 << 10;
@@ -45,15 +45,15 @@ impl Digest {
 
 /// A replica's content as of one applied entry, kept until its checksum is taken.
 pub(crate) struct CheckView {
-    pinned: Pinned,
+    pinned: DbSnapshot,
     pub(super) progress: Arc<Progress>,
     /// Dropped after the view.
-    _held: HeldSafepoint,
+    _held: SafepointGuard,
 }
 
 impl CheckView {
-    pub(crate) fn take(engine: &DataEngine, holding: &Holding) -> Result<Self, DataError> {
-        let (pinned, progress, held) = engine.pin(holding)?;
+    pub(crate) fn take(engine: &DataEngine, replica_state: &LocalReplicaState) -> Result<Self, DataError> {
+        let (pinned, progress, held) = engine.pin(replica_state)?;
         Ok(Self { pinned, progress, _held: held })
     }
 
@@ -97,7 +97,7 @@ impl NewestView {
 
 fn of(
     store: &Store,
-    pinned: &Pinned,
+    pinned: &DbSnapshot,
     progress: &Progress,
     pace: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Option<u64>, DataError> {
@@ -107,7 +107,7 @@ fn of(
     digest.add(&format1::encode(&format1::MembershipRow::from(&membership)));
     digest.add(progress.range.start());
     digest.add(progress.range.end());
-    for part in Part::ALL {
+    for part in RowKind::ALL {
         if !add_rows(part, (store, pinned, progress), &mut digest, pace)? {
             return Ok(None);
         }
@@ -117,8 +117,8 @@ fn of(
 
 /// Adds the rows of one kind to the digest. Returns false if `pace` cancelled.
 fn add_rows(
-    part: Part,
-    (store, pinned, progress): (&Store, &Pinned, &Progress),
+    part: RowKind,
+    (store, pinned, progress): (&Store, &DbSnapshot, &Progress),
     digest: &mut Digest,
     pace: &mut dyn FnMut(usize) -> bool,
 ) -> Result<bool, DataError> {
@@ -137,14 +137,14 @@ fn add_rows(
     };
     let mut areas: Vec<_> = part.bounds(progress).into_iter().map(open).collect();
     // Merge the rows into the order that they would have in a single extent.
-    let place = |rows: &DBRawIterator<'_>| part.content(rows.key().unwrap_or_default()).to_vec();
+    let sort_key = |rows: &DBRawIterator<'_>| part.content(rows.key().unwrap_or_default()).to_vec();
     let mut read = 0;
     loop {
         let at = match areas.as_slice() {
             [_] => 0,
             areas => {
                 let left = areas.iter().enumerate().filter(|(_, rows)| rows.valid());
-                left.min_by_key(|(_, rows)| place(rows)).map_or(0, |(at, _)| at)
+                left.min_by_key(|(_, rows)| sort_key(rows)).map_or(0, |(at, _)| at)
             }
         };
         let Some(rows) = areas.get_mut(at) else { break };

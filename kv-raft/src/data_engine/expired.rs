@@ -16,7 +16,7 @@ use rocksdb::ReadOptions;
 
 use super::error::DataError;
 use super::keys;
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::damaged;
@@ -71,7 +71,7 @@ impl ReadView {
 
     /// Returns up to `most` keys that have expired by `now`, with their expiry times. Blocking.
     pub(crate) fn expired(&self, now: Timestamp, most: usize) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
-        let expiries = &self.holding().expiries;
+        let expiries = &self.replica_state().expiries;
         let (since, from) = expiries.begin();
         let snapshot = self.snapshot()?;
         let mut expired = Vec::new();
@@ -79,7 +79,7 @@ impl ReadView {
         for extent in self.areas().extents() {
             let start = keys::meta_expiry(extent, since, &from);
             let mut options = ReadOptions::default();
-            options.set_iterate_upper_bound(Part::Expiries.end(extent.0));
+            options.set_iterate_upper_bound(RowKind::Expiries.end(extent.0));
             let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
             marks.seek(start);
             while let Some(mark) = marks.key() {

@@ -20,7 +20,7 @@ use rocksdb::{DBRawIterator, Direction, ReadOptions, Snapshot};
 
 use super::error::DataError;
 use super::keys;
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::options::Table;
 use super::replica_state::Progress;
 use super::rows::{damaged, read_changed_keys};
@@ -90,7 +90,7 @@ impl<'s> JournalReader<'s> {
         let Some(run) = self.runs.get(index) else { return Ok(()) };
         let Some(key) = run.key() else { return self.store.checked(run.status()) };
         let place =
-            keys::carried_place(key).or_else(|| keys::change_commit(key)).ok_or_else(|| damaged("journal key"))?;
+            keys::carried_position(key).or_else(|| keys::change_commit(key)).ok_or_else(|| damaged("journal key"))?;
         let priority = match self.direction {
             Direction::Forward => !place.0,
             Direction::Reverse => place.0,
@@ -103,9 +103,9 @@ impl<'s> JournalReader<'s> {
 /// The key bounds of the runs that may hold entries later than `after`. Each merge starts a run.
 fn run_bounds(progress: &Progress, after: Timestamp) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut runs = Vec::new();
-    for (start, end) in Part::Changes.bounds(progress) {
+    for (start, end) in RowKind::Changes.bounds(progress) {
         let journal = JournalId(keys::id_of(&start).unwrap_or_default());
-        let mut run_start = keys::after_place(&start, after);
+        let mut run_start = keys::after_position(&start, after);
         for &merge in progress.merges.iter().filter(|merge| **merge > after) {
             let border = keys::changes_from(journal, merge);
             if start <= border && border < end {

@@ -16,7 +16,7 @@ use rocksdb::ReadOptions;
 
 use super::error::DataError;
 use super::keys;
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::{damaged, read_version};
@@ -24,10 +24,10 @@ use crate::command::{Ends, LEASED, NO_OWNER};
 
 /// A shard's leases and attached keys. It is `None` on followers, and on a leader that has not started loading it.
 #[derive(Debug, Default)]
-pub(crate) struct Leased(Mutex<Option<Known>>);
+pub(crate) struct LeaseIndex(Mutex<Option<LeaseMaps>>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct LeaseMaps {
     /// When each lease ends, by the session clock.
     leases: BTreeMap<Bytes, u64>,
     /// The lease of each attached key.
@@ -38,7 +38,7 @@ struct Known {
     meanwhile: Option<BTreeSet<Bytes>>,
 }
 
-impl Known {
+impl LeaseMaps {
     fn came(&mut self, key: Bytes, ends: Ends) {
         if let Some(meanwhile) = &mut self.meanwhile {
             meanwhile.insert(key.clone());
@@ -65,7 +65,7 @@ impl Known {
     }
 }
 
-impl Leased {
+impl LeaseIndex {
     /// Records the new expiry of each key.
     pub(crate) fn came(&self, keys: Vec<(Bytes, Ends)>) {
         if keys.is_empty() {
@@ -76,12 +76,12 @@ impl Leased {
         }
     }
 
-    /// Starts tracking writes. The caller then loads the existing keys and passes them to [`Leased::found`].
+    /// Starts tracking writes. The caller then loads the existing keys and passes them to [`LeaseIndex::found`].
     pub(crate) fn begin(&self) {
-        *self.0.lock() = Some(Known { meanwhile: Some(BTreeSet::new()), ..Known::default() });
+        *self.0.lock() = Some(LeaseMaps { meanwhile: Some(BTreeSet::new()), ..LeaseMaps::default() });
     }
 
-    /// Adds the keys loaded since [`Leased::begin`]. Writes tracked during the load take precedence.
+    /// Adds the keys loaded since [`LeaseIndex::begin`]. Writes tracked during the load take precedence.
     pub(crate) fn found(&self, keys: Vec<(Bytes, Ends)>) {
         let mut known = self.0.lock();
         let Some(known) = known.as_mut() else { return };
@@ -120,7 +120,7 @@ impl Leased {
     /// Returns those of `leases` that have keys here, in a time that grows with the smaller of the two sets.
     pub(crate) fn keeping_among(&self, leases: &BTreeSet<LeaseId>) -> Vec<LeaseId> {
         let known = self.0.lock();
-        let Some(Known { kept, .. }) = known.as_ref() else { return Vec::new() };
+        let Some(LeaseMaps { kept, .. }) = known.as_ref() else { return Vec::new() };
         if kept.len() < leases.len() {
             kept.keys().filter(|lease| leases.contains(lease)).copied().collect()
         } else {
@@ -138,10 +138,11 @@ impl Leased {
 impl ReadView {
     /// Loads all leases and attached keys. A stale index entry is reported as an expired lease. Blocking.
     pub(crate) fn leased(&self) -> Result<Vec<(Bytes, Ends)>, DataError> {
-        let (snapshot, mut leased) = (self.snapshot()?, Vec::new());
+        let snapshot = self.snapshot()?;
+        let mut leased = Vec::new();
         for extent in self.areas().extents() {
             let mut options = ReadOptions::default();
-            options.set_iterate_upper_bound(Part::Expiries.end(extent.0));
+            options.set_iterate_upper_bound(RowKind::Expiries.end(extent.0));
             let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
             marks.seek(keys::meta_expiry(extent, LEASED, &[]));
             while let Some(mark) = marks.key() {

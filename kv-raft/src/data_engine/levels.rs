@@ -34,7 +34,8 @@ impl Store {
     /// Fails if the directory was used at a level that this process does not support.
     pub(super) fn check_level(&self) -> Result<(), OpenError> {
         let levels = self.levels();
-        let (known, found) = (levels.known, self.number(keys::META_LEVEL, "feature level")?.unwrap_or(FIRST));
+        let known = levels.known;
+        let found = self.number(keys::META_LEVEL, "feature level")?.unwrap_or(FIRST);
         levels.noted.store(found, Ordering::Release);
         if found <= known { Ok(()) } else { Err(OpenError::Level { dir: self.dir().to_owned(), found, known }) }
     }

@@ -52,31 +52,31 @@ use self::rows::damaged;
 use self::session_clock::SessionClock;
 use crate::{background, failpoint};
 
-pub(crate) use self::changes::buffer::Noted;
+pub(crate) use self::changes::buffer::ChunkChanges;
 pub use self::changes::buffer::{Change, Changes, Follower, Gap};
-pub(crate) use self::changes::inherited::Past;
+pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::error::{CreateError, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
 pub(crate) use self::layout::areas::Areas;
 pub(crate) use self::layout::extents::{Extent, Journal};
-pub(crate) use self::layout::parts::Part;
+pub(crate) use self::layout::parts::RowKind;
 pub(crate) use self::layout::{format1, keys, rows};
 pub use self::lease_ends::LeaseEnds;
-pub(crate) use self::leased::Leased;
-pub(crate) use self::mvcc::gc::HeldSafepoint;
-pub(crate) use self::mvcc::pinned_snapshots::Cuts;
+pub(crate) use self::leased::LeaseIndex;
+pub(crate) use self::mvcc::gc::SafepointGuard;
+pub(crate) use self::mvcc::pinned_snapshots::PinnedSnapshots;
 pub use self::options::DataOptions;
 pub(crate) use self::options::{Table, snapshot_file};
 pub use self::read::ReadView;
 pub use self::reclaim::Churn;
 pub use self::replica_state::ReplicaRecord;
-pub(crate) use self::replica_state::{Holding, Progress, safepoint};
+pub(crate) use self::replica_state::{LocalReplicaState, Progress, safepoint};
 pub use self::scan::{ScanEntry, ScanPage, ScanSpec, Turn};
-pub(crate) use self::store::{Pinned, Store};
+pub(crate) use self::store::{DbSnapshot, Store};
 pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{Among, Waits};
-pub(crate) use self::txn::prepared::{Held, accesses, ranges};
-pub(crate) use self::write_buffer::{Changed, LatestRow};
+pub(crate) use self::txn::prepared::{TransactionRecord, accesses, ranges};
+pub(crate) use self::write_buffer::{ChunkWrites, LatestRow};
 use crate::types::{LogId, StoredMembership};
 
 /// The subdirectory for snapshot files in transit. It is emptied at startup.
@@ -105,7 +105,7 @@ struct Inner {
     store: Arc<Store>,
     safepoints: Arc<Safepoints>,
     extents: Extents,
-    holdings: RwLock<BTreeMap<ShardId, Arc<Holding>>>,
+    replica_states: RwLock<BTreeMap<ShardId, Arc<LocalReplicaState>>>,
     /// Counts range changes across all replicas.
     ranges: watch::Sender<u64>,
     lease_ends: LeaseEnds,
@@ -122,13 +122,13 @@ struct Inner {
 }
 
 /// A data directory that was validated but not yet modified, so an older build can still open it.
-pub struct Checked {
+pub struct ValidatedDataDir {
     store: Arc<Store>,
     safepoints: Arc<Safepoints>,
     pub(crate) format: u32,
 }
 
-impl Checked {
+impl ValidatedDataDir {
     /// Migrates the directory to the current format and deletes unreferenced rows. Blocking.
     pub fn open(self) -> Result<DataEngine, OpenError> {
         let Self { store, safepoints, format } = self;
@@ -137,7 +137,7 @@ impl Checked {
         let io = |source| OpenError::Io { dir: dir.clone(), source };
         let damaged = |error: DataError| OpenError::Damaged { dir: dir.clone(), what: error.to_string() };
         let extents = Extents::open(&store).map_err(damaged)?;
-        let holdings = load_holdings(&store, &extents).map_err(damaged)?;
+        let replica_states = load_replica_states(&store, &extents).map_err(damaged)?;
         let deleted = extents.collect_all(&store).map_err(damaged)?;
         if deleted > 0 {
             tracing::info!(extents = deleted, "deleted leftover data of unfinished snapshots and destroyed replicas");
@@ -151,7 +151,7 @@ impl Checked {
             store,
             safepoints,
             extents,
-            holdings: RwLock::new(holdings),
+            replica_states: RwLock::new(replica_states),
             ranges: watch::Sender::new(0),
             lease_ends: LeaseEnds::default(),
             roster: Mutex::new(()),
@@ -167,10 +167,10 @@ impl Checked {
 
 impl DataEngine {
     /// Opens or creates the directory and validates it, without modifying existing data. Blocking.
-    pub fn check(dir: &Path, options: &DataOptions) -> Result<Checked, OpenError> {
+    pub fn check(dir: &Path, options: &DataOptions) -> Result<ValidatedDataDir, OpenError> {
         let safepoints = Arc::<Safepoints>::default();
         let (store, format) = Store::open(dir, options, &safepoints)?;
-        Ok(Checked { store: Arc::new(store), safepoints, format })
+        Ok(ValidatedDataDir { store: Arc::new(store), safepoints, format })
     }
 
     /// Returns the hints about leases that have ended in any replica of this node.
@@ -214,7 +214,7 @@ impl DataEngine {
     /// Returns this node's replicas, ordered by shard.
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaRecord> {
-        self.0.holdings.read().values().map(|holding| holding.record()).collect()
+        self.0.replica_states.read().values().map(|replica_state| replica_state.record()).collect()
     }
 
     /// Creates an empty replica; it is durable when this returns. Blocking.
@@ -222,7 +222,7 @@ impl DataEngine {
         let NewReplica { shard, replica, range, range_epoch, retention } = new;
         failpoint!("data.create");
         let _roster = self.0.roster.lock();
-        if let Some(present) = self.0.holdings.read().get(&shard) {
+        if let Some(present) = self.0.replica_states.read().get(&shard) {
             return Err(CreateError::Exists { shard, replica: present.replica });
         }
         if let Some(destroyed) = self.tombstone(shard)?.filter(|destroyed| replica <= *destroyed) {
@@ -241,30 +241,31 @@ impl DataEngine {
             last_commit: Timestamp(0),
             safepoint: Timestamp(0),
             session_clock: SessionClock::default(),
-            cuts: Cuts::default(),
-            past: Past::default(),
+            pins: PinnedSnapshots::default(),
+            inherited: InheritedChanges::default(),
             joined_at: Timestamp(0),
             merges: Arc::default(),
         };
-        let holding = Arc::new(Holding::new(shard, replica, retention, progress));
+        let replica_state = Arc::new(LocalReplicaState::new(shard, replica, retention, progress));
         let mut batch = WriteBatch::default();
-        holding.put_rows(&self.0.store, &holding.progress(), &mut batch);
+        replica_state.put_rows(&self.0.store, &replica_state.progress(), &mut batch);
         self.0.store.write(batch)?;
         self.0.store.flush()?;
         failpoint!("data.created");
-        let record = holding.record();
-        self.0.holdings.write().insert(shard, holding);
+        let record = replica_state.record();
+        self.0.replica_states.write().insert(shard, replica_state);
         Ok(record)
     }
 
     /// Durably replaces the replica with a tombstone. Its data is deleted after the last reader finishes. Blocking.
     pub fn destroy(&self, shard: ShardId) -> Result<(), DataError> {
         let _roster = self.0.roster.lock();
-        let holding = self.holding(shard)?;
-        let destroyed = self.tombstone(shard)?.map_or(holding.replica, |before| before.max(holding.replica));
-        let mut writer = holding.writer();
+        let replica_state = self.replica_state(shard)?;
+        let destroyed =
+            self.tombstone(shard)?.map_or(replica_state.replica, |before| before.max(replica_state.replica));
+        let mut writer = replica_state.writer();
         // Drain the write buffer for remaining readers, and so that it is not written after the tombstone.
-        holding.write_out(&self.0.store)?;
+        replica_state.write_out(&self.0.store)?;
         let meta = self.0.store.table(Table::Meta);
         let mut batch = WriteBatch::default();
         batch.put_cf(meta, keys::meta_tombstone(shard), destroyed.0.to_be_bytes());
@@ -275,12 +276,12 @@ impl DataEngine {
         self.0.store.write(batch)?;
         failpoint!("data.destroy");
         writer.destroyed = true;
-        holding.tail.end();
+        replica_state.change_buffer.end();
         drop(writer);
         self.0.store.flush()?;
         failpoint!("data.destroyed");
-        self.0.holdings.write().remove(&shard);
-        drop(holding);
+        self.0.replica_states.write().remove(&shard);
+        drop(replica_state);
         self.collect_extents()
     }
 
@@ -301,35 +302,39 @@ impl DataEngine {
 
     /// The blocking form of [`DataEngine::flush`].
     pub(crate) fn flush_now(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
-        let _turn = self.0.flushing.lock();
-        self.flush_in_turn()
+        let _guard = self.0.flushing.lock();
+        self.flush_locked()
     }
 
     /// Flushes unless the replica is already durable through `applied`, so concurrent callers share a flush. Blocking.
-    pub(crate) fn flush_through(&self, holding: &Holding, applied: Option<LogId>) -> Result<(), DataError> {
-        let _turn = self.0.flushing.lock();
-        if holding.durable().applied < applied { self.flush_in_turn().map(|_| ()) } else { Ok(()) }
+    pub(crate) fn flush_through(
+        &self,
+        replica_state: &LocalReplicaState,
+        applied: Option<LogId>,
+    ) -> Result<(), DataError> {
+        let _guard = self.0.flushing.lock();
+        if replica_state.durable().applied < applied { self.flush_locked().map(|_| ()) } else { Ok(()) }
     }
 
-    fn flush_in_turn(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
+    fn flush_locked(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
         self.collect_extents()?;
-        let holdings = self.holdings();
-        let reached: Vec<_> = holdings.iter().map(|holding| holding.progress()).collect();
-        let replaced: Vec<_> = holdings.iter().map(|holding| holding.take_replaced()).collect();
-        holdings.iter().try_for_each(|holding| holding.write_out(&self.0.store))?;
+        let replica_states = self.replica_states();
+        let reached: Vec<_> = replica_states.iter().map(|replica_state| replica_state.progress()).collect();
+        let replaced: Vec<_> = replica_states.iter().map(|replica_state| replica_state.take_replaced()).collect();
+        replica_states.iter().try_for_each(|replica_state| replica_state.write_out(&self.0.store))?;
         let reserved = self.0.extents.reserve_ahead(&self.0.store)?;
         self.0.store.flush()?;
         reserved();
         let mut durable = BTreeMap::new();
         failpoint!("data.flushed");
-        for (holding, progress) in holdings.iter().zip(reached) {
+        for (replica_state, progress) in replica_states.iter().zip(reached) {
             if let Some(applied) = progress.applied {
-                durable.insert(holding.shard, applied);
+                durable.insert(replica_state.shard, applied);
             }
-            holding.note_durable(progress);
+            replica_state.note_durable(progress);
         }
         drop(replaced);
-        holdings.iter().for_each(|holding| holding.tail.forget_old());
+        replica_states.iter().for_each(|replica_state| replica_state.change_buffer.forget_old());
         self.publish_safepoints();
         Ok(durable)
     }
@@ -337,14 +342,14 @@ impl DataEngine {
     /// Starts a background drain of all write buffers if one is due and none is running. Call it after applying. A
     /// failed drain fails the engine.
     pub(crate) fn write_out_if_due(&self) {
-        if !self.0.store.unwritten().is_due() {
+        if !self.0.store.write_buffer().is_due() {
             return;
         }
-        let Ok(turn) = Arc::clone(&self.0.writing_out).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.0.writing_out).try_acquire_owned() else { return };
         let engine = self.clone();
         let begins = self.0.background.run(move || {
             engine.write_out_while_due();
-            drop((engine, turn));
+            drop((engine, permit));
         });
         if !begins {
             self.0.store.fail("the thread that drains write buffers has panicked".to_owned());
@@ -353,13 +358,13 @@ impl DataEngine {
 
     /// Drains a replica's write buffer into RocksDB. Blocking.
     pub(crate) fn write_out(&self, shard: ShardId) -> Result<(), DataError> {
-        self.holding(shard)?.write_out(&self.0.store)
+        self.replica_state(shard)?.write_out(&self.0.store)
     }
 
     fn write_out_while_due(&self) {
         let store = &self.0.store;
-        while store.unwritten().is_due() {
-            if self.holdings().iter().try_for_each(|holding| holding.write_out(store)).is_err() {
+        while store.write_buffer().is_due() {
+            if self.replica_states().iter().try_for_each(|replica_state| replica_state.write_out(store)).is_err() {
                 break;
             }
         }
@@ -372,53 +377,56 @@ impl DataEngine {
         Arc::clone(&self.0.writing_out).try_acquire_owned().ok()
     }
 
-    fn holdings(&self) -> Vec<Arc<Holding>> {
-        self.0.holdings.read().values().cloned().collect()
+    fn replica_states(&self) -> Vec<Arc<LocalReplicaState>> {
+        self.0.replica_states.read().values().cloned().collect()
     }
 
     fn publish_safepoints(&self) {
-        let holdings = self.0.holdings.read();
-        let durable = holdings.values().map(|holding| holding.durable());
+        let replica_states = self.0.replica_states.read();
+        let durable = replica_states.values().map(|replica_state| replica_state.durable());
         self.0.safepoints.publish(durable.map(|durable| (durable.ids(), durable.safepoint)));
     }
 
     /// Returns a read view of the replica's applied state.
     pub fn view(&self, shard: ShardId) -> Result<ReadView, DataError> {
-        Ok(ReadView::new(Arc::clone(&self.0.store), self.holding(shard)?))
+        Ok(ReadView::new(Arc::clone(&self.0.store), self.replica_state(shard)?))
     }
 
     /// Returns the applied log id and a checksum of the state, which is equal on replicas that applied the same
     /// entries. Blocking; reads the whole replica.
     pub fn checksum(&self, shard: ShardId) -> Result<(Option<LogId>, u64), DataError> {
-        let holding = self.holding(shard)?;
-        let view = CheckView::take(self, &holding)?;
+        let replica_state = self.replica_state(shard)?;
+        let view = CheckView::take(self, &replica_state)?;
         let digest = view.digest(&mut |_| true)?;
         Ok((view.progress.applied, digest.ok_or(DataError::NotHeld(shard))?))
     }
 
     /// Returns a RocksDB snapshot, the matching progress, and a guard that protects its old versions from garbage
     /// collection.
-    pub(crate) fn pin(&self, holding: &Holding) -> Result<(Pinned, Arc<Progress>, HeldSafepoint), DataError> {
-        let _writer = holding.writer();
-        holding.write_out(&self.0.store)?;
-        let progress = holding.progress();
+    pub(crate) fn pin(
+        &self,
+        replica_state: &LocalReplicaState,
+    ) -> Result<(DbSnapshot, Arc<Progress>, SafepointGuard), DataError> {
+        let _writer = replica_state.writer();
+        replica_state.write_out(&self.0.store)?;
+        let progress = replica_state.progress();
         let held = self.0.safepoints.hold(progress.ids(), progress.safepoint);
-        Ok((Pinned::take(&self.0.store), progress, held))
+        Ok((DbSnapshot::take(&self.0.store), progress, held))
     }
 
     /// Estimates the replica's size on disk, or returns 0 if it is not on this node. It excludes the expiry index,
     /// which is sorted by time and shared between shards after a split.
     #[must_use]
     pub fn estimated_bytes(&self, shard: ShardId) -> u64 {
-        let Ok(holding) = self.holding(shard) else { return 0 };
-        let progress = holding.progress();
+        let Ok(replica_state) = self.replica_state(shard) else { return 0 };
+        let progress = replica_state.progress();
         let store = &self.0.store;
-        let size = |part: Part| -> u64 {
+        let size = |part: RowKind| -> u64 {
             let bounds = part.bounds(&progress);
             let ranges: Vec<_> = bounds.iter().map(|(start, end)| rocksdb::Range::new(start, end)).collect();
             store.db().get_approximate_sizes_cf(store.table(part.table()), &ranges).into_iter().sum()
         };
-        Part::ALL.into_iter().filter(|part| *part != Part::Expiries).map(size).sum()
+        RowKind::ALL.into_iter().filter(|part| *part != RowKind::Expiries).map(size).sum()
     }
 
     /// Waits for the engine to fail and returns the reason. The process must then exit.
@@ -445,8 +453,8 @@ impl DataEngine {
         }
     }
 
-    pub(crate) fn holding(&self, shard: ShardId) -> Result<Arc<Holding>, DataError> {
-        self.0.holdings.read().get(&shard).cloned().ok_or(DataError::NotHeld(shard))
+    pub(crate) fn replica_state(&self, shard: ShardId) -> Result<Arc<LocalReplicaState>, DataError> {
+        self.0.replica_states.read().get(&shard).cloned().ok_or(DataError::NotHeld(shard))
     }
 
     pub(crate) fn store(&self) -> &Arc<Store> {
@@ -464,8 +472,8 @@ impl DataEngine {
     }
 
     /// Registers a replica that a local split created.
-    pub(crate) fn adopt(&self, child: Holding) {
-        self.0.holdings.write().insert(child.shard, Arc::new(child));
+    pub(crate) fn adopt(&self, child: LocalReplicaState) {
+        self.0.replica_states.write().insert(child.shard, Arc::new(child));
     }
 
     /// Notifies the receivers of [`DataEngine::watch_ranges`].
@@ -490,13 +498,16 @@ impl DataEngine {
     }
 }
 
-fn load_holdings(store: &Store, extents: &Extents) -> Result<BTreeMap<ShardId, Arc<Holding>>, DataError> {
-    let mut holdings = BTreeMap::new();
+fn load_replica_states(
+    store: &Store,
+    extents: &Extents,
+) -> Result<BTreeMap<ShardId, Arc<LocalReplicaState>>, DataError> {
+    let mut replica_states = BTreeMap::new();
     let first = keys::meta_record(ShardId(0));
     for row in store.db().iterator_cf(store.table(Table::Meta), IteratorMode::From(&first, Direction::Forward)) {
         let (key, value) = store.checked(row)?;
         let Some(shard) = keys::decode_record(&key) else { break };
-        holdings.insert(shard, Arc::new(Holding::load(store, extents, shard, &value)?));
+        replica_states.insert(shard, Arc::new(LocalReplicaState::load(store, extents, shard, &value)?));
     }
-    Ok(holdings)
+    Ok(replica_states)
 }

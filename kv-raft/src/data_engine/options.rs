@@ -12,7 +12,7 @@ use rocksdb::{
 };
 
 use super::keys;
-use super::mvcc::gc::{CollectorFactory, Ended, Safepoints};
+use super::mvcc::gc::{CollectorFactory, EndTimestampFn, Safepoints};
 use crate::background;
 
 /// The data engine's resource limits.
@@ -50,26 +50,26 @@ impl Default for DataOptions {
 
 /// The row cache gets 1/N of the cache memory. A hit saves a point read its search, but unlike a block it caches no
 /// neighbouring rows or filters.
-const ROW_CACHE_PART: usize = 4;
+const ROW_CACHE_DIVISOR: usize = 4;
 
 /// The replicas' write buffers get 1/N of the write memory.
-const UNWRITTEN_PART: usize = 4;
+const WRITE_BUFFER_DIVISOR: usize = 4;
 
 /// The cap on the write buffers. A third of it is written at once while other writers wait, and more gains nothing.
-const UNWRITTEN_BYTES_MAX: usize = 24 << 20;
+const REPLICA_BUFFERS_BYTES_MAX: usize = 24 << 20;
 
 /// While there are watchers, change buffers may use an additional 1/N of the write memory.
-const TAIL_PART: usize = 4;
+const CHANGE_BUFFER_DIVISOR: usize = 4;
 
 /// The memtables per column family before writes stall: one active and three being flushed.
-const WRITE_BUFFERS: u16 = 4;
+const MEMTABLES: u16 = 4;
 
 /// The number of level-0 files that triggers a compaction. Each compaction rewrites the overlapping part of the next
 /// level, so twice the default halves that cost. Point reads only check more in-memory filters.
 pub(super) const FIRST_LEVEL_FILES: i32 = 8;
 
 /// Below this a flush makes files so small that compaction cannot keep up.
-const WRITE_BUFFER_BYTES_MIN: usize = 1 << 20;
+const MEMTABLE_BYTES_MIN: usize = 1 << 20;
 
 /// Small enough for a point read in one disk access, and large enough to compress.
 const BLOCK_BYTES: usize = 8 << 10;
@@ -128,7 +128,7 @@ pub(crate) fn database(options: &DataOptions, create: bool, direct: bool) -> Opt
     db.set_paranoid_checks(true);
     // The applied log id and the data it belongs to reach the disk together or not at all.
     db.set_atomic_flush(true);
-    db.set_db_write_buffer_size(write_buffers(options));
+    db.set_db_write_buffer_size(memtable_bytes(options));
     // When shards apply concurrently, one thread writes for all while the others sleep. One thread in a memtable is
     // faster than several (441,000 versus 214,000 puts/s on two cores), and spinning takes CPU from runnable threads.
     db.set_allow_concurrent_memtable_write(false);
@@ -197,8 +197,8 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     blocks.set_block_cache(cache);
     let mut out = Options::default();
     out.set_block_based_table_factory(&blocks);
-    out.set_write_buffer_size(write_buffers(options) / usize::from(WRITE_BUFFERS / 2));
-    out.set_max_write_buffer_number(i32::from(WRITE_BUFFERS));
+    out.set_write_buffer_size(memtable_bytes(options) / usize::from(MEMTABLES / 2));
+    out.set_max_write_buffer_number(i32::from(MEMTABLES));
     // lz4 is nearly free in the levels that are rewritten often. The bottom level holds nine tenths of the data, and
     // zstd halves it again.
     out.set_compression_type(DBCompressionType::Lz4);
@@ -214,7 +214,7 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     out.add_compact_on_deletion_collector_factory(DELETED_WINDOW, DELETED_WINDOW / 2, 0.5);
     // Enabled by `Store::begin`, after the directory is validated.
     out.set_disable_auto_compactions(true);
-    let ended: Option<Ended> = match table {
+    let ended: Option<EndTimestampFn> = match table {
         Table::History => Some(keys::history_end),
         Table::Changes => Some(keys::change_commit),
         Table::Latest | Table::Meta => None,
@@ -253,22 +253,22 @@ fn blocks(table: Table) -> BlockBasedOptions {
 
 /// Returns the capacity of the row cache.
 pub(super) fn row_cache_bytes(options: &DataOptions) -> usize {
-    options.cache_bytes / ROW_CACHE_PART
+    options.cache_bytes / ROW_CACHE_DIVISOR
 }
 
 /// Returns the total capacity of the replicas' write buffers.
-pub(super) fn unwritten_bytes(options: &DataOptions) -> usize {
+pub(super) fn replica_buffers_bytes(options: &DataOptions) -> usize {
     // The simulation uses a tiny buffer, so that it fills often.
-    let bytes_max = if cfg!(kv_sim) { 8 << 10 } else { UNWRITTEN_BYTES_MAX };
-    (options.write_buffer_bytes / UNWRITTEN_PART).min(bytes_max)
+    let bytes_max = if cfg!(kv_sim) { 8 << 10 } else { REPLICA_BUFFERS_BYTES_MAX };
+    (options.write_buffer_bytes / WRITE_BUFFER_DIVISOR).min(bytes_max)
 }
 
 /// Returns the total capacity of the change buffers.
-pub(super) fn tail_bytes(options: &DataOptions) -> usize {
-    options.write_buffer_bytes / TAIL_PART
+pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
+    options.write_buffer_bytes / CHANGE_BUFFER_DIVISOR
 }
 
-fn write_buffers(options: &DataOptions) -> usize {
-    let left = options.write_buffer_bytes - unwritten_bytes(options);
-    left.max(WRITE_BUFFER_BYTES_MIN * usize::from(WRITE_BUFFERS))
+fn memtable_bytes(options: &DataOptions) -> usize {
+    let left = options.write_buffer_bytes - replica_buffers_bytes(options);
+    left.max(MEMTABLE_BYTES_MIN * usize::from(MEMTABLES))
 }

@@ -15,12 +15,12 @@ use rocksdb::{Direction, ReadOptions};
 
 use super::error::DataError;
 use super::journal::{JournalEntry, JournalReader};
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::replica_state::Progress;
 use super::rows::{damaged, write_changed_key};
-use super::store::{Pinned, Store};
+use super::store::{DbSnapshot, Store};
 use super::{DataEngine, keys};
-use crate::admin_command::{Piece, PieceJournal};
+use crate::admin_command::{MergePiece, PieceJournal};
 
 /// The limit on latest versions in a piece, unless a single key is larger. The source shard is unavailable during the
 /// copy.
@@ -40,21 +40,26 @@ type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The encoded key of an old version.
 fn key_of(row: &[u8]) -> Option<Vec<u8>> {
-    keys::decode_history(&Part::History.under(0, row)).map(|(key, _)| key)
+    keys::decode_history(&RowKind::History.under(0, row)).map(|(key, _)| key)
 }
 
 struct Reader {
     store: Arc<Store>,
-    pinned: Pinned,
+    pinned: DbSnapshot,
     progress: Arc<Progress>,
 }
 
 impl DataEngine {
     /// Reads the next piece of a frozen replica, for a target shard at `range_epoch`. Keys that share their first
     /// `together` bytes stay in one piece. Returns `None` if they do not fit. Blocking.
-    pub(crate) fn piece(&self, shard: ShardId, range_epoch: u64, together: usize) -> Result<Option<Piece>, DataError> {
-        let holding = self.holding(shard)?;
-        let (pinned, progress, _held) = self.pin(&holding)?;
+    pub(crate) fn piece(
+        &self,
+        shard: ShardId,
+        range_epoch: u64,
+        together: usize,
+    ) -> Result<Option<MergePiece>, DataError> {
+        let replica_state = self.replica_state(shard)?;
+        let (pinned, progress, _held) = self.pin(&replica_state)?;
         let reader = Reader { store: Arc::clone(self.store()), pinned, progress };
         let progress = &reader.progress;
         let (mut latest, end) = reader.latest()?;
@@ -70,11 +75,11 @@ impl DataEngine {
         latest.retain(|(key, _)| is_taken(key));
         let mut history = history;
         history.retain(|(row, _)| key_of(row).is_some_and(|key| is_taken(&key)));
-        let sessions = reader.rows(Part::Sessions, &Part::Sessions.in_journal(progress), &mut |_, _| true)?;
+        let sessions = reader.rows(RowKind::Sessions, &RowKind::Sessions.in_journal(progress), &mut |_, _| true)?;
         let session =
             |(key, row): (Vec<u8>, Vec<u8>)| Some((u128::from_be_bytes(key.as_slice().try_into().ok()?), row));
         let sessions: Option<Vec<_>> = sessions.into_iter().map(session).collect();
-        Ok(Some(Piece {
+        Ok(Some(MergePiece {
             range_epoch,
             start: progress.range.start().to_vec(),
             end: end.to_vec(),
@@ -84,7 +89,7 @@ impl DataEngine {
             session_time: progress.session_clock.now().0,
             last_commit: progress.last_commit.0,
             safepoint: progress.safepoint.0,
-            cuts: progress.cuts.rows().into_iter().map(|cut| (cut.at, cut.until)).collect(),
+            pins: progress.pins.rows().into_iter().map(|cut| (cut.at, cut.until)).collect(),
         }))
     }
 
@@ -92,18 +97,19 @@ impl DataEngine {
     pub(crate) fn piece_journal(
         &self,
         shard: ShardId,
-        piece: &Piece,
+        piece: &MergePiece,
         bytes_max: usize,
     ) -> Result<PieceJournal, DataError> {
-        let holding = self.holding(shard)?;
-        let (pinned, progress, _held) = self.pin(&holding)?;
+        let replica_state = self.replica_state(shard)?;
+        let (pinned, progress, _held) = self.pin(&replica_state)?;
         let range = KeyRange::new(piece.start.clone(), piece.end.clone()).ok_or_else(|| damaged("key range"))?;
         let last_commit = Timestamp(piece.last_commit);
         let mut complete_after = progress.joined_at.max(progress.safepoint);
         let snapshot = pinned.borrow_dependent();
         let mut journal = JournalReader::new(self.store(), snapshot, &progress, complete_after, Direction::Reverse)?;
         let mut entries = Vec::new();
-        let (mut bytes, mut keys_read) = (0, 0);
+        let mut bytes = 0;
+        let mut keys_read = 0;
         while let Some(JournalEntry { place, keys }) = journal.next_entry()? {
             let mut row = Vec::new();
             keys.iter().filter(|key| range.contains(key)).for_each(|key| write_changed_key(&mut row, key));
@@ -125,9 +131,11 @@ impl DataEngine {
 impl Reader {
     /// Returns the latest versions that fit, and the next key if there is one.
     fn latest(&self) -> Result<(Rows, Option<Bytes>), DataError> {
-        let (mut bytes, mut next, mut rows) = (0, None, Vec::new());
-        for stretch in Part::Latest.bounds(&self.progress) {
-            let found = self.rows(Part::Latest, &stretch, &mut |key, row| {
+        let mut bytes = 0;
+        let mut next = None;
+        let mut rows = Vec::new();
+        for stretch in RowKind::Latest.bounds(&self.progress) {
+            let found = self.rows(RowKind::Latest, &stretch, &mut |key, row| {
                 bytes += key.len() + row.len();
                 let fits = next.is_none() && (bytes <= LATEST_BYTES || bytes == key.len() + row.len());
                 if !fits && next.is_none() {
@@ -145,10 +153,11 @@ impl Reader {
 
     /// Returns the old versions of `keys` that fit, and the first key whose versions do not.
     fn history(&self, keys: &KeyRange) -> Result<(Rows, Option<Vec<u8>>), DataError> {
-        let (mut bytes, mut rows) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut rows = Vec::new();
         for (extent, keys) in self.progress.areas.within(keys) {
             let mut beyond = None;
-            let found = self.rows(Part::History, &keys::history_range(extent, &keys), &mut |key, row| {
+            let found = self.rows(RowKind::History, &keys::history_range(extent, &keys), &mut |key, row| {
                 bytes += key.len() + row.len();
                 if bytes > HISTORY_BYTES {
                     beyond = Some(key.to_vec());
@@ -168,7 +177,7 @@ impl Reader {
     /// Returns the rows within the bounds until `takes` returns false.
     fn rows(
         &self,
-        part: Part,
+        part: RowKind,
         (start, end): &(Vec<u8>, Vec<u8>),
         takes: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<Rows, DataError> {

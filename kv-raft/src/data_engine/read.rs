@@ -19,14 +19,14 @@ use rocksdb::{DBPinnableSlice, ErrorKind, ReadOptions, ReadTier, Snapshot};
 use super::error::DataError;
 use super::keys;
 use super::layout::areas::Areas;
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::options::Table;
-use super::replica_state::{Holding, Progress};
+use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::{self, read_version, to_shared, to_versioned};
 use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Access;
-use super::txn::prepared::Held;
+use super::txn::prepared::TransactionRecord;
 use crate::command::Versioned;
 use crate::types::LogId;
 
@@ -35,7 +35,7 @@ use crate::types::LogId;
 #[derive(Clone)]
 pub struct ReadView {
     store: Arc<Store>,
-    holding: Arc<Holding>,
+    replica_state: Arc<LocalReplicaState>,
     progress: Arc<Progress>,
     /// Whether multi-key reads fail on keys that a prepared transaction has locked for writing.
     heeds_locks: bool,
@@ -44,9 +44,9 @@ pub struct ReadView {
 }
 
 impl ReadView {
-    pub(crate) fn new(store: Arc<Store>, holding: Arc<Holding>) -> Self {
-        let progress = holding.progress();
-        Self { store, holding, now: progress.last_commit, progress, heeds_locks: false }
+    pub(crate) fn new(store: Arc<Store>, replica_state: Arc<LocalReplicaState>) -> Self {
+        let progress = replica_state.progress();
+        Self { store, replica_state, now: progress.last_commit, progress, heeds_locks: false }
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be
@@ -83,7 +83,8 @@ impl ReadView {
     #[must_use]
     pub fn is_latest(&self) -> bool {
         // Rows become readable slightly before their progress is published.
-        self.holding.unwritten.read().last_commit().max(self.holding.progress().last_commit) == self.last_commit()
+        self.replica_state.write_buffer.read().last_commit().max(self.replica_state.progress().last_commit)
+            == self.last_commit()
     }
 
     pub(crate) fn session_clock(&self) -> SessionClock {
@@ -125,8 +126,8 @@ impl ReadView {
     pub(super) fn latest_row(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Option<Versioned>>, DataError> {
         self.within(key)?;
         let key = self.latest_key(key);
-        let unwritten = self.holding.unwritten.read().get(&key);
-        if let Some(row) = unwritten {
+        let buffered = self.replica_state.write_buffer.read().get(&key);
+        if let Some(row) = buffered {
             return row.map(to_shared).transpose().map(Some);
         }
         if let Some(row) = self.store.rows().get(&key) {
@@ -134,13 +135,13 @@ impl ReadView {
         }
         // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
         // from here.
-        let ticket = self.holding.gate.ticket().filter(|_| self.is_current());
+        let ticket = self.replica_state.gate.ticket().filter(|_| self.is_current());
         let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
             row => self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?,
         };
         if let Some(row) = &row {
-            self.store.rows().remember(&self.holding.gate, ticket, &key, row);
+            self.store.rows().remember(&self.replica_state.gate, ticket, &key, row);
         }
         Ok(Some(row))
     }
@@ -165,15 +166,15 @@ impl ReadView {
     ) -> Result<Vec<Option<Versioned>>, DataError> {
         keys.iter().try_for_each(|key| self.within(key))?;
         at.map_or(Ok(()), |at| self.readable(at))?;
-        let (snapshot, unwritten) = match at {
+        let (snapshot, buffered) = match at {
             Some(_) => (self.snapshot()?, Vec::new()),
             None if self.heeds_locks => {
-                self.holding.locks.between(keys, || self.latest_state(keys)).map_err(DataError::Locked)?
+                self.replica_state.locks.between(keys, || self.latest_state(keys)).map_err(DataError::Locked)?
             }
             None => self.latest_state(keys),
         };
         self.check_current()?;
-        let read = |key: &[u8], unwritten: Option<Option<Bytes>>| match (at, unwritten) {
+        let read = |key: &[u8], buffered: Option<Option<Bytes>>| match (at, buffered) {
             (Some(at), _) => self.version_at(&snapshot, key, at),
             (None, Some(row)) => Ok(row.map(to_shared).transpose()?.filter(|row| self.is_alive(row))),
             (None, None) => {
@@ -181,10 +182,11 @@ impl ReadView {
                 Ok(row.filter(|row| self.is_alive(row)))
             }
         };
-        let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        let mut unwritten = unwritten.into_iter();
+        let mut found = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
+        let mut buffered = buffered.into_iter();
         for key in keys {
-            let version = read(key, unwritten.next().flatten())?;
+            let version = read(key, buffered.next().flatten())?;
             bytes += version.as_ref().map_or(0, |version| key.len() + version.value.len());
             if bytes > bytes_max {
                 break;
@@ -197,10 +199,10 @@ impl ReadView {
 
     /// Fails if `snapshot` contains a prepared transaction with a write lock in `range`.
     pub(super) fn check_locks(&self, snapshot: &Snapshot<'_>, range: &KeyRange) -> Result<(), DataError> {
-        if !self.heeds_locks || self.holding.locks.is_unused() {
+        if !self.heeds_locks || self.replica_state.locks.is_unused() {
             return Ok(());
         }
-        let (start, end) = Part::Transactions.in_journal(&self.progress);
+        let (start, end) = RowKind::Transactions.in_journal(&self.progress);
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
         let mut found = snapshot.raw_iterator_cf_opt(self.store.table(Table::Meta), options);
@@ -208,7 +210,7 @@ impl ReadView {
         let mut writers = Vec::new();
         while let (Some(key), Some(row)) = (found.key(), found.value()) {
             let id = keys::decode_transaction(key).ok_or_else(|| rows::damaged("transaction's key"))?;
-            let locked = Held::decode(row)?.locked(id)?;
+            let locked = TransactionRecord::decode(row)?.locked(id)?;
             if locked.keys.iter().any(|(key, access)| *access == Access::Write && range.contains(key)) {
                 writers.push(id);
             }
@@ -220,7 +222,7 @@ impl ReadView {
 
     /// Drains the write buffer and returns a RocksDB snapshot.
     pub(super) fn snapshot(&self) -> Result<Snapshot<'_>, DataError> {
-        self.holding.write_out(&self.store)?;
+        self.replica_state.write_out(&self.store)?;
         let snapshot = self.store.db().snapshot();
         self.check_current()?;
         Ok(snapshot)
@@ -228,7 +230,7 @@ impl ReadView {
 
     /// Whether the replica's range is still as it was when the view was taken.
     fn is_current(&self) -> bool {
-        self.holding.progress().range_epoch == self.progress.range_epoch
+        self.replica_state.progress().range_epoch == self.progress.range_epoch
     }
 
     /// Fails if the range has changed or is frozen. Call it after taking a snapshot: keys that have moved to another
@@ -240,8 +242,8 @@ impl ReadView {
     /// Returns a RocksDB snapshot and the buffered rows of `keys`. They are consistent, because the lock blocks new
     /// rows and a row leaves the buffer only after RocksDB has it.
     fn latest_state(&self, keys: &[&[u8]]) -> (Snapshot<'_>, Vec<Option<Option<Bytes>>>) {
-        let unwritten = self.holding.unwritten.read();
-        let rows = keys.iter().map(|key| unwritten.get(&self.latest_key(key))).collect();
+        let write_buffer = self.replica_state.write_buffer.read();
+        let rows = keys.iter().map(|key| write_buffer.get(&self.latest_key(key))).collect();
         (self.store.db().snapshot(), rows)
     }
 
@@ -287,8 +289,8 @@ impl ReadView {
         if self.progress.range.contains(key) { Ok(()) } else { Err(outside()) }
     }
 
-    pub(super) fn holding(&self) -> &Holding {
-        &self.holding
+    pub(super) fn replica_state(&self) -> &LocalReplicaState {
+        &self.replica_state
     }
 
     pub(super) fn progress(&self) -> &Progress {
@@ -304,7 +306,7 @@ impl ReadView {
     }
 
     pub(super) fn readable(&self, at: Timestamp) -> Result<(), DataError> {
-        let oldest = self.holding.floor();
+        let oldest = self.replica_state.floor();
         if at < oldest { Err(DataError::TooOld { asked: at, oldest }) } else { Ok(()) }
     }
 }

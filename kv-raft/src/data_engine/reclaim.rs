@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 
-use super::layout::parts::Part;
+use super::layout::parts::RowKind;
 use super::{DataEngine, DataError};
 
 /// Counters that show whether a replica may have gained garbage between two readings.
@@ -25,26 +25,29 @@ impl DataEngine {
     /// The current counters of a replica; `None` if it is not held here.
     #[must_use]
     pub fn churn(&self, shard: ShardId) -> Option<Churn> {
-        let holding = self.holding(shard).ok()?;
-        Some(Churn { last_commit: holding.last_commit(), deletions: holding.deletions.load(Ordering::Relaxed) })
+        let replica_state = self.replica_state(shard).ok()?;
+        Some(Churn {
+            last_commit: replica_state.last_commit(),
+            deletions: replica_state.deletions.load(Ordering::Relaxed),
+        })
     }
 
     /// Flushes a replica and compacts its keys, old versions and changes. Returns the counters up to which its garbage is gone.
     /// Blocking, for a time proportional to the replica's size.
     pub fn compact(&self, shard: ShardId) -> Result<Churn, DataError> {
-        let _turn = self.0.compacting.lock();
+        let _guard = self.0.compacting.lock();
         if self.0.writing_out.is_closed() {
             return Err(DataError::NotHeld(shard));
         }
-        let holding = self.holding(shard)?;
-        let progress = holding.progress();
+        let replica_state = self.replica_state(shard)?;
+        let progress = replica_state.progress();
         // Old versions are dropped only up to a durable safepoint.
-        self.flush_through(&holding, progress.applied)?;
-        let deletions = holding.deletions.load(Ordering::Relaxed);
+        self.flush_through(&replica_state, progress.applied)?;
+        let deletions = replica_state.deletions.load(Ordering::Relaxed);
         let store = self.store();
-        for part in [Part::Latest, Part::History, Part::Changes] {
+        for part in [RowKind::Latest, RowKind::History, RowKind::Changes] {
             for (start, end) in part.bounds(&progress) {
-                store.is_whole()?;
+                store.check_healthy()?;
                 store.db().compact_range_cf(store.table(part.table()), Some(start), Some(end));
             }
         }

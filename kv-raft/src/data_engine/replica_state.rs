@@ -1,7 +1,7 @@
 //! The data engine's in-memory state for one replica: its key range, storage location, applied progress, buffers and
 //! locks.
 //!
-//! Invariants: a [`Progress`] is published only after its data is readable, except that [`Holding::floor`] rises to the
+//! Invariants: a [`Progress`] is published only after its data is readable, except that [`LocalReplicaState::floor`] rises to the
 //! new safepoint beforehand; every change to a replica happens under its writer lock.
 //!
 //! Not here: applying entries (`state_machine::apply`).
@@ -18,22 +18,22 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
-use super::changes::buffer::Tail;
-use super::changes::inherited::Past;
+use super::changes::buffer::ChangeBuffer;
+use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
 use super::expired::NextExpiry;
 use super::keys;
 use super::layout::areas::Areas;
 use super::layout::extents::{Extents, Journal};
-use super::leased::Leased;
-use super::mvcc::pinned_snapshots::Cuts;
+use super::leased::LeaseIndex;
+use super::mvcc::pinned_snapshots::PinnedSnapshots;
 use super::options::Table;
-use super::row_cache::Gate;
+use super::row_cache::CacheGate;
 use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, damaged};
 use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Locks;
-use super::write_buffer::Unwritten;
+use super::write_buffer::WriteBuffer;
 use crate::clock::millis;
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
 
@@ -86,9 +86,9 @@ pub(crate) struct Progress {
     pub(crate) last_commit: Timestamp,
     pub(crate) safepoint: Timestamp,
     pub(crate) session_clock: SessionClock,
-    pub(crate) cuts: Cuts,
+    pub(crate) pins: PinnedSnapshots,
     /// The changes inherited through splits.
-    pub(crate) past: Past,
+    pub(crate) inherited: InheritedChanges,
     /// The journal may lack changes up to this timestamp, because a merge did not carry them over.
     pub(crate) joined_at: Timestamp,
     /// The timestamps under which merges stored the journal entries that they carried over, in ascending order.
@@ -102,7 +102,7 @@ impl Progress {
             .extents()
             .map(|extent| extent.0)
             .chain([self.journal.id().0])
-            .chain(self.past.journals().map(|journal| journal.0))
+            .chain(self.inherited.journals().map(|journal| journal.0))
             .collect()
     }
 
@@ -115,7 +115,7 @@ impl Progress {
     /// old versions even without retention, until the first commit after its end.
     pub(crate) fn is_idle_with_old_versions(&self, now: Timestamp, idle_ms: u64) -> bool {
         let is_idle = now.millis().saturating_sub(self.session_clock.last_stamp()) > idle_ms;
-        is_idle && self.safepoint < self.last_commit && self.cuts.first(now).is_none()
+        is_idle && self.safepoint < self.last_commit && self.pins.first(now).is_none()
     }
 
     pub(crate) fn applied_row(&self) -> AppliedRow {
@@ -125,7 +125,7 @@ impl Progress {
             safepoint: self.safepoint.0,
             session_time: self.session_clock.now().0,
             session_stamp: self.session_clock.last_stamp(),
-            cuts: self.cuts.rows(),
+            pins: self.pins.rows(),
             joined_at: Some(self.joined_at.0),
             merges: self.merges.iter().filter(|merge| **merge > self.safepoint).map(|merge| merge.0).collect(),
         }
@@ -133,7 +133,7 @@ impl Progress {
 }
 
 /// The data engine's state for one local replica.
-pub(crate) struct Holding {
+pub(crate) struct LocalReplicaState {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     /// How long old versions stay readable, in milliseconds. Changed by the log alone.
@@ -150,19 +150,19 @@ pub(crate) struct Holding {
     /// Index of the check at which the content differed from that of the other replicas.
     quarantined: watch::Sender<Option<u64>>,
     /// Coordinates the row cache with this replica's writes.
-    pub(crate) gate: Gate,
+    pub(crate) gate: CacheGate,
     /// When the next key expires.
     pub(crate) expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
-    pub(crate) leased: Arc<Leased>,
+    pub(crate) leased: Arc<LeaseIndex>,
     /// The locks of unresolved transactions.
     pub(crate) locks: Arc<Locks>,
     /// Applied changes that are not yet in RocksDB.
-    pub(crate) unwritten: Unwritten,
+    pub(crate) write_buffer: WriteBuffer,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
     pub(super) deletions: AtomicU64,
     /// Recent changes, buffered while there are watchers.
-    pub(crate) tail: Arc<Tail>,
+    pub(crate) change_buffer: Arc<ChangeBuffer>,
     writer: Mutex<Writer>,
 }
 
@@ -172,7 +172,7 @@ pub(crate) struct Writer {
     pub(crate) destroyed: bool,
 }
 
-impl Holding {
+impl LocalReplicaState {
     pub(crate) fn new(shard: ShardId, replica: ReplicaId, retention: Duration, progress: Progress) -> Self {
         let progress = Arc::new(progress);
         Self {
@@ -185,13 +185,13 @@ impl Holding {
             durable: ArcSwap::new(Arc::clone(&progress)),
             replaced: Mutex::default(),
             progress: ArcSwap::new(progress),
-            gate: Gate::default(),
+            gate: CacheGate::default(),
             expiries: Arc::default(),
             leased: Arc::default(),
             locks: Arc::default(),
-            unwritten: Unwritten::default(),
+            write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
-            tail: Arc::default(),
+            change_buffer: Arc::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }
     }
@@ -217,19 +217,19 @@ impl Holding {
             last_commit: Timestamp(applied.last_commit),
             safepoint: Timestamp(applied.safepoint),
             session_clock: applied.session_clock(),
-            cuts: Cuts::load(&applied.cuts),
-            past: Past::load(&record.past, extents),
-            joined_at: applied.noted_since(),
+            pins: PinnedSnapshots::load(&applied.pins),
+            inherited: InheritedChanges::load(&record.inherited, extents),
+            joined_at: applied.journal_complete_since(),
             merges: applied.merge_timestamps(),
         };
         let retention = Duration::from_millis(record.retention_ms);
-        let holding = Self::new(shard, ReplicaId(record.replica), retention, progress);
-        holding.set_retention(record.retention_ms, record.retention_epoch);
+        let replica_state = Self::new(shard, ReplicaId(record.replica), retention, progress);
+        replica_state.set_retention(record.retention_ms, record.retention_epoch);
         if let Some(checked) = row(keys::meta_quarantine(shard))? {
             let checked = checked.as_slice().try_into().map_err(|_| damaged("quarantine mark"))?;
-            holding.quarantine(u64::from_be_bytes(checked));
+            replica_state.quarantine(u64::from_be_bytes(checked));
         }
-        Ok(holding)
+        Ok(replica_state)
     }
 
     pub(crate) fn writer(&self) -> parking_lot::MutexGuard<'_, Writer> {
@@ -288,14 +288,14 @@ impl Holding {
     }
 
     /// Returns whether a write at `commit` must keep the versions that it replaces.
-    pub(crate) fn keeps_history(&self, cuts: &Cuts, commit: Timestamp) -> bool {
-        !self.retention().is_zero() || cuts.first(commit).is_some()
+    pub(crate) fn keeps_history(&self, pins: &PinnedSnapshots, commit: Timestamp) -> bool {
+        !self.retention().is_zero() || pins.first(commit).is_some()
     }
 
     /// Returns the safepoint after `commit`: the start of the retention or the oldest pinned snapshot, but never less
     /// than `before`.
-    pub(crate) fn safepoint_at(&self, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
-        safepoint(self.retention(), cuts, commit, before)
+    pub(crate) fn safepoint_at(&self, pins: &PinnedSnapshots, commit: Timestamp, before: Timestamp) -> Timestamp {
+        safepoint(self.retention(), pins, commit, before)
     }
 
     /// Returns the oldest timestamp that is safe to read. Older versions may disappear during a read.
@@ -366,7 +366,7 @@ impl Holding {
             range_epoch: progress.range_epoch,
             birth: progress.birth.map(BirthRow::from),
             frozen: progress.frozen,
-            past: progress.past.rows(),
+            inherited: progress.inherited.rows(),
             retention_epoch: self.retention_epoch(),
         };
         batch.put_cf(meta, keys::meta_record(self.shard), rows::encode(&record));
@@ -388,10 +388,15 @@ impl Holding {
 }
 
 /// Returns the safepoint after `commit` for the given retention and pinned snapshots.
-pub(crate) fn safepoint(retention: Duration, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
+pub(crate) fn safepoint(
+    retention: Duration,
+    pins: &PinnedSnapshots,
+    commit: Timestamp,
+    before: Timestamp,
+) -> Timestamp {
     let own = match retention {
         Duration::ZERO => commit,
         retention => Timestamp::from_millis(commit.millis().saturating_sub(millis(retention))),
     };
-    before.max(cuts.first(commit).map_or(own, |cut| cut.min(own)))
+    before.max(pins.first(commit).map_or(own, |pin| pin.min(own)))
 }

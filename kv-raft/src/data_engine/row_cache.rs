@@ -1,6 +1,6 @@
 //! A cache of recently read latest versions. A hit saves a point read the search of RocksDB's memtables and blocks.
 //!
-//! A writer closes the replica's [`Gate`], invalidates the rows that it will change, writes to RocksDB and reopens the
+//! A writer closes the replica's [`CacheGate`], invalidates the rows that it will change, writes to RocksDB and reopens the
 //! gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
 //!
 //! Invariants: a cached row always equals the row in RocksDB; the total weight stays within the capacity.
@@ -50,37 +50,37 @@ pub(crate) struct RowCache(Cache<TableKey, Versioned, Weight, RandomState>);
 
 /// Keeps a replica's reads from filling the cache while they overlap a write.
 #[derive(Debug, Default)]
-pub(crate) struct Gate(RwLock<Writes>);
+pub(crate) struct CacheGate(RwLock<Writes>);
 
 #[derive(Debug, Default)]
 struct Writes {
     /// Incremented at the start and end of each write, so it is odd during a write.
-    turns: u64,
+    sequence: u64,
     /// Whether any row of the replica was ever cached. If not, writes skip invalidation.
     remembers: AtomicBool,
 }
 
 /// The gate's write counter at the start of a read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ticket(u64);
+pub(crate) struct CacheTicket(u64);
 
-impl Gate {
+impl CacheGate {
     /// Enables invalidation for a split child, whose rows its parent may have cached.
     pub(crate) fn expect_rows(&self) {
         self.0.read().remembers.store(true, Ordering::Relaxed);
     }
 
     /// Returns a ticket, or `None` during a write. Take it before reading RocksDB.
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
-        let turns = self.0.read().turns;
-        turns.is_multiple_of(2).then_some(Ticket(turns))
+    pub(crate) fn ticket(&self) -> Option<CacheTicket> {
+        let sequence = self.0.read().sequence;
+        sequence.is_multiple_of(2).then_some(CacheTicket(sequence))
     }
 }
 
 /// A write under way: the gate is closed until this is dropped.
-pub(crate) struct Writing<'a> {
+pub(crate) struct CacheWriteGuard<'a> {
     cache: &'a RowCache,
-    gate: &'a Gate,
+    gate: &'a CacheGate,
     forgets: bool,
 }
 
@@ -103,29 +103,29 @@ impl RowCache {
     }
 
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
-    pub(crate) fn remember(&self, gate: &Gate, ticket: Option<Ticket>, key: &[u8], row: &Versioned) {
+    pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &Versioned) {
         if key.len() + row.value.len() > ROW_BYTES_MAX {
             return;
         }
         // Hold the lock until the row is inserted, so that the next write invalidates it.
         let writes = gate.0.read();
-        if ticket.is_some_and(|Ticket(turns)| turns == writes.turns) {
+        if ticket.is_some_and(|CacheTicket(sequence)| sequence == writes.sequence) {
             writes.remembers.store(true, Ordering::Relaxed);
             self.0.insert(key.into(), row.clone());
         }
     }
 
     /// Closes the gate of a replica; one write at a time.
-    pub(crate) fn begin_write<'a>(&'a self, gate: &'a Gate) -> Writing<'a> {
+    pub(crate) fn begin_write<'a>(&'a self, gate: &'a CacheGate) -> CacheWriteGuard<'a> {
         let mut writes = gate.0.write();
-        assert!(writes.turns.is_multiple_of(2), "a replica has one writer at a time");
-        writes.turns += 1;
+        assert!(writes.sequence.is_multiple_of(2), "a replica has one writer at a time");
+        writes.sequence += 1;
         let forgets = *writes.remembers.get_mut();
-        Writing { cache: self, gate, forgets }
+        CacheWriteGuard { cache: self, gate, forgets }
     }
 }
 
-impl Writing<'_> {
+impl CacheWriteGuard<'_> {
     /// Invalidates a row. Call it for each changed row before the write.
     pub(crate) fn forget(&self, key: &[u8]) {
         if self.forgets {
@@ -134,9 +134,9 @@ impl Writing<'_> {
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for CacheWriteGuard<'_> {
     fn drop(&mut self) {
-        self.gate.0.write().turns += 1;
+        self.gate.0.write().sequence += 1;
     }
 }
 
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_row_is_found_under_its_key_until_it_is_changed() {
-        let (cache, gate) = (RowCache::new(1 << 20), Gate::default());
+        let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         cache.remember(&gate, gate.ticket(), b"a", &row(1, 10));
         cache.remember(&gate, gate.ticket(), b"b", &row(2, 10));
         assert_eq!(commit(&cache, b"a"), Some(1));
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn what_was_read_before_or_during_a_write_is_not_remembered() {
-        let (cache, gate) = (RowCache::new(1 << 20), Gate::default());
+        let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         let before = gate.ticket();
         let writing = cache.begin_write(&gate);
         writing.forget(b"a");
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn replicas_have_gates_of_their_own() {
-        let (cache, one, other) = (RowCache::new(1 << 20), Gate::default(), Gate::default());
+        let (cache, one, other) = (RowCache::new(1 << 20), CacheGate::default(), CacheGate::default());
         let ticket = one.ticket();
         drop(cache.begin_write(&other));
         cache.remember(&one, ticket, b"a", &row(1, 10));
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn rows_weigh_no_more_than_the_cache_was_given_and_large_ones_stay_out() {
-        let (cache, gate) = (RowCache::new(1 << 20), Gate::default());
+        let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         for number in 0..20_000_u32 {
             cache.remember(&gate, gate.ticket(), &number.to_be_bytes(), &row(1, 100));
         }

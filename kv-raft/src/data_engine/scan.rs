@@ -19,7 +19,7 @@ use super::error::DataError;
 use super::keys;
 use super::options::Table;
 use super::read::ReadView;
-use super::rows::{Stamp, damaged, read_version};
+use super::rows::{VersionHeader, damaged, read_version};
 use super::store::Store;
 use crate::command::Versioned;
 
@@ -140,7 +140,8 @@ impl ReadView {
         loop {
             let newest = latest.rows.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key")));
             let ended = old.rows.key().map(|key| keys::decode_history(key).ok_or_else(|| damaged("old key")));
-            let (newest, ended) = (newest.transpose()?, ended.transpose()?.map(|(key, _)| Bytes::from(key)));
+            let newest = newest.transpose()?;
+            let ended = ended.transpose()?.map(|(key, _)| Bytes::from(key));
             let Some(key) = nearer(newest.clone(), ended.clone(), reverse) else { break };
             let takes = match page.turn(&key) {
                 ControlFlow::Continue(Move::Add) => true,
@@ -275,7 +276,7 @@ impl<'s> Cursor<'s> {
     }
 
     /// Moves over all old versions of a key and returns the one visible at a timestamp.
-    fn visible(&mut self, key: &[u8], at: Timestamp) -> Result<Option<(Stamp, Bytes)>, DataError> {
+    fn visible(&mut self, key: &[u8], at: Timestamp) -> Result<Option<(VersionHeader, Bytes)>, DataError> {
         let mut seen = None;
         while let (Some(found), Some(row)) = (self.rows.key(), self.rows.value()) {
             let (found, end) = keys::decode_history(found).ok_or_else(|| damaged("old key"))?;
@@ -339,7 +340,7 @@ impl Page<'_> {
         entries > 0 && (entries >= self.spec.limit_entries || self.bytes >= self.spec.limit_bytes)
     }
 
-    fn add(&mut self, key: Bytes, Stamp { commit, ends }: Stamp, value: &[u8]) {
+    fn add(&mut self, key: Bytes, VersionHeader { commit, ends }: VersionHeader, value: &[u8]) {
         let value = if self.spec.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) };
         self.bytes += key.len() + value.len();
         self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, ends } });

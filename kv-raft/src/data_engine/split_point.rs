@@ -13,13 +13,13 @@ use super::read::ReadView;
 use super::scan::ScanSpec;
 
 /// The maximum number of bisection steps.
-const LOOKS_MAX: usize = 256;
+const BISECTIONS_MAX: usize = 256;
 
 /// The maximum number of keys to count when the data is too small or too recent for RocksDB's size estimates.
 const COUNTED_MAX: usize = 100_000;
 
 /// The halves may differ in size by 1/N of the total.
-const GOOD_ENOUGH: u64 = 16;
+const TOLERANCE_DIVISOR: u64 = 16;
 
 /// An upper bound on the keys of an unbounded range.
 const LAST: [u8; 8] = [u8::MAX; 8];
@@ -41,18 +41,19 @@ impl ReadView {
     /// Bisects the key range, treating keys as numbers, until RocksDB estimates similar sizes for both halves.
     fn by_tables(&self) -> Result<Option<Bytes>, DataError> {
         let whole = self.size(self.range());
-        let (mut low, mut high) = (self.range().start().to_vec(), self.range().end().to_vec());
+        let mut low = self.range().start().to_vec();
+        let mut high = self.range().end().to_vec();
         if high.is_empty() {
             high.extend(LAST);
         }
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..BISECTIONS_MAX {
             let between = halfway(&low, &high);
             let Some(before) = KeyRange::new(self.range().start().clone(), between.clone()).filter(|_| whole > 0)
             else {
                 break;
             };
             let size = self.size(&before);
-            if size.abs_diff(whole.saturating_sub(size)) <= whole / GOOD_ENOUGH {
+            if size.abs_diff(whole.saturating_sub(size)) <= whole / TOLERANCE_DIVISOR {
                 return Ok(self.keys_from(between.into(), 1)?.pop());
             }
             if between <= low {
@@ -73,7 +74,10 @@ impl ReadView {
     /// Returns up to `limit_entries` keys from `start` on.
     fn keys_from(&self, start: Bytes, limit_entries: usize) -> Result<Vec<Bytes>, DataError> {
         let Some(range) = KeyRange::new(start, self.range().end().clone()) else { return Ok(Vec::new()) };
-        let (limit_bytes, keys_only, at, reverse) = (usize::MAX, true, None, false);
+        let limit_bytes = usize::MAX;
+        let keys_only = true;
+        let at = None;
+        let reverse = false;
         let page = self.scan(&ScanSpec { range, limit_entries, limit_bytes, keys_only, at, reverse })?;
         Ok(page.entries.into_iter().map(|entry| entry.key).collect())
     }
@@ -83,10 +87,11 @@ impl ReadView {
 fn halfway(low: &[u8], high: &[u8]) -> Vec<u8> {
     let length = low.len().max(high.len()) + 1;
     let digit = |key: &[u8], at: usize| u16::from(key.get(at).copied().unwrap_or(0));
-    let (mut sum, mut carry) = (vec![0_u16; length], 0);
-    for (at, place) in sum.iter_mut().enumerate().rev() {
+    let mut sum = vec![0_u16; length];
+    let mut carry = 0;
+    for (at, slot) in sum.iter_mut().enumerate().rev() {
         let digits = digit(low, at) + digit(high, at) + carry;
-        (*place, carry) = (digits & 0xff, digits >> 8);
+        (*slot, carry) = (digits & 0xff, digits >> 8);
     }
     let mut half = Vec::with_capacity(length);
     for digits in sum {

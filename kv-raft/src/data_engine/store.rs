@@ -2,7 +2,7 @@
 //! failure.
 //!
 //! Invariants: every write goes through [`Store::write`]; a replica's latest versions change only under a
-//! [`Writing`](super::row_cache::Writing), or the row cache would become stale; the first failure wakes all waiters,
+//! [`CacheWriteGuard`](super::row_cache::CacheWriteGuard), or the row cache would become stale; the first failure wakes all waiters,
 //! and every later write fails.
 //!
 //! Not here: the contents of writes (`write_buffer`, `state_machine`).
@@ -15,7 +15,7 @@ use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
-use super::changes::buffer::TailSpace;
+use super::changes::buffer::ChangeBufferBudget;
 use super::error::{DataError, OpenError};
 use super::keys;
 use super::layout::migrate::{FORMAT, migrate, put_format};
@@ -23,7 +23,7 @@ use super::levels::Levels;
 use super::mvcc::gc::Safepoints;
 use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
-use super::write_buffer::UnwrittenBytes;
+use super::write_buffer::WriteBufferBudget;
 use crate::failure::Failure;
 use crate::{direct, failpoint};
 
@@ -33,21 +33,21 @@ pub(crate) struct Store {
     dir: PathBuf,
     failure: Failure,
     rows: RowCache,
-    unwritten: UnwrittenBytes,
-    tails: Arc<TailSpace>,
+    write_buffer: WriteBufferBudget,
+    change_buffer_budget: Arc<ChangeBufferBudget>,
     levels: Levels,
 }
 
 self_cell::self_cell! {
     /// A RocksDB snapshot that keeps the database open.
-    pub(crate) struct Pinned {
+    pub(crate) struct DbSnapshot {
         owner: Arc<Store>,
         #[covariant]
         dependent: Snapshot,
     }
 }
 
-impl Pinned {
+impl DbSnapshot {
     pub(crate) fn take(store: &Arc<Store>) -> Self {
         Self::new(Arc::clone(store), |store| store.db.snapshot())
     }
@@ -72,9 +72,18 @@ impl Store {
         let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints))
             .map_err(|error| opening(dir, &error).in_manifest(manifest.trim_end()))?;
         let rows = RowCache::new(options::row_cache_bytes(options));
-        let unwritten = UnwrittenBytes::new(options::unwritten_bytes(options));
-        let (tails, levels) = (TailSpace::new(options::tail_bytes(options)), Levels::new(options.known_level));
-        let store = Self { db, dir: dir.to_owned(), failure: Failure::default(), rows, unwritten, tails, levels };
+        let write_buffer = WriteBufferBudget::new(options::replica_buffers_bytes(options));
+        let change_buffer_budget = ChangeBufferBudget::new(options::change_buffer_bytes(options));
+        let levels = Levels::new(options.known_level);
+        let store = Self {
+            db,
+            dir: dir.to_owned(),
+            failure: Failure::default(),
+            rows,
+            write_buffer,
+            change_buffer_budget,
+            levels,
+        };
         let format = store.check_format()?;
         store.check_level()?;
         store.verify(options.verify_bytes).map_err(|error| opening(dir, &error))?;
@@ -91,7 +100,7 @@ impl Store {
 
     /// Classifies an error during opening: an undecodable row is corruption, and a failed write is an I/O error.
     fn unchanged(&self, error: &DataError) -> OpenError {
-        match self.is_whole() {
+        match self.check_healthy() {
             Ok(()) => self.damaged(error.to_string()),
             Err(why) => OpenError::Io { dir: self.dir.clone(), source: io::Error::other(why) },
         }
@@ -172,13 +181,13 @@ impl Store {
     }
 
     /// Returns the memory budget of the write buffers.
-    pub(crate) fn unwritten(&self) -> &UnwrittenBytes {
-        &self.unwritten
+    pub(crate) fn write_buffer(&self) -> &WriteBufferBudget {
+        &self.write_buffer
     }
 
     /// Returns the memory budget of the change buffers.
-    pub(crate) fn tails(&self) -> &Arc<TailSpace> {
-        &self.tails
+    pub(crate) fn change_buffer_budget(&self) -> &Arc<ChangeBufferBudget> {
+        &self.change_buffer_budget
     }
 
     pub(crate) fn table(&self, table: Table) -> &ColumnFamily {
@@ -197,13 +206,13 @@ impl Store {
     }
 
     /// Returns an error if the store has failed.
-    pub(crate) fn is_whole(&self) -> Result<(), DataError> {
+    pub(crate) fn check_healthy(&self) -> Result<(), DataError> {
         self.failure.reason().map_or(Ok(()), |why| Err(DataError::Failed(why)))
     }
 
     /// Applies a batch atomically. It is durable after the next flush.
     pub(crate) fn write(&self, batch: WriteBatch) -> Result<(), DataError> {
-        self.is_whole()?;
+        self.check_healthy()?;
         failpoint!("data.write", self.fail("a failpoint".to_owned()));
         let mut options = WriteOptions::default();
         options.disable_wal(true);
@@ -213,7 +222,7 @@ impl Store {
     /// Flushes all tables atomically. It refuses after any failure, because a disk that has failed may report lost
     /// writes as successful. Blocking.
     pub(crate) fn flush(&self) -> Result<(), DataError> {
-        self.is_whole()?;
+        self.check_healthy()?;
         failpoint!("data.flush", self.fail("a failpoint".to_owned()));
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -281,7 +290,8 @@ impl OpenError {
 
 /// Classifies a RocksDB error by its kind and text, which is all that RocksDB provides.
 fn opening(dir: &Path, error: &rocksdb::Error) -> OpenError {
-    let (dir, what) = (dir.to_owned(), error.to_string());
+    let dir = dir.to_owned();
+    let what = error.to_string();
     let says = |part: &str| what.contains(part);
     if error.kind() == ErrorKind::IOError && (says("/LOCK") || says("lock hold")) {
         OpenError::Locked { dir }

@@ -27,8 +27,8 @@ use rocksdb::{ColumnFamily, WriteBatch};
 
 use super::error::DataError;
 use super::options::Table;
-use super::replica_state::{Holding, Progress};
-use super::rows::Stamp;
+use super::replica_state::{LocalReplicaState, Progress};
+use super::rows::VersionHeader;
 use super::store::Store;
 use super::{keys, rows};
 use crate::command::{Ends, LEASED};
@@ -56,7 +56,7 @@ enum Kind {
 
 impl LatestRow {
     /// Creates the row for a put.
-    pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (Stamp, &[u8])) -> Self {
+    pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (VersionHeader, &[u8])) -> Self {
         let row_bytes = rows::version_bytes(stamp, value);
         Self::made((extent, key), (Kind::Written, row_bytes), |bytes| rows::write_version(bytes, stamp, value))
     }
@@ -68,7 +68,7 @@ impl LatestRow {
     }
 
     /// Creates the row for a lease renewal, which watchers do not see.
-    pub(crate) fn renewed(extent: ExtentId, key: &[u8], version: (Stamp, &[u8])) -> Self {
+    pub(crate) fn renewed(extent: ExtentId, key: &[u8], version: (VersionHeader, &[u8])) -> Self {
         Self { kind: Kind::Renewed, ..Self::new(extent, key, version) }
     }
 
@@ -139,7 +139,7 @@ impl Hash for LatestRow {
 
 /// The writes of one chunk of entries.
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
+pub(crate) struct ChunkWrites {
     /// Changes to the `latest` table, in order.
     pub(crate) latest: Vec<LatestRow>,
     /// Rows that are not read until they are in RocksDB, in order. `None` deletes the row.
@@ -156,7 +156,7 @@ pub(crate) struct Changed {
     pub(crate) quarantined: Option<u64>,
 }
 
-impl Changed {
+impl ChunkWrites {
     /// Records a written key if it is a lease or attached to one.
     pub(crate) fn note_leased(&mut self, key: &[u8], ends: Ends) {
         if ends.marked() == Some(LEASED) {
@@ -167,7 +167,7 @@ impl Changed {
 
 /// The combined writes of several chunks.
 #[derive(Default)]
-struct Gathered {
+struct BufferedWrites {
     latest: HashSet<LatestRow, RandomState>,
     once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
     sessions: BTreeMap<ClientId, Option<Vec<u8>>>,
@@ -178,9 +178,9 @@ struct Gathered {
     bytes: usize,
 }
 
-impl Gathered {
-    fn add(&mut self, changed: Changed, progress: Arc<Progress>) {
-        let Changed { latest, once, first_expiry: _, leased: _, sessions, membership, quarantined } = changed;
+impl BufferedWrites {
+    fn add(&mut self, changed: ChunkWrites, progress: Arc<Progress>) {
+        let ChunkWrites { latest, once, first_expiry: _, leased: _, sessions, membership, quarantined } = changed;
         for row in latest {
             self.bytes += row.bytes.len();
             match self.latest.replace(row) {
@@ -205,7 +205,7 @@ impl Gathered {
     }
 
     /// Builds the RocksDB batch, with the rows of the `latest` table sorted.
-    fn batch(&self, store: &Store, holding: &Holding, progress: &Progress) -> WriteBatch {
+    fn batch(&self, store: &Store, replica_state: &LocalReplicaState, progress: &Progress) -> WriteBatch {
         // Overestimate slightly, because growing would copy the whole batch.
         let mut batch = WriteBatch::with_capacity_bytes(self.bytes);
         let latest = store.table(Table::Latest);
@@ -214,7 +214,7 @@ impl Gathered {
             deletions += u64::from(row.kind == Kind::Deleted);
             put_or_delete(&mut batch, latest, row.key(), row.row());
         }
-        holding.deletions.fetch_add(deletions, Ordering::Relaxed);
+        replica_state.deletions.fetch_add(deletions, Ordering::Relaxed);
         for (table, key, row) in &self.once {
             put_or_delete(&mut batch, store.table(*table), key, row.as_deref());
         }
@@ -224,12 +224,12 @@ impl Gathered {
             put_or_delete(&mut batch, meta, &key, row.as_deref());
         }
         if self.membership {
-            holding.put_membership(store, progress, &mut batch);
+            replica_state.put_membership(store, progress, &mut batch);
         }
         if let Some(checked) = self.quarantined {
-            holding.put_quarantine(store, checked, &mut batch);
+            replica_state.put_quarantine(store, checked, &mut batch);
         }
-        holding.put_applied(store, progress, &mut batch);
+        replica_state.put_applied(store, progress, &mut batch);
         batch
     }
 }
@@ -256,16 +256,16 @@ fn head(key: &[u8]) -> u128 {
 
 /// A replica's applied changes that are not yet in RocksDB.
 #[derive(Default)]
-pub(crate) struct Unwritten {
+pub(crate) struct WriteBuffer {
     rows: RwLock<Rows>,
     /// Serializes drains.
-    turn: Mutex<()>,
+    drain_lock: Mutex<()>,
 }
 
 #[derive(Default)]
 struct Rows {
-    gathering: Gathered,
-    writing: Option<Arc<Gathered>>,
+    gathering: BufferedWrites,
+    writing: Option<Arc<BufferedWrites>>,
     /// The number of drains started.
     begun: u64,
     /// The row count of the last batch. The next batch reserves as many, to avoid rehashing.
@@ -281,9 +281,9 @@ impl Rows {
 }
 
 /// A read lock on the write buffer. It blocks applying, so hold it briefly.
-pub(crate) struct Unchanging<'a>(RwLockReadGuard<'a, Rows>);
+pub(crate) struct WriteBufferGuard<'a>(RwLockReadGuard<'a, Rows>);
 
-impl Unchanging<'_> {
+impl WriteBufferGuard<'_> {
     /// Returns an upper bound on the commit timestamps of readable rows, except those installed from a snapshot.
     pub(crate) fn last_commit(&self) -> Timestamp {
         self.0.last_commit
@@ -297,13 +297,13 @@ impl Unchanging<'_> {
     }
 }
 
-impl Unwritten {
-    pub(crate) fn read(&self) -> Unchanging<'_> {
-        Unchanging(self.rows.read())
+impl WriteBuffer {
+    pub(crate) fn read(&self) -> WriteBufferGuard<'_> {
+        WriteBufferGuard(self.rows.read())
     }
 
     /// Adds the writes of a chunk. Calls must be serialized and in log order.
-    pub(crate) fn add(&self, store: &Store, changed: Changed, progress: Arc<Progress>) {
+    pub(crate) fn add(&self, store: &Store, changed: ChunkWrites, progress: Arc<Progress>) {
         let mut rows = self.rows.write();
         let before = rows.gathering.bytes;
         if rows.gathering.latest.is_empty() && !changed.latest.is_empty() {
@@ -312,11 +312,11 @@ impl Unwritten {
         }
         rows.last_commit = progress.last_commit;
         rows.gathering.add(changed, progress);
-        store.unwritten().changed(before, rows.gathering.bytes);
+        store.write_buffer().changed(before, rows.gathering.bytes);
     }
 
     /// Returns the batch to write. If the write fails, the engine fails and the batch stays readable.
-    fn begin(&self) -> Option<Arc<Gathered>> {
+    fn begin(&self) -> Option<Arc<BufferedWrites>> {
         let mut rows = self.rows.write();
         if rows.writing.is_none() && rows.gathering.progress.is_some() {
             rows.usual = rows.gathering.latest.len();
@@ -327,40 +327,40 @@ impl Unwritten {
     }
 }
 
-impl Holding {
+impl LocalReplicaState {
     /// Drains the write buffer. On return, RocksDB contains everything that was applied before the call. Blocking.
     pub(crate) fn write_out(&self, store: &Store) -> Result<(), DataError> {
         let begun = {
-            let rows = self.unwritten.rows.read();
+            let rows = self.write_buffer.rows.read();
             if rows.is_empty() {
                 let was_busy = rows.usual > 0;
                 drop(rows);
                 if was_busy {
-                    self.unwritten.rows.write().usual = 0;
+                    self.write_buffer.rows.write().usual = 0;
                 }
                 return Ok(());
             }
             rows.begun
         };
-        let _turn = self.unwritten.turn.lock();
+        let _guard = self.write_buffer.drain_lock.lock();
         // The previous lock holder may have written these rows already.
         let written_meanwhile = {
-            let rows = self.unwritten.rows.read();
+            let rows = self.write_buffer.rows.read();
             rows.begun > begun && rows.writing.is_none()
         };
         if written_meanwhile {
             return Ok(());
         }
-        let Some(writing) = self.unwritten.begin() else { return Ok(()) };
+        let Some(writing) = self.write_buffer.begin() else { return Ok(()) };
         self.write(store, &writing)?;
-        let written = self.unwritten.rows.write().writing.take();
-        store.unwritten().changed(writing.bytes, 0);
+        let written = self.write_buffer.rows.write().writing.take();
+        store.write_buffer().changed(writing.bytes, 0);
         // Free the rows outside the lock.
         drop((written, writing));
         Ok(())
     }
 
-    fn write(&self, store: &Store, gathered: &Gathered) -> Result<(), DataError> {
+    fn write(&self, store: &Store, gathered: &BufferedWrites) -> Result<(), DataError> {
         let Some(progress) = &gathered.progress else { return Ok(()) };
         let batch = gathered.batch(store, self, progress);
         // Keep readers from filling the row cache until RocksDB has the batch.
@@ -372,14 +372,14 @@ impl Holding {
 
 /// The memory budget that all write buffers of a node share.
 #[derive(Debug)]
-pub(crate) struct UnwrittenBytes {
+pub(crate) struct WriteBufferBudget {
     bytes: AtomicUsize,
     /// A third of the budget. One third holds the rows being drained, one their RocksDB batch, and one the rows applied
     /// meanwhile.
     third: usize,
 }
 
-impl UnwrittenBytes {
+impl WriteBufferBudget {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self { bytes: AtomicUsize::new(0), third: bytes_max / 3 }
     }

@@ -118,7 +118,7 @@ fn encode(turn: u64, sequence: u64) -> Bytes {
     out.put_u32(0);
     out.put_u64(turn);
     out.put_u64(sequence);
-    codec::seal(&mut out, 0);
+    codec::write_checksum(&mut out, 0);
     out.freeze()
 }
 
@@ -130,6 +130,6 @@ fn read(file: &File, slot: u64) -> io::Result<Option<(u64, u64)>> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
     }
-    let note = codec::unseal(bytes.freeze()).ok();
+    let note = codec::verify_checksum(bytes.freeze()).ok();
     Ok(note.and_then(|mut note| Some((note.try_get_u64().ok()?, note.try_get_u64().ok()?))))
 }

@@ -6,7 +6,7 @@
 //! is free.
 //!
 //! Invariants:
-//! - A record is added to the index ([`Kept`]) only after it is synced and recorded in `ACKNOWLEDGED`.
+//! - A record is added to the index ([`ShardIndex`]) only after it is synced and recorded in `ACKNOWLEDGED`.
 //! - Segments are removed oldest first, so the remaining numbers are consecutive.
 //!
 //! Not here: batching and callbacks (`writer`); recovery at startup (`replay`).
@@ -22,13 +22,13 @@ use kv_proto::ids::ShardId;
 
 use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
-use super::entry_index::{At, Live};
+use super::entry_index::{Location, SegmentUsage};
 use super::options::Sizes;
 use super::queue::{Action, Change};
-use super::read::{Files, Stretch};
+use super::read::{EntryRun, Files};
 use super::record;
-use super::segment::{self, Active};
-use super::shard_index::Kept;
+use super::segment::{self, ActiveSegment};
+use super::shard_index::ShardIndex;
 use crate::codec;
 use crate::failpoint;
 
@@ -53,7 +53,7 @@ pub(super) struct Disk {
     sizes: Sizes,
     acknowledged: Acknowledged,
     files: Arc<Files>,
-    active: Active,
+    active: ActiveSegment,
     /// The number and size of each completed segment, oldest first.
     sealed: VecDeque<(u64, u64)>,
     /// The total size of the completed segments.
@@ -61,8 +61,8 @@ pub(super) struct Disk {
     spares: Vec<PathBuf>,
     /// The sequence number of the next record.
     sequence: u64,
-    kept: BTreeMap<ShardId, Kept>,
-    live: Live,
+    kept: BTreeMap<ShardId, ShardIndex>,
+    live: SegmentUsage,
     buffer: Buffer,
     /// The shards with live entries in the segment that is being reclaimed.
     cleaning: Vec<ShardId>,
@@ -72,19 +72,19 @@ pub(super) struct Disk {
 }
 
 /// The log's state after recovery, or after initializing an empty directory.
-pub(super) struct Found {
+pub(super) struct RecoveredLog {
     pub(super) sizes: Sizes,
     pub(super) acknowledged: Acknowledged,
-    pub(super) active: Active,
+    pub(super) active: ActiveSegment,
     pub(super) sealed: VecDeque<(u64, u64)>,
     pub(super) spares: Vec<PathBuf>,
     pub(super) sequence: u64,
-    pub(super) kept: BTreeMap<ShardId, Kept>,
-    pub(super) live: Live,
+    pub(super) kept: BTreeMap<ShardId, ShardIndex>,
+    pub(super) live: SegmentUsage,
 }
 
 /// Entries that are being rewritten from the oldest segment.
-struct Moved {
+struct RewrittenEntries {
     shard: ShardId,
     entries: Range<u64>,
     bytes: u64,
@@ -96,8 +96,8 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> String + '_ {
 }
 
 impl Disk {
-    pub(super) fn new(dir: &Path, files: Arc<Files>, found: Found) -> Self {
-        let Found { sizes, acknowledged, active, sealed, spares, sequence, kept, live } = found;
+    pub(super) fn new(dir: &Path, files: Arc<Files>, found: RecoveredLog) -> Self {
+        let RecoveredLog { sizes, acknowledged, active, sealed, spares, sequence, kept, live } = found;
         Self {
             dir: dir.to_owned(),
             sizes,
@@ -140,13 +140,13 @@ impl Disk {
         self.sync()?;
         failpoint!("log.synced");
         self.note()?;
-        for Moved { shard, entries, bytes, operation } in moved {
+        for RewrittenEntries { shard, entries, bytes, operation } in moved {
             if let Some(kept) = self.kept.get_mut(&shard) {
-                kept.relocate(&entries, bytes, At { operation, ..at }, &mut self.live);
+                kept.relocate(&entries, bytes, Location { operation, ..at }, &mut self.live);
             }
         }
         for (change, operation) in changes.iter().zip(operations) {
-            self.tell(change, At { operation, ..at });
+            self.update_index(change, Location { operation, ..at });
         }
         self.drop_dead()?;
         Ok(bytes)
@@ -168,10 +168,10 @@ impl Disk {
     }
 
     /// Writes the buffered record, and returns the location of its first operation.
-    fn write_record(&mut self) -> Result<At, String> {
+    fn write_record(&mut self) -> Result<Location, String> {
         let header = self.active.segment.header;
         self.buffer.seal(self.sequence, header.salt);
-        let at = At { segment: header.number, offset: self.active.end, operation: 0 };
+        let at = Location { segment: header.number, offset: self.active.end, operation: 0 };
         self.active.write(self.buffer.finish(), self.sizes).map_err(failed(&self.active.segment.path))?;
         self.sequence += 1;
         Ok(at)
@@ -186,8 +186,10 @@ impl Disk {
     /// Starts the next segment with the pointers of all shards. The buffered record is preserved.
     fn begin_segment(&mut self) -> Result<(), String> {
         let waiting = std::mem::take(&mut self.buffer);
-        let (number, spare) = (self.active.segment.header.number + 1, self.spares.pop());
-        let begun = Active::begin(&self.dir, (number, self.sequence), spare.as_deref(), self.sizes, &mut self.buffer);
+        let number = self.active.segment.header.number + 1;
+        let spare = self.spares.pop();
+        let begun =
+            ActiveSegment::begin(&self.dir, (number, self.sequence), spare.as_deref(), self.sizes, &mut self.buffer);
         let next = begun.map_err(failed(&segment::path(&self.dir, number)))?;
         failpoint!("log.segment");
         let full = std::mem::replace(&mut self.active, next);
@@ -209,7 +211,7 @@ impl Disk {
     }
 
     /// Updates the index for a durable change.
-    fn tell(&mut self, Change { shard: log, action, .. }: &Change, at: At) {
+    fn update_index(&mut self, Change { shard: log, action, .. }: &Change, at: Location) {
         let live = &mut self.live;
         if let Action::Destroy { .. } = action {
             if let Some(kept) = self.kept.remove(&log.shard) {
@@ -220,7 +222,7 @@ impl Disk {
         if let Action::Barrier { .. } = action {
             return;
         }
-        let kept = self.kept.entry(log.shard).or_insert_with(|| Kept::new(Arc::clone(&log.places)));
+        let kept = self.kept.entry(log.shard).or_insert_with(|| ShardIndex::new(Arc::clone(&log.points)));
         match action {
             Action::Append { entries, .. } => {
                 kept.append(entries.iter().map(|entry| (entry.log_id, codec::entry_bytes(entry))), at, live);
@@ -259,27 +261,34 @@ impl Disk {
 
     /// Copies entries of the oldest segment into the record if that segment must be reclaimed. `changed` is the size of
     /// the record's changes.
-    fn put_moved(&mut self, changed: usize) -> Result<Vec<Moved>, String> {
-        let (mut moved, mut stretches) = (Vec::new(), 0);
+    fn put_moved(&mut self, changed: usize) -> Result<Vec<RewrittenEntries>, String> {
+        let mut moved = Vec::new();
+        let mut stretches = 0;
         let Some((oldest, _)) = self.sealed.front().copied().filter(|_| self.takes_too_much()) else {
             return Ok(moved);
         };
         if self.cleaning.is_empty() {
-            let holds = |(shard, kept): (&ShardId, &Kept)| {
-                kept.places.lock().iter().any(|place| place.at.segment == oldest).then_some(*shard)
+            let holds = |(shard, kept): (&ShardId, &ShardIndex)| {
+                kept.points.lock().iter().any(|point| point.at.segment == oldest).then_some(*shard)
             };
             self.cleaning = self.kept.iter().filter_map(holds).collect();
         }
-        let (bytes_max, stretches_max) = (REWRITE_BYTES.max(changed), REWRITE_RUNS_MAX);
+        let bytes_max = REWRITE_BYTES.max(changed);
+        let stretches_max = REWRITE_RUNS_MAX;
         while self.buffer.operations() < bytes_max && stretches < stretches_max {
             let Some(shard) = self.cleaning.last().copied() else { break };
-            let done = moved.iter().filter(|moved: &&Moved| moved.shard == shard).map(|moved| moved.entries.end).max();
+            let done = moved
+                .iter()
+                .filter(|moved: &&RewrittenEntries| moved.shard == shard)
+                .map(|moved| moved.entries.end)
+                .max();
             let row = self.row_in(shard, oldest, done.unwrap_or(0), stretches_max - stretches)?;
             let (Some(first), Some(last)) = (row.first(), row.last()) else {
                 self.cleaning.pop();
                 continue;
             };
-            let (mut entries, mut bytes) = (Vec::<Bytes>::new(), 0);
+            let mut entries = Vec::<Bytes>::new();
+            let mut bytes = 0;
             for stretch in &row {
                 let read = stretch.read(|_, entry| {
                     bytes += entry.len() as u64;
@@ -289,7 +298,7 @@ impl Disk {
                 read.map_err(|error| error.to_string())?;
             }
             stretches += row.len();
-            moved.push(Moved {
+            moved.push(RewrittenEntries {
                 shard,
                 entries: first.entries.start..last.entries.end,
                 bytes,
@@ -305,16 +314,16 @@ impl Disk {
     }
 
     /// Returns a shard's first consecutive runs of entries in a segment, starting at index `from`.
-    fn row_in(&self, shard: ShardId, number: u64, from: u64, most: usize) -> Result<Vec<Stretch>, String> {
+    fn row_in(&self, shard: ShardId, number: u64, from: u64, most: usize) -> Result<Vec<EntryRun>, String> {
         let Some((kept, reader)) = self.kept.get(&shard).zip(self.files.reader(number)) else { return Ok(Vec::new()) };
         let reader = reader.map_err(failed(&segment::path(&self.dir, number)))?;
-        let stretches = kept.places.lock().in_segment(number, from..kept.next(), most);
-        let stretch = |(at, entries)| Stretch { shard, reader: reader.clone(), at, entries };
+        let stretches = kept.points.lock().in_segment(number, from..kept.next(), most);
+        let stretch = |(at, entries)| EntryRun { shard, reader: reader.clone(), at, entries };
         Ok(stretches.into_iter().map(stretch).collect())
     }
 }
 
-impl Found {
+impl RecoveredLog {
     /// Durably creates an empty log in an empty directory.
     pub(super) fn begin(
         dir: &Path,
@@ -323,7 +332,7 @@ impl Found {
         sizes: Sizes,
     ) -> io::Result<Self> {
         let mut buffer = Buffer::default();
-        let mut active = Active::begin(dir, (1, 1), None, sizes, &mut buffer)?;
+        let mut active = ActiveSegment::begin(dir, (1, 1), None, sizes, &mut buffer)?;
         buffer.begin_record(0);
         buffer.seal(1, active.segment.header.salt);
         active.write(buffer.finish(), sizes)?;

@@ -20,12 +20,12 @@ use super::disk::Disk;
 use super::error::{LogError, OpenError};
 use super::metrics::LogMetrics;
 use super::options::Sizes;
-use super::queue::{Action, Change, Done, Due, Queue, Space};
+use super::queue::{Action, Change, Completion, Queue, QueuePermit, WakeGuard};
 use super::read::Files;
 use super::replay;
 use super::shard::{ShardLog, State};
 use super::store::LogStore;
-use super::writer::{Running, Writer};
+use super::writer::{Writer, WriterHandle};
 use crate::failpoint;
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
@@ -46,14 +46,14 @@ pub struct LogEngine(Arc<Inner>);
 struct Inner {
     dir: PathBuf,
     shared: Arc<Shared>,
-    writer: Mutex<Option<Running>>,
+    writer: Mutex<Option<WriterHandle>>,
 }
 
 /// The state that the handles share with the writer thread.
 pub(super) struct Shared {
     pub(super) queue: Queue,
     pub(super) metrics: Arc<LogMetrics>,
-    pub(super) cached: Cached,
+    pub(super) cached: CacheBudget,
     /// Sequence of the last record that is durable.
     pub(super) position: Arc<AtomicU64>,
     shards: Mutex<BTreeMap<ShardId, Arc<ShardLog>>>,
@@ -67,12 +67,12 @@ pub(super) struct Shared {
 
 /// Bytes of recent entries in memory, over all shards.
 #[derive(Debug)]
-pub(super) struct Cached {
+pub(super) struct CacheBudget {
     bytes: AtomicUsize,
     budget: usize,
 }
 
-impl Cached {
+impl CacheBudget {
     pub(super) fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -114,7 +114,7 @@ impl Shared {
     pub(super) async fn answered<'q>(
         &'q self,
         shard: &Arc<ShardLog>,
-        queue: impl FnOnce(Done, Space<'_>) -> Result<Due<'q>, LogError>,
+        queue: impl FnOnce(Completion, QueuePermit<'_>) -> Result<WakeGuard<'q>, LogError>,
     ) -> Result<(), LogError> {
         self.check()?;
         let space = self.queue.reserve(0).await?;
@@ -155,13 +155,13 @@ impl LogEngine {
     pub(super) fn open_sized(dir: &Path, options: LogOptions, sizes: Sizes) -> Result<Self, OpenError> {
         let files = Arc::new(Files::default());
         let (found, shards) = replay::open(dir, sizes, &files)?;
-        let log = |(shard, (state, places))| (shard, Arc::new(ShardLog::new(shard, state, places)));
+        let log = |(shard, (state, points))| (shard, Arc::new(ShardLog::new(shard, state, points)));
         let disk = Disk::new(dir, Arc::clone(&files), found);
         let shared = Arc::new(Shared {
             queue: Queue::new(),
             metrics: options.metrics,
             position: Arc::new(AtomicU64::new(disk.position())),
-            cached: Cached { bytes: AtomicUsize::new(0), budget: sizes.entries },
+            cached: CacheBudget { bytes: AtomicUsize::new(0), budget: sizes.entries },
             shards: Mutex::new(shards.into_iter().map(log).collect()),
             files,
             failure: Failure::default(),
@@ -172,7 +172,7 @@ impl LogEngine {
         });
         let writer = Writer::new(Arc::clone(&shared), disk).start().map_err(OpenError::io(dir))?;
         #[cfg(kv_sim)]
-        shared.shards.lock().values().for_each(|shard| shard.tell());
+        shared.shards.lock().values().for_each(|shard| shard.report());
         Ok(Self(Arc::new(Inner { dir: dir.to_owned(), shared, writer: Mutex::new(Some(writer)) })))
     }
 
@@ -309,7 +309,7 @@ impl Inner {
     async fn write_out(&self) {
         self.shared.queue.close();
         let writer = self.writer.lock().take();
-        if let Some(Running(task)) = writer {
+        if let Some(WriterHandle(task)) = writer {
             let _ = task.await;
         }
     }
@@ -353,7 +353,7 @@ impl LogWait {
     pub async fn wait_written(&self) -> Result<(), LogError> {
         let Self { shared, log } = self;
         let barrier =
-            |done, space: Space<'_>| shared.queue.push(Change::new(log, Action::Barrier { done }, space.take()));
+            |done, space: QueuePermit<'_>| shared.queue.push(Change::new(log, Action::Barrier { done }, space.take()));
         shared.answered(log, barrier).await
     }
 }

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 /// A new index point starts after this many bytes of entries or of the segment.
-const STRETCH_BYTES: u64 = 64 << 10;
+const RUN_BYTES: u64 = 64 << 10;
 /// Runs in the same operation are read together up to this size.
-const TOGETHER_BYTES: u64 = 256 << 10;
+const COMBINED_READ_BYTES: u64 = 256 << 10;
 
 /// The location of an operation in the segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct At {
+pub(super) struct Location {
     /// Number of the segment.
     pub(super) segment: u64,
     /// The record's offset in the segment.
@@ -30,39 +30,39 @@ pub(super) struct At {
 
 /// An index point: the start of a run of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct IndexPoint {
     /// The log index of the first entry.
     pub(super) index: u64,
     /// The operation that contains the first entry.
-    pub(super) at: At,
+    pub(super) at: Location,
     /// The size of the run, including truncated entries.
     pub(super) bytes: u64,
 }
 
 /// The live entries in each segment, across all shards.
 #[derive(Debug, Default)]
-pub(super) struct Live {
+pub(super) struct SegmentUsage {
     /// The number of index points per segment.
     segments: BTreeMap<u64, usize>,
     bytes: u64,
 }
 
-impl Live {
-    fn add(&mut self, segment: u64, places: usize, bytes: u64) {
-        *self.segments.entry(segment).or_default() += places;
+impl SegmentUsage {
+    fn add(&mut self, segment: u64, points: usize, bytes: u64) {
+        *self.segments.entry(segment).or_default() += points;
         self.bytes += bytes;
     }
 
-    fn remove(&mut self, place: &Place) {
-        if let Some(places) = self.segments.get_mut(&place.at.segment) {
-            *places = places.saturating_sub(1);
+    fn remove(&mut self, point: &IndexPoint) {
+        if let Some(points) = self.segments.get_mut(&point.at.segment) {
+            *points = points.saturating_sub(1);
         }
-        self.bytes = self.bytes.saturating_sub(place.bytes);
+        self.bytes = self.bytes.saturating_sub(point.bytes);
     }
 
     /// Whether no entry of a segment is needed any more.
     pub(super) fn is_dead(&self, segment: u64) -> bool {
-        self.segments.get(&segment).is_none_or(|places| *places == 0)
+        self.segments.get(&segment).is_none_or(|points| *points == 0)
     }
 
     /// Returns the approximate size of all live entries.
@@ -78,26 +78,26 @@ impl Live {
 
 /// The index points of one shard.
 #[derive(Debug, Default)]
-pub(super) struct Places {
-    places: VecDeque<Place>,
+pub(super) struct EntryIndex {
+    points: VecDeque<IndexPoint>,
     /// Whether the next entry must start a new point, after a truncation or rewrite.
     cut: bool,
 }
 
-impl Places {
+impl EntryIndex {
     /// Records an appended entry.
-    pub(super) fn append(&mut self, index: u64, bytes: u64, at: At, live: &mut Live) {
-        let goes_on = |last: &&mut Place| {
-            let near = last.at.segment == at.segment && at.offset.saturating_sub(last.at.offset) < STRETCH_BYTES;
-            near && last.bytes < STRETCH_BYTES
+    pub(super) fn append(&mut self, index: u64, bytes: u64, at: Location, live: &mut SegmentUsage) {
+        let goes_on = |last: &&mut IndexPoint| {
+            let near = last.at.segment == at.segment && at.offset.saturating_sub(last.at.offset) < RUN_BYTES;
+            near && last.bytes < RUN_BYTES
         };
-        match self.places.back_mut().filter(|_| !self.cut).filter(goes_on) {
+        match self.points.back_mut().filter(|_| !self.cut).filter(goes_on) {
             Some(last) => {
                 last.bytes += bytes;
                 live.add(at.segment, 0, bytes);
             }
             None => {
-                self.places.push_back(Place { index, at, bytes });
+                self.points.push_back(IndexPoint { index, at, bytes });
                 live.add(at.segment, 1, bytes);
             }
         }
@@ -105,44 +105,44 @@ impl Places {
     }
 
     /// Records that the entries in `range` were rewritten at `at`.
-    pub(super) fn relocate(&mut self, range: &Range<u64>, bytes: u64, at: At, live: &mut Live) {
-        let from = self.places.partition_point(|place| place.index < range.start);
-        let to = self.places.partition_point(|place| place.index < range.end);
-        self.places.drain(from..to).for_each(|place| live.remove(&place));
+    pub(super) fn relocate(&mut self, range: &Range<u64>, bytes: u64, at: Location, live: &mut SegmentUsage) {
+        let from = self.points.partition_point(|point| point.index < range.start);
+        let to = self.points.partition_point(|point| point.index < range.end);
+        self.points.drain(from..to).for_each(|point| live.remove(&point));
         // The next append may not follow these entries: during replay, the entries in between may not have been read
         // yet.
-        self.cut |= from == self.places.len();
-        self.places.insert(from, Place { index: range.start, at, bytes });
+        self.cut |= from == self.points.len();
+        self.points.insert(from, IndexPoint { index: range.start, at, bytes });
         live.add(at.segment, 1, bytes);
     }
 
     /// Removes the entries from `start` on.
-    pub(super) fn truncate(&mut self, start: u64, live: &mut Live) {
-        let keep = self.places.partition_point(|place| place.index < start);
-        self.places.drain(keep..).for_each(|place| live.remove(&place));
+    pub(super) fn truncate(&mut self, start: u64, live: &mut SegmentUsage) {
+        let keep = self.points.partition_point(|point| point.index < start);
+        self.points.drain(keep..).for_each(|point| live.remove(&point));
         self.cut = true;
     }
 
     /// Removes the entries below `start`. `next` is the index after the log's last entry.
-    pub(super) fn purge(&mut self, start: u64, next: u64, live: &mut Live) {
-        while self.places.get(1).map_or(next, |place| place.index) <= start {
-            let Some(place) = self.places.pop_front() else { break };
-            live.remove(&place);
+    pub(super) fn purge(&mut self, start: u64, next: u64, live: &mut SegmentUsage) {
+        while self.points.get(1).map_or(next, |point| point.index) <= start {
+            let Some(point) = self.points.pop_front() else { break };
+            live.remove(&point);
         }
         // The first run may start with purged entries, which stay on disk.
-        if let Some(first) = self.places.front_mut() {
+        if let Some(first) = self.points.front_mut() {
             first.index = first.index.max(start);
         }
     }
 
     /// Removes all entries.
-    pub(super) fn clear(&mut self, live: &mut Live) {
-        self.places.drain(..).for_each(|place| live.remove(&place));
+    pub(super) fn clear(&mut self, live: &mut SegmentUsage) {
+        self.points.drain(..).for_each(|point| live.remove(&point));
     }
 
     /// Returns the location and indexes of the runs that cover `range`, up to about `bytes` but at least one.
-    pub(super) fn covering(&self, range: &Range<u64>, bytes: u64) -> Vec<(At, Range<u64>)> {
-        let mut from = self.places.partition_point(|place| place.index <= range.start).saturating_sub(1);
+    pub(super) fn covering(&self, range: &Range<u64>, bytes: u64) -> Vec<(Location, Range<u64>)> {
+        let mut from = self.points.partition_point(|point| point.index <= range.start).saturating_sub(1);
         let mut taken = 0_u64;
         let mut stretches = Vec::new();
         while taken <= bytes
@@ -156,19 +156,19 @@ impl Places {
         stretches
     }
 
-    /// Returns the first consecutive runs of `range` in `segment`, limited by `most` and [`TOGETHER_BYTES`].
-    pub(super) fn in_segment(&self, segment: u64, range: Range<u64>, most: usize) -> Vec<(At, Range<u64>)> {
-        let lies = |place: &Place| place.at.segment == segment && place.index >= range.start;
-        let mut from = self.places.iter().position(lies);
+    /// Returns the first consecutive runs of `range` in `segment`, limited by `most` and [`COMBINED_READ_BYTES`].
+    pub(super) fn in_segment(&self, segment: u64, range: Range<u64>, most: usize) -> Vec<(Location, Range<u64>)> {
+        let lies = |point: &IndexPoint| point.at.segment == segment && point.index >= range.start;
+        let mut from = self.points.iter().position(lies);
         let mut bytes = 0;
         let mut stretches = Vec::new();
-        while bytes < TOGETHER_BYTES
+        while bytes < COMBINED_READ_BYTES
             && stretches.len() < most
-            && let Some((after, place, entries)) = from.and_then(|from| self.stretch(from, range.end))
-            && place.at.segment == segment
+            && let Some((after, point, entries)) = from.and_then(|from| self.stretch(from, range.end))
+            && point.at.segment == segment
         {
-            bytes += place.bytes;
-            stretches.push((place.at, entries));
+            bytes += point.bytes;
+            stretches.push((point.at, entries));
             from = Some(after);
         }
         stretches
@@ -176,22 +176,22 @@ impl Places {
 
     /// Returns the number of the following point, and the run at point `from` combined with later runs of the same
     /// operation.
-    fn stretch(&self, from: usize, end: u64) -> Option<(usize, Place, Range<u64>)> {
-        let mut together = *self.places.get(from)?;
+    fn stretch(&self, from: usize, end: u64) -> Option<(usize, IndexPoint, Range<u64>)> {
+        let mut together = *self.points.get(from)?;
         let first = together.index;
         let mut after = from + 1;
         while let Some(next) =
-            self.places.get(after).filter(|next| next.at == together.at && together.bytes < TOGETHER_BYTES)
+            self.points.get(after).filter(|next| next.at == together.at && together.bytes < COMBINED_READ_BYTES)
         {
             together.bytes += next.bytes;
             after += 1;
         }
-        Some((after, together, first..self.places.get(after).map_or(end, |next| next.index.min(end))))
+        Some((after, together, first..self.points.get(after).map_or(end, |next| next.index.min(end))))
     }
 
     /// Returns all index points.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Place> {
-        self.places.iter()
+    pub(super) fn iter(&self) -> impl Iterator<Item = &IndexPoint> {
+        self.points.iter()
     }
 }
 
@@ -199,44 +199,44 @@ impl Places {
 mod tests {
     use super::*;
 
-    fn at(segment: u64, offset: u64) -> At {
-        At { segment, offset, operation: 0 }
+    fn at(segment: u64, offset: u64) -> Location {
+        Location { segment, offset, operation: 0 }
     }
 
     /// As at a start whose oldest segment does not hold what lies between.
     #[test]
     fn an_entry_appended_after_a_move_has_a_place_of_its_own() {
-        let (mut places, mut live) = (Places::default(), Live::default());
-        places.relocate(&(10..11), 50, at(20, 4096), &mut live);
-        places.append(30, 50, at(20, 8192), &mut live);
-        places.relocate(&(11..30), 950, at(21, 4096), &mut live);
-        let stretches = places.covering(&(10..31), u64::MAX);
+        let (mut points, mut live) = (EntryIndex::default(), SegmentUsage::default());
+        points.relocate(&(10..11), 50, at(20, 4096), &mut live);
+        points.append(30, 50, at(20, 8192), &mut live);
+        points.relocate(&(11..30), 950, at(21, 4096), &mut live);
+        let stretches = points.covering(&(10..31), u64::MAX);
         assert_eq!(stretches, [(at(20, 4096), 10..11), (at(21, 4096), 11..30), (at(20, 8192), 30..31)]);
-        places.purge(30, 31, &mut live);
+        points.purge(30, 31, &mut live);
         assert!(!live.is_dead(20) && live.is_dead(21));
     }
 
     #[test]
     fn places_that_are_near_are_one_and_those_of_one_operation_are_read_together() {
-        let (mut places, mut live) = (Places::default(), Live::default());
+        let (mut points, mut live) = (EntryIndex::default(), SegmentUsage::default());
         for index in 0..8 {
-            places.append(index, 100, at(1, 4096 * (index + 1)), &mut live);
+            points.append(index, 100, at(1, 4096 * (index + 1)), &mut live);
         }
-        places.append(8, 100, at(1, 1 << 20), &mut live);
+        points.append(8, 100, at(1, 1 << 20), &mut live);
         for index in 9..29 {
-            places.append(index, 40 << 10, at(2, 4096), &mut live);
+            points.append(index, 40 << 10, at(2, 4096), &mut live);
         }
-        assert_eq!(places.iter().map(|place| place.index).take(4).collect::<Vec<_>>(), [0, 8, 9, 11]);
-        let stretches = places.covering(&(3..29), u64::MAX);
+        assert_eq!(points.iter().map(|point| point.index).take(4).collect::<Vec<_>>(), [0, 8, 9, 11]);
+        let stretches = points.covering(&(3..29), u64::MAX);
         let of_two = |range| (at(2, 4096), range);
         assert_eq!(stretches[..2], [(at(1, 4096), 0..8), (at(1, 1 << 20), 8..9)]);
         assert_eq!(stretches[2..], [of_two(9..17), of_two(17..25), of_two(25..29)]);
-        assert_eq!(places.covering(&(3..29), 10), stretches[..2]);
-        assert_eq!(places.in_segment(1, 0..29, 9), stretches[..2]);
-        assert_eq!(places.in_segment(2, 17..29, 1), stretches[3..4]);
-        places.truncate(12, &mut live);
-        places.append(12, 10, at(2, 8192), &mut live);
-        assert_eq!(places.covering(&(11..13), u64::MAX), [(at(2, 4096), 11..12), (at(2, 8192), 12..13)]);
+        assert_eq!(points.covering(&(3..29), 10), stretches[..2]);
+        assert_eq!(points.in_segment(1, 0..29, 9), stretches[..2]);
+        assert_eq!(points.in_segment(2, 17..29, 1), stretches[3..4]);
+        points.truncate(12, &mut live);
+        points.append(12, 10, at(2, 8192), &mut live);
+        assert_eq!(points.covering(&(11..13), u64::MAX), [(at(2, 4096), 11..12), (at(2, 8192), 12..13)]);
         assert_eq!(live.bytes(), 900 + 4 * 40 * 1024 + 10);
     }
 }

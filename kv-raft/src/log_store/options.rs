@@ -34,7 +34,7 @@ impl Sizes {
     }
 
     /// Enables direct I/O if `dir` supports it.
-    pub(super) fn for_folder(self, dir: &Path) -> Self {
+    pub(super) fn for_dir(self, dir: &Path) -> Self {
         Self { direct: takes_direct_writes(dir), ..self }
     }
 }

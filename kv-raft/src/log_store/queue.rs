@@ -62,21 +62,21 @@ pub(super) enum Action {
     },
     SaveVote {
         vote: Vote,
-        done: Done,
+        done: Completion,
     },
     SaveCommitted(Option<LogId>),
     SaveOwner(ReplicaId),
     Destroy {
-        done: Done,
+        done: Completion,
     },
     /// Changes nothing: done when everything queued before is durable.
     Barrier {
-        done: Done,
+        done: Completion,
     },
 }
 
 /// Reports that a change is durable or has failed.
-pub(super) type Done = oneshot::Sender<Result<(), LogError>>;
+pub(super) type Completion = oneshot::Sender<Result<(), LogError>>;
 
 impl Action {
     /// Returns whether a caller waits for the change.
@@ -95,7 +95,7 @@ impl Action {
 #[cfg(kv_sim)]
 impl Change {
     /// Reports to the simulation that the change is durable.
-    pub(super) fn tell(&self) {
+    pub(super) fn report(&self) {
         use crate::simulated::{Event, Write, saw};
         let write = match &self.action {
             Action::Append { entries, .. } => Write::Entries(entries),
@@ -111,32 +111,32 @@ impl Change {
 
 /// The changes that wait for the writer.
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     wake: Wake,
     space: Semaphore,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     changes: VecDeque<Change>,
     urgent: usize,
     closed: bool,
 }
 
 /// Reserved queue space. Dropping it releases the space, unless a change has taken it.
-pub(super) struct Space<'a> {
+pub(super) struct QueuePermit<'a> {
     queue: &'a Queue,
     kib: usize,
 }
 
-impl Space<'_> {
+impl QueuePermit<'_> {
     /// Transfers the space to a [`Change::kib`], which the writer releases.
     pub(super) fn take(mut self) -> usize {
         std::mem::take(&mut self.kib)
     }
 }
 
-impl Drop for Space<'_> {
+impl Drop for QueuePermit<'_> {
     fn drop(&mut self) {
         self.queue.release(self.kib);
     }
@@ -145,9 +145,9 @@ impl Drop for Space<'_> {
 /// Wakes the writer on drop, if necessary. Drop it after releasing the locks for the change: the writer needs them, and
 /// on a machine with few cores it may preempt their holder.
 #[must_use = "dropping it immediately may wake the writer while locks are held"]
-pub(super) struct Due<'a>(Option<&'a Queue>);
+pub(super) struct WakeGuard<'a>(Option<&'a Queue>);
 
-impl Drop for Due<'_> {
+impl Drop for WakeGuard<'_> {
     fn drop(&mut self) {
         if let Some(queue) = self.0 {
             queue.wake.notify_one();
@@ -156,7 +156,7 @@ impl Drop for Due<'_> {
 }
 
 /// The writer's next task.
-pub(super) enum Gathered {
+pub(super) enum WriterTask {
     /// Changes to write.
     Batch(Vec<Change>),
     /// No change arrived for a tick.
@@ -171,15 +171,15 @@ impl Queue {
     }
 
     /// Waits for space.
-    pub(super) async fn reserve(&self, bytes: usize) -> Result<Space<'_>, LogError> {
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<QueuePermit<'_>, LogError> {
         let kib = (1 + bytes / 1024).min(BATCH_KIB_MAX);
         let permits = u32::try_from(kib).map_err(|_| LogError::Closed)?;
         self.space.acquire_many(permits).await.map_err(|_| LogError::Closed)?.forget();
-        Ok(Space { queue: self, kib })
+        Ok(QueuePermit { queue: self, kib })
     }
 
     /// Adds a change whose space was reserved. Refused (and dropped) once closed.
-    pub(super) fn push(&self, change: Change) -> Result<Due<'_>, LogError> {
+    pub(super) fn push(&self, change: Change) -> Result<WakeGuard<'_>, LogError> {
         let mut waiting = self.waiting.lock();
         if waiting.closed {
             return Err(LogError::Closed);
@@ -187,12 +187,12 @@ impl Queue {
         waiting.urgent += usize::from(change.action.is_urgent());
         waiting.changes.push_back(change);
         let due = waiting.urgent == 1 || waiting.changes.len() == UNHURRIED_MAX;
-        Ok(Due(due.then_some(self)))
+        Ok(WakeGuard(due.then_some(self)))
     }
 
     /// Waits for changes and takes them, in order, up to the bound of a batch.
     #[cfg(not(kv_sim))]
-    pub(super) fn gather(&self) -> Gathered {
+    pub(super) fn gather(&self) -> WriterTask {
         let mut waiting = self.waiting.lock();
         if !waiting.is_due() {
             self.wake.wait_while_for(&mut waiting, |waiting| !waiting.is_due(), TICK);
@@ -202,7 +202,7 @@ impl Queue {
 
     /// Waits asynchronously for the next batch, because the simulation has no threads.
     #[cfg(kv_sim)]
-    pub(super) async fn gather(&self) -> Gathered {
+    pub(super) async fn gather(&self) -> WriterTask {
         let due = async {
             while !self.waiting.lock().is_due() {
                 self.wake.notified().await;
@@ -225,10 +225,10 @@ impl Queue {
     }
 }
 
-impl Waiting {
-    fn gathered(&mut self) -> Gathered {
+impl QueueState {
+    fn gathered(&mut self) -> WriterTask {
         if self.changes.is_empty() {
-            return if self.closed { Gathered::Closed } else { Gathered::Idle };
+            return if self.closed { WriterTask::Closed } else { WriterTask::Idle };
         }
         let mut kib = 0;
         let mut batch = Vec::with_capacity(self.changes.len());
@@ -238,7 +238,7 @@ impl Waiting {
             self.urgent -= usize::from(change.action.is_urgent());
             batch.push(change);
         }
-        Gathered::Batch(batch)
+        WriterTask::Batch(batch)
     }
 
     fn is_due(&self) -> bool {

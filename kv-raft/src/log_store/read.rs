@@ -14,7 +14,7 @@ use bytes::{Buf as _, Bytes};
 use kv_proto::ids::ShardId;
 use parking_lot::Mutex;
 
-use super::entry_index::{At, Places};
+use super::entry_index::{EntryIndex, Location};
 use super::error::LogError;
 use super::record::{self, Operation, RECORD_HEADER_BYTES, Record};
 use super::segment::{Reader, Segment};
@@ -59,24 +59,24 @@ impl Files {
     pub(super) fn stretches(
         &self,
         shard: ShardId,
-        places: &Mutex<Places>,
+        points: &Mutex<EntryIndex>,
         range: &Range<u64>,
         bytes: u64,
-    ) -> Result<Vec<Stretch>, LogError> {
+    ) -> Result<Vec<EntryRun>, LogError> {
         // Hold both locks so that no segment disappears in between. The index is updated before a segment is removed.
-        let places = places.lock();
+        let points = points.lock();
         let segments = self.segments.lock();
         if self.is_closed() {
             return Err(LogError::Closed);
         }
-        let stretch = |(at, entries): (At, Range<u64>)| {
+        let stretch = |(at, entries): (Location, Range<u64>)| {
             let segment = segments.get(&at.segment);
             let segment = segment.ok_or_else(|| failed(shard, format!("segment {} was removed", at.segment)))?;
             let reader =
                 segment.reader().map_err(|error| failed(shard, format!("{}: {error}", segment.path.display())))?;
-            Ok(Stretch { shard, reader, at, entries })
+            Ok(EntryRun { shard, reader, at, entries })
         };
-        places.covering(range, bytes).into_iter().map(stretch).collect()
+        points.covering(range, bytes).into_iter().map(stretch).collect()
     }
 }
 
@@ -86,15 +86,15 @@ fn failed(shard: ShardId, reason: impl Into<String>) -> LogError {
 
 /// A run of consecutive entries of one shard in one segment.
 #[derive(Debug)]
-pub(super) struct Stretch {
+pub(super) struct EntryRun {
     pub(super) shard: ShardId,
     pub(super) reader: Reader,
     /// The operation that contains the first entry.
-    pub(super) at: At,
+    pub(super) at: Location,
     pub(super) entries: Range<u64>,
 }
 
-impl Stretch {
+impl EntryRun {
     fn failed(&self, reason: &dyn std::fmt::Display) -> LogError {
         failed(self.shard, format!("{}: {reason}", self.reader.segment.path.display()))
     }
@@ -139,7 +139,7 @@ fn index(entry: &Bytes) -> Option<u64> {
 }
 
 /// Decodes the entries of `range`, up to `bytes` but at least one.
-pub(super) fn entries(stretches: &[Stretch], range: &Range<u64>, bytes: usize) -> Result<Vec<Entry>, LogError> {
+pub(super) fn entries(stretches: &[EntryRun], range: &Range<u64>, bytes: usize) -> Result<Vec<Entry>, LogError> {
     let mut found: Vec<Entry> = Vec::new();
     let mut taken = 0_usize;
     let mut enough = false;

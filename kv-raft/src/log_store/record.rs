@@ -81,7 +81,7 @@ impl Header {
         out.put_u64(self.number);
         out.put_u64(self.first);
         out.put_u32(self.salt);
-        codec::seal(out, start);
+        codec::write_checksum(out, start);
     }
 }
 
@@ -94,7 +94,7 @@ impl FirstBlock {
         if format != FORMAT {
             return Self::Format(format);
         }
-        let Ok(mut body) = codec::unseal(block.slice(..HEADER_BYTES)) else { return Self::Damaged };
+        let Ok(mut body) = codec::verify_checksum(block.slice(..HEADER_BYTES)) else { return Self::Damaged };
         body.advance(MAGIC.len() + 4);
         Self::Header(Header { number: body.get_u64(), first: body.get_u64(), salt: body.get_u32() })
     }

@@ -28,21 +28,21 @@ use parking_lot::Mutex;
 
 use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
-use super::disk::{Found, SPARES_MAX};
-use super::entry_index::{At, Live, Places};
+use super::disk::{RecoveredLog, SPARES_MAX};
+use super::entry_index::{EntryIndex, Location, SegmentUsage};
 use super::error::OpenError;
 use super::options::Sizes;
 use super::read::Files;
 use super::record::{self, BLOCK_BYTES, Entries, FirstBlock, Header, Operation, Record};
-use super::segment::{self, Active, Segment};
+use super::segment::{self, ActiveSegment, Segment};
 use super::shard::State;
-use super::shard_index::Kept;
+use super::shard_index::ShardIndex;
 use crate::codec;
 use crate::failpoint;
 use crate::types::LogId;
 
 /// A replayed segment.
-struct Read {
+struct ReplayedSegment {
     header: Header,
     path: PathBuf,
     /// The offset of the first record that may be unacknowledged, or 0 if that applies to the whole segment.
@@ -53,26 +53,26 @@ struct Read {
 /// The state that replaying the records builds.
 #[derive(Default)]
 struct Replay {
-    kept: BTreeMap<ShardId, Kept>,
-    live: Live,
+    kept: BTreeMap<ShardId, ShardIndex>,
+    live: SegmentUsage,
     /// The last record's sequence number, or `None` before the first segment.
     sequence: Option<u64>,
-    segments: Vec<Read>,
+    segments: Vec<ReplayedSegment>,
     /// The newest file, if its initialization was interrupted.
     unbegun: Option<PathBuf>,
 }
 
 /// Each shard's log state and entry index.
-pub(super) type Shards = BTreeMap<ShardId, (State, Arc<Mutex<Places>>)>;
+pub(super) type Shards = BTreeMap<ShardId, (State, Arc<Mutex<EntryIndex>>)>;
 
 /// Opens and verifies a log directory. Returns the writer's state and the shards.
-pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(Found, Shards), OpenError> {
+pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(RecoveredLog, Shards), OpenError> {
     std::fs::create_dir_all(dir).map_err(OpenError::io(dir))?;
     let acknowledged = Acknowledged::open(dir)?;
     let replay = Replay::of(dir, acknowledged.sequence())?;
     let shards =
-        replay.kept.iter().map(|(shard, kept)| (*shard, (State::found(kept), Arc::clone(&kept.places)))).collect();
-    let sizes = sizes.for_folder(dir);
+        replay.kept.iter().map(|(shard, kept)| (*shard, (State::found(kept), Arc::clone(&kept.points)))).collect();
+    let sizes = sizes.for_dir(dir);
     tracing::debug!(direct = sizes.direct, "selected the log's I/O mode");
     failpoint!("log.open");
     let found = replay.resume(dir, acknowledged, sizes, files)?;
@@ -131,13 +131,15 @@ impl Replay {
                 expected - 1
             )));
         }
-        let (mut at, mut next, mut unsure) = (BLOCK_BYTES, header.first, 0);
+        let mut at = BLOCK_BYTES;
+        let mut next = header.first;
+        let mut unsure = 0;
         while let Some(record) =
             Record::parse(&bytes.slice(at.min(bytes.len())..), header.salt).filter(|record| record.sequence == next)
         {
-            let place = At { segment: number, offset: at as u64, operation: 0 };
+            let point = Location { segment: number, offset: at as u64, operation: 0 };
             let length = record.bytes();
-            self.record(record, place, next == header.first)
+            self.record(record, point, next == header.first)
                 .map_err(|what| damaged(format!("the record at byte {at}: {what}")))?;
             // This may pass the end of the file if the last block's padding is missing.
             at += length;
@@ -157,17 +159,18 @@ impl Replay {
             return Ok(());
         }
         self.sequence = Some(next - 1);
-        let (unsure, end) = (unsure as u64, at as u64);
-        self.segments.push(Read { header, path: path.to_owned(), unsure, end });
+        let unsure = unsure as u64;
+        let end = at as u64;
+        self.segments.push(ReplayedSegment { header, path: path.to_owned(), unsure, end });
         Ok(())
     }
 
-    fn record(&mut self, record: Record, at: At, is_first: bool) -> Result<(), String> {
+    fn record(&mut self, record: Record, at: Location, is_first: bool) -> Result<(), String> {
         let mut operations = record.operations;
         let all = operations.len();
         let mut pointers = BTreeMap::new();
         loop {
-            let at = At { operation: all - operations.len(), ..at };
+            let at = Location { operation: all - operations.len(), ..at };
             let next = record::next_operation(&mut operations).map_err(|error| error.to_string())?;
             let Some((shard, operation)) = next else { break };
             if let Operation::Pointers(of) = operation {
@@ -184,7 +187,7 @@ impl Replay {
             };
         }
         if self.segments.is_empty() {
-            self.kept = pointers.into_iter().map(|(shard, of)| (shard, Kept::begin(of))).collect();
+            self.kept = pointers.into_iter().map(|(shard, of)| (shard, ShardIndex::begin(of))).collect();
             return Ok(());
         }
         if self.kept.iter().map(|(shard, kept)| (*shard, kept.pointers)).eq(pointers) {
@@ -193,7 +196,7 @@ impl Replay {
         Err("its checkpoint does not match the preceding records".to_owned())
     }
 
-    fn operation(&mut self, shard: ShardId, operation: Operation, at: At) -> Result<(), String> {
+    fn operation(&mut self, shard: ShardId, operation: Operation, at: Location) -> Result<(), String> {
         let live = &mut self.live;
         let kept = self.kept.entry(shard).or_default();
         match operation {
@@ -240,19 +243,19 @@ impl Replay {
         mut acknowledged: Acknowledged,
         sizes: Sizes,
         files: &Files,
-    ) -> Result<Found, OpenError> {
+    ) -> Result<RecoveredLog, OpenError> {
         if let Some(path) = &self.unbegun {
             std::fs::remove_file(path).map_err(OpenError::io(path))?;
         }
         let spares = spares(dir, sizes).map_err(OpenError::io(dir))?;
         let Some(sequence) = self.sequence else {
-            let found = Found::begin(dir, acknowledged, spares, sizes).map_err(OpenError::io(dir))?;
+            let found = RecoveredLog::begin(dir, acknowledged, spares, sizes).map_err(OpenError::io(dir))?;
             files.add(Arc::clone(&found.active.segment));
             return Ok(found);
         };
         let mut sealed = VecDeque::new();
         let mut active = None;
-        for Read { header, path, unsure, end } in self.segments {
+        for ReplayedSegment { header, path, unsure, end } in self.segments {
             let segment = Arc::new(Segment::new(path, header));
             files.add(Arc::clone(&segment));
             sealed.push_back((header.number, end));
@@ -261,12 +264,12 @@ impl Replay {
         sealed.pop_back();
         let (segment, unsure, end) = active.ok_or_else(|| OpenError::damaged(dir, "a sequence without a segment"))?;
         let path = segment.path.clone();
-        let active = Active::resume(segment, (unsure, end), sizes, &mut Buffer::default());
+        let active = ActiveSegment::resume(segment, (unsure, end), sizes, &mut Buffer::default());
         let active = active.map_err(OpenError::io(&path))?;
         segment::sync_dir(dir).map_err(OpenError::io(dir))?;
         let noted = acknowledged.note(sequence).and_then(|()| acknowledged.sync());
         noted.map_err(OpenError::io(acknowledged.path()))?;
-        Ok(Found {
+        Ok(RecoveredLog {
             sizes,
             acknowledged,
             active,

@@ -123,7 +123,7 @@ impl Reader {
 
 /// The segment that receives appends.
 #[derive(Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) segment: Arc<Segment>,
     file: File,
     /// Where the next record begins.
@@ -147,7 +147,7 @@ fn salt() -> u32 {
     (drawn ^ drawn >> 32) as u32
 }
 
-impl Active {
+impl ActiveSegment {
     /// Starts a segment, reusing a spare file if there is one. It is durable after its first sync.
     pub(super) fn begin(
         dir: &Path,

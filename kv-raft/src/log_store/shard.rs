@@ -18,10 +18,10 @@ use kv_proto::ids::{ReplicaId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::entry_index::Places;
+use super::entry_index::EntryIndex;
 use super::error::LogError;
 use super::record::Pointers;
-use super::shard_index::Kept;
+use super::shard_index::ShardIndex;
 use crate::codec;
 use crate::types::{Entry, LogId, Vote};
 
@@ -93,7 +93,7 @@ pub(super) struct ShardLog {
     pub(super) shard: ShardId,
     state: Mutex<State>,
     /// The locations of the entries on disk.
-    pub(super) places: Arc<Mutex<Places>>,
+    pub(super) points: Arc<Mutex<EntryIndex>>,
     /// The log is durable below this index.
     durable_end: AtomicU64,
     /// No handle may write any more.
@@ -136,12 +136,12 @@ pub(super) fn cost(entry: &Entry) -> usize {
 
 impl State {
     /// Creates the state of a recovered log.
-    pub(super) fn found(kept: &Kept) -> Self {
+    pub(super) fn found(kept: &ShardIndex) -> Self {
         let Pointers { owner, vote, committed, purged, last } = kept.pointers;
         let mut state = Self { owner, vote, committed, purged, last, first: kept.first(), ..Self::default() };
-        let places = kept.places.lock();
-        let ends = places.iter().skip(1).map(|next| next.index).chain([kept.next()]);
-        places.iter().zip(ends).for_each(|(place, end)| state.size.add(end.saturating_sub(1), place.bytes));
+        let points = kept.points.lock();
+        let ends = points.iter().skip(1).map(|next| next.index).chain([kept.next()]);
+        points.iter().zip(ends).for_each(|(point, end)| state.size.add(end.saturating_sub(1), point.bytes));
         state
     }
 
@@ -187,7 +187,8 @@ impl State {
 
     /// Drops the entries after a log id; returns the first index dropped and the bytes freed.
     pub(super) fn truncate_after(&mut self, after: Option<LogId>) -> Option<(u64, usize)> {
-        let (start, end) = (after.map_or(self.first, |after| (after.index + 1).max(self.first)), self.next());
+        let start = after.map_or(self.first, |after| (after.index + 1).max(self.first));
+        let end = self.next();
         if start >= end {
             return None;
         }
@@ -220,7 +221,8 @@ impl State {
 
     /// Plans a read of a half-open range, limited to `bytes` but with at least one entry if there is any.
     pub(super) fn plan(&self, start: u64, end: u64, bytes: usize) -> Plan {
-        let (start, end) = (start.max(self.first), end.min(self.next()));
+        let start = start.max(self.first);
+        let end = end.min(self.next());
         let disk_end = self.cache_start.min(end).max(start);
         let mut cached = Vec::new();
         // A size-limited read that starts on disk leaves the cached part to the caller's next read.
@@ -247,16 +249,17 @@ impl State {
 
 impl ShardLog {
     /// A log as it was found on disk, or an empty one.
-    pub(super) fn new(shard: ShardId, mut state: State, places: Arc<Mutex<Places>>) -> Self {
+    pub(super) fn new(shard: ShardId, mut state: State, points: Arc<Mutex<EntryIndex>>) -> Self {
         state.cache_start = state.next();
         let durable_end = AtomicU64::new(state.next());
-        let (destroyed, changed) = (AtomicBool::new(false), Notify::new());
-        Self { shard, state: Mutex::new(state), places, durable_end, destroyed, changed }
+        let destroyed = AtomicBool::new(false);
+        let changed = Notify::new();
+        Self { shard, state: Mutex::new(state), points, durable_end, destroyed, changed }
     }
 
     /// Reports the recovered log to the simulation.
     #[cfg(kv_sim)]
-    pub(super) fn tell(&self) {
+    pub(super) fn report(&self) {
         let state = self.state.lock();
         let State { owner: replica, vote, purged, last, .. } = *state;
         crate::simulated::saw(self.shard, crate::simulated::Event::Found { replica, vote, purged, last });

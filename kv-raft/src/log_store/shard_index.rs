@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::entry_index::{At, Live, Places};
+use super::entry_index::{EntryIndex, Location, SegmentUsage};
 use super::record::Pointers;
 use crate::types::LogId;
 
 /// A shard's durable log metadata and entry index.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct ShardIndex {
     pub(super) pointers: Pointers,
     /// The entry index, shared with readers.
-    pub(super) places: Arc<Mutex<Places>>,
+    pub(super) points: Arc<Mutex<EntryIndex>>,
     /// The log's entries that replay has not yet found in any segment.
     missing: Vec<Range<u64>>,
 }
@@ -29,9 +29,9 @@ fn after(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| last.index + 1)
 }
 
-impl Kept {
-    pub(super) fn new(places: Arc<Mutex<Places>>) -> Self {
-        Self { places, ..Self::default() }
+impl ShardIndex {
+    pub(super) fn new(points: Arc<Mutex<EntryIndex>>) -> Self {
+        Self { points, ..Self::default() }
     }
 
     /// Starts from the oldest segment's checkpoint. All entries count as missing until replay finds or removes them.
@@ -68,36 +68,41 @@ impl Kept {
     }
 
     /// Records appended entries, each with its encoded size.
-    pub(super) fn append(&mut self, entries: impl Iterator<Item = (LogId, usize)>, at: At, live: &mut Live) {
-        let mut places = self.places.lock();
+    pub(super) fn append(
+        &mut self,
+        entries: impl Iterator<Item = (LogId, usize)>,
+        at: Location,
+        live: &mut SegmentUsage,
+    ) {
+        let mut points = self.points.lock();
         for (log_id, bytes) in entries {
             self.pointers.last = Some(log_id);
-            places.append(log_id.index, bytes as u64, at, live);
+            points.append(log_id.index, bytes as u64, at, live);
         }
     }
 
-    pub(super) fn relocate(&mut self, range: &Range<u64>, bytes: u64, at: At, live: &mut Live) {
+    pub(super) fn relocate(&mut self, range: &Range<u64>, bytes: u64, at: Location, live: &mut SegmentUsage) {
         self.found(range);
-        self.places.lock().relocate(range, bytes, at, live);
+        self.points.lock().relocate(range, bytes, at, live);
     }
 
-    pub(super) fn truncate(&mut self, start: u64, tail: Option<LogId>, live: &mut Live) {
+    pub(super) fn truncate(&mut self, start: u64, tail: Option<LogId>, live: &mut SegmentUsage) {
         self.found(&(start..u64::MAX));
         self.pointers.last = tail;
-        self.places.lock().truncate(start, live);
+        self.points.lock().truncate(start, live);
     }
 
-    pub(super) fn purge(&mut self, upto: LogId, live: &mut Live) {
+    pub(super) fn purge(&mut self, upto: LogId, live: &mut SegmentUsage) {
         let start = upto.index + 1;
         self.found(&(0..start));
         self.pointers.purged = Some(upto);
         if self.next() <= start {
             self.pointers.last = Some(upto);
         }
-        self.places.lock().purge(start, self.next(), live);
+        self.points.lock().purge(start, self.next(), live);
     }
 
-    pub(super) fn destroy(&self, live: &mut Live) {
-        self.places.lock().clear(live);
+    pub(super) fn destroy(&self, live: &mut SegmentUsage) {
+        self.points.lock().clear(live);
     }
 }

@@ -22,7 +22,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use super::engine::{LogEngine, LogWait, Shared};
 use super::error::LogError;
 use super::queue::{Action, Change};
-use super::read::{self, Stretch};
+use super::read::{self, EntryRun};
 use super::shard::{Plan, ShardLog, State};
 use crate::codec;
 use crate::failpoint;
@@ -169,7 +169,7 @@ impl LogStore {
 
     async fn read_disk(&self, (start, end): (u64, u64), bytes: usize) -> Result<Vec<Entry>, LogError> {
         let shard = self.log.shard;
-        let stretches = self.shared().files.stretches(shard, &self.log.places, &(start..end), bytes as u64)?;
+        let stretches = self.shared().files.stretches(shard, &self.log.points, &(start..end), bytes as u64)?;
         self.shared().metrics.disk_reads.inc();
         let read = crate::blocking::spawn_blocking(move || scan(shard, &stretches, (start, end), bytes)).await;
         read.unwrap_or_else(|error| Err(read_error(shard, &error)))
@@ -181,7 +181,12 @@ fn read_error(shard: ShardId, reason: &dyn std::fmt::Display) -> LogError {
 }
 
 /// Reads consecutive entries from disk. Fails if there is none.
-fn scan(shard: ShardId, stretches: &[Stretch], (start, end): (u64, u64), bytes: usize) -> Result<Vec<Entry>, LogError> {
+fn scan(
+    shard: ShardId,
+    stretches: &[EntryRun],
+    (start, end): (u64, u64),
+    bytes: usize,
+) -> Result<Vec<Entry>, LogError> {
     let entries = read::entries(stretches, &(start..end), bytes)?;
     if entries.is_empty() { Err(read_error(shard, &format!("entry {start} is missing"))) } else { Ok(entries) }
 }

@@ -15,7 +15,7 @@ use std::time::Instant;
 use super::disk::Disk;
 use super::engine::Shared;
 use super::error::LogError;
-use super::queue::{Action, Change, Gathered};
+use super::queue::{Action, Change, WriterTask};
 use super::shard::ShardLog;
 use crate::failpoint;
 
@@ -44,14 +44,14 @@ impl Drop for Unwinding<'_> {
 
 /// The running writer thread.
 #[cfg(not(kv_sim))]
-pub(super) struct Running(std::thread::JoinHandle<()>);
+pub(super) struct WriterHandle(std::thread::JoinHandle<()>);
 
 /// The running writer task of the simulation.
 #[cfg(kv_sim)]
-pub(super) struct Running(pub(super) tokio::task::JoinHandle<()>);
+pub(super) struct WriterHandle(pub(super) tokio::task::JoinHandle<()>);
 
 #[cfg(not(kv_sim))]
-impl Running {
+impl WriterHandle {
     /// Waits until the queued changes are written. The queue must be closed.
     pub(super) fn wait(self) {
         let _ = self.0.join();
@@ -59,7 +59,7 @@ impl Running {
 }
 
 #[cfg(kv_sim)]
-impl Running {
+impl WriterHandle {
     /// Simulates a crash, which loses the queued changes.
     pub(super) fn wait(self) {
         self.0.abort();
@@ -68,14 +68,14 @@ impl Running {
 
 impl Writer {
     #[cfg(not(kv_sim))]
-    pub(super) fn start(self) -> io::Result<Running> {
-        std::thread::Builder::new().name("log-writer".to_owned()).spawn(move || self.run()).map(Running)
+    pub(super) fn start(self) -> io::Result<WriterHandle> {
+        std::thread::Builder::new().name("log-writer".to_owned()).spawn(move || self.run()).map(WriterHandle)
     }
 
     #[cfg(kv_sim)]
     #[expect(clippy::disallowed_methods, reason = "the engine owns it, as it owns the thread")]
-    pub(super) fn start(self) -> io::Result<Running> {
-        Ok(Running(tokio::spawn(self.run())))
+    pub(super) fn start(self) -> io::Result<WriterHandle> {
+        Ok(WriterHandle(tokio::spawn(self.run())))
     }
 
     pub(super) fn new(shared: Arc<Shared>, disk: Disk) -> Self {
@@ -89,12 +89,12 @@ impl Writer {
         let _unwinding = Unwinding(&shared);
         loop {
             match shared.queue.gather() {
-                Gathered::Batch(changes) => {
+                WriterTask::Batch(changes) => {
                     let result = self.write_all(&changes);
                     self.answer_all(changes, &result);
                 }
-                Gathered::Idle => self.sync_note(),
-                Gathered::Closed => break,
+                WriterTask::Idle => self.sync_note(),
+                WriterTask::Closed => break,
             }
         }
         self.sync_note();
@@ -108,14 +108,14 @@ impl Writer {
         let _unwinding = Unwinding(&shared);
         loop {
             match shared.queue.gather().await {
-                Gathered::Batch(changes) => {
+                WriterTask::Batch(changes) => {
                     disk(Disk::BeforeWrite).await;
                     let result = self.write_all(&changes);
                     disk(Disk::BeforeAnswer).await;
                     self.answer_all(changes, &result);
                 }
-                Gathered::Idle => self.sync_note(),
-                Gathered::Closed => break,
+                WriterTask::Idle => self.sync_note(),
+                WriterTask::Closed => break,
             }
         }
         self.sync_note();
@@ -169,7 +169,7 @@ impl Writer {
         }
         #[cfg(kv_sim)]
         if written.is_ok() {
-            changes.iter().for_each(Change::tell);
+            changes.iter().for_each(Change::report);
         }
         written.map(|_| ()).map_err(|failure| {
             self.shared.poison(&failure);

@@ -3,7 +3,7 @@
 //! Clients that get their replies together send their next writes together. Proposing immediately would divide them
 //! into two alternating groups, with twice as many log entries, and each entry has a fixed cost.
 //!
-//! Invariants: there is no delay with few clients, so a single client never waits; no delay exceeds [`WAIT`].
+//! Invariants: there is no delay with few clients, so a single client never waits; no delay exceeds [`DELAY_MAX`].
 //!
 //! Not here: building entries (`proposals`). Read rounds are not delayed, because they are shorter than a client's
 //! round trip.
@@ -20,7 +20,7 @@ const CALLERS_MIN: usize = 16;
 const ANSWERED_MIN: usize = 3;
 
 /// The maximum delay. tokio's timers add up to a millisecond.
-const WAIT: Duration = Duration::from_millis(1);
+const DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// Delays the next proposal until enough callers have queued.
 #[derive(Debug, Default)]
@@ -31,14 +31,14 @@ pub(super) struct BatchingDelay {
 }
 
 impl BatchingDelay {
-    /// Waits until three quarters of the `answered` callers have joined the `waiting` ones, or for [`WAIT`]. `reading`
+    /// Waits until three quarters of the `answered` callers have joined the `waiting` ones, or for [`DELAY_MAX`]. `reading`
     /// is the number of current readers. Calls must not overlap.
     pub(super) async fn gather(&self, waiting: usize, answered: usize, reading: usize) {
         if answered < ANSWERED_MIN || answered + reading < CALLERS_MIN {
             return;
         }
         self.wanted.store(waiting + answered - answered / 4, Ordering::Relaxed);
-        let _ = tokio::time::timeout(WAIT, self.complete.notified()).await;
+        let _ = tokio::time::timeout(DELAY_MAX, self.complete.notified()).await;
         self.wanted.store(0, Ordering::Relaxed);
     }
 
@@ -92,7 +92,7 @@ mod tests {
     async fn who_does_not_come_is_waited_for_only_a_moment() {
         let (batching_delay, begun) = (BatchingDelay::default(), Instant::now());
         batching_delay.gather(0, 1000, 0).await;
-        assert!(begun.elapsed() >= WAIT, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() >= DELAY_MAX, "{:?}", begun.elapsed());
         batching_delay.came(2000);
         assert!(
             poll!(pin!(batching_delay.gather(0, 1000, 0))).is_pending(),

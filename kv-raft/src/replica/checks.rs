@@ -27,16 +27,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::entry::not_confirmed;
 use super::{ProposeError, Replica};
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch};
 use crate::data_engine::DataError;
 use crate::data_engine::checksum::NewestView;
 use crate::failpoint;
-use crate::transport::{self, Checked};
+use crate::transport::{self, ChecksumReport};
 use crate::types::ReplicaState;
 
 /// The check interval of a shard without writes, whose data can still decay on disk.
-const IDLE_CHECK: Duration = Duration::from_secs(24 * 3600);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of attempts to deliver a report to a leader.
 const REPORT_ATTEMPTS: u32 = 10;
@@ -63,7 +63,7 @@ pub(super) struct Checks {
     tally: Mutex<Tally>,
     /// Raised with each report.
     reports: watch::Sender<u64>,
-    last: Mutex<Last>,
+    last: Mutex<LastCheck>,
 }
 
 #[derive(Default)]
@@ -74,7 +74,7 @@ struct Tally {
     counted: bool,
 }
 
-struct Last {
+struct LastCheck {
     at: Instant,
     /// None before the first check of this process.
     index: Option<u64>,
@@ -82,7 +82,7 @@ struct Last {
 
 impl Checks {
     pub(super) fn new() -> Self {
-        let last = Mutex::new(Last { at: Instant::now(), index: None });
+        let last = Mutex::new(LastCheck { at: Instant::now(), index: None });
         Self { tally: Mutex::default(), reports: watch::Sender::new(0), last }
     }
 
@@ -92,12 +92,12 @@ impl Checks {
     }
 
     fn saw(&self, index: u64) {
-        *self.last.lock() = Last { at: Instant::now(), index: Some(index) };
+        *self.last.lock() = LastCheck { at: Instant::now(), index: Some(index) };
     }
 }
 
 impl Tally {
-    fn add(&mut self, from: ReplicaId, checked: Checked) {
+    fn add(&mut self, from: ReplicaId, checked: ChecksumReport) {
         if checked.index > self.index {
             *self = Self { index: checked.index, ..Self::default() };
         }
@@ -108,7 +108,7 @@ impl Tally {
 }
 
 /// Derives a check's outcome from the reports, as a pure function.
-fn judge(
+fn evaluate_reports(
     index: u64,
     voters: &BTreeSet<ReplicaId>,
     members: &BTreeSet<ReplicaId>,
@@ -137,14 +137,14 @@ fn judge(
 }
 
 /// Limits the read rate of a checksum.
-struct Pace {
+struct ReadThrottle {
     began: Instant,
     bytes: u64,
     rate: u64,
     stopping: CancellationToken,
 }
 
-impl Pace {
+impl ReadThrottle {
     /// Accounts for bytes read, and sleeps as needed. Returns false if the replica is stopping.
     fn read(&mut self, bytes: usize) -> bool {
         self.bytes += u64::try_from(bytes).unwrap_or(0);
@@ -166,7 +166,7 @@ impl Replica {
     pub async fn check(&self, within: Duration) -> Result<CheckOutcome, ProposeError> {
         let deadline = tokio::time::Instant::now() + within;
         let mut reports = self.checks.reports.subscribe();
-        let index = self.propose_order(&Order::Check { algorithm: CHECKSUM_ALGORITHM }).await?;
+        let index = self.propose_admin(&AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM }).await?;
         loop {
             reports.mark_unchanged();
             let outcome = self.check_outcome(index);
@@ -183,7 +183,7 @@ impl Replica {
         let (voters, members) = groups(&self.standing());
         let tally = self.checks.tally.lock();
         let none = BTreeMap::new();
-        judge(index, &voters, &members, if tally.index == index { &tally.digests } else { &none })
+        evaluate_reports(index, &voters, &members, if tally.index == index { &tally.digests } else { &none })
     }
 
     /// Proposes a check if one is due.
@@ -195,9 +195,9 @@ impl Replica {
         let spread = interval.mul_f64(f64::from(u8::try_from(self.shard.0 * 37 % 256).unwrap_or(0)) / 1024.0);
         let due = {
             let mut last = self.checks.last.lock();
-            let applied = self.context.data.holding(self.shard).ok().and_then(|held| held.progress().applied);
+            let applied = self.context.data.replica_state(self.shard).ok().and_then(|held| held.progress().applied);
             let unchanged = last.index.is_some_and(|index| applied.is_some_and(|applied| applied.index <= index));
-            let due = last.at.elapsed() >= if unchanged { IDLE_CHECK } else { interval + spread };
+            let due = last.at.elapsed() >= if unchanged { IDLE_CHECK_INTERVAL } else { interval + spread };
             if due {
                 last.at = Instant::now();
             }
@@ -205,8 +205,8 @@ impl Replica {
         };
         if due && let Some(replica) = self.arc() {
             self.tasks.spawn(async move {
-                let order = Order::Check { algorithm: CHECKSUM_ALGORITHM };
-                let proposed = replica.stopping.run_until_cancelled(replica.propose_order(&order)).await;
+                let admin = AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM };
+                let proposed = replica.stopping.run_until_cancelled(replica.propose_admin(&admin)).await;
                 if let Some(Err(error)) = proposed {
                     tracing::info!(shard = %replica.shard, %error, "cannot propose a consistency check; retrying at the next interval");
                 }
@@ -219,17 +219,17 @@ impl Replica {
         while let Some(view) = self.stopping.run_until_cancelled(views.take()).await {
             let index = view.index();
             self.checks.saw(index);
-            let Some(Ok(_turn)) = self.stopping.run_until_cancelled(self.context.checking.acquire()).await else {
+            let Some(Ok(_guard)) = self.stopping.run_until_cancelled(self.context.checking.acquire()).await else {
                 return;
             };
             let rate = self.context.check_rate();
-            let mut pace = Pace { began: Instant::now(), bytes: 0, rate, stopping: self.stopping.clone() };
+            let mut pace = ReadThrottle { began: Instant::now(), bytes: 0, rate, stopping: self.stopping.clone() };
             let taken = crate::blocking::spawn_blocking(move || view.digest(&mut |bytes| pace.read(bytes))).await;
             match taken.map_err(|stopped| DataError::Failed(stopped.to_string())).and_then(|digest| digest) {
                 Ok(Some(digest)) => {
                     self.context.metrics.checks.inc();
                     failpoint!("check.report");
-                    self.report_check(Checked { index, digest }).await;
+                    self.report_check(ChecksumReport { index, digest }).await;
                 }
                 Ok(None) => return,
                 // The engine has failed, which ends the process.
@@ -241,7 +241,7 @@ impl Replica {
     }
 
     /// Sends a report to the current leader. If all attempts fail, the next check makes up for it.
-    async fn report_check(&self, checked: Checked) {
+    async fn report_check(&self, checked: ChecksumReport) {
         let pause = self.context.timing.election_max;
         for _ in 0..REPORT_ATTEMPTS {
             if self.is_leader() {
@@ -270,21 +270,21 @@ impl Replica {
         Ok(Bytes::new())
     }
 
-    fn take_report(&self, from: ReplicaId, checked: Checked) {
+    fn take_report(&self, from: ReplicaId, checked: ChecksumReport) {
         let status = self.standing();
         let (voters, members) = groups(&status);
         let newly = {
             let mut tally = self.checks.tally.lock();
             tally.add(from, checked);
             // No verdict is issued during joint consensus.
-            let outcome = judge(tally.index, &voters, &members, &tally.digests);
+            let outcome = evaluate_reports(tally.index, &voters, &members, &tally.digests);
             let newly: Vec<u64> = outcome.wrong.difference(&tally.accused).map(|replica| replica.0).collect();
             let done = !status.joint && (outcome.missing.is_empty() || !newly.is_empty());
             if done {
                 tally.accused.extend(outcome.wrong.iter().copied());
                 self.count(&outcome, &mut tally.counted);
             }
-            (done && !newly.is_empty()).then(|| Order::Verdict { checked: tally.index, wrong: newly })
+            (done && !newly.is_empty()).then(|| AdminCommand::Verdict { checked: tally.index, wrong: newly })
         };
         self.checks.reports.send_modify(|reports| *reports += 1);
         if let Some(verdict) = newly
@@ -292,7 +292,7 @@ impl Replica {
         {
             tracing::error!(shard = %self.shard, ?verdict, "quarantining replicas that differ from the majority");
             self.tasks.spawn(async move {
-                if let Some(Err(error)) = replica.stopping.run_until_cancelled(replica.propose_order(&verdict)).await {
+                if let Some(Err(error)) = replica.stopping.run_until_cancelled(replica.propose_admin(&verdict)).await {
                     tracing::warn!(shard = %replica.shard, %error, "cannot propose the quarantine; the next check retries");
                 }
             });
@@ -317,15 +317,15 @@ impl Replica {
     }
 
     /// Proposes an admin command and returns its log index. Wakes a hibernated shard.
-    pub(super) async fn propose_order(&self, order: &Order) -> Result<u64, ProposeError> {
+    pub(super) async fn propose_admin(&self, admin: &AdminCommand) -> Result<u64, ProposeError> {
         self.check_leads()?;
         self.touch_and_wake();
         self.quorum_round().await.map_err(not_confirmed)?;
-        if self.proposals.is_held() {
+        if self.proposals.is_paused() {
             // The target of a leader transfer must have every entry.
             return Err(ProposeError::Overloaded { queue: "the shard's queue of proposals" });
         }
-        match self.write_batch(CommandBatch::order(self.stamp()?, order)).await? {
+        match self.write_batch(CommandBatch::admin(self.stamp()?, admin)).await? {
             Ok(response) => Ok(response.log_id.index),
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 Err(ProposeError::NotLeader { leader: self.forwarded(&forward) })
@@ -374,7 +374,12 @@ mod tests {
     fn judged(voters: &[u64], learners: &[u64], reports: &[(u64, u64)]) -> CheckOutcome {
         let voters = ids(voters);
         let members = voters.union(&ids(learners)).copied().collect();
-        judge(9, &voters, &members, &reports.iter().map(|(replica, digest)| (ReplicaId(*replica), *digest)).collect())
+        evaluate_reports(
+            9,
+            &voters,
+            &members,
+            &reports.iter().map(|(replica, digest)| (ReplicaId(*replica), *digest)).collect(),
+        )
     }
 
     #[test]
@@ -402,9 +407,9 @@ mod tests {
     #[test]
     fn only_reports_of_the_newest_check_count() {
         let mut tally = Tally::default();
-        tally.add(ReplicaId(1), Checked { index: 5, digest: 1 });
-        tally.add(ReplicaId(2), Checked { index: 9, digest: 2 });
-        tally.add(ReplicaId(3), Checked { index: 5, digest: 1 });
+        tally.add(ReplicaId(1), ChecksumReport { index: 5, digest: 1 });
+        tally.add(ReplicaId(2), ChecksumReport { index: 9, digest: 2 });
+        tally.add(ReplicaId(3), ChecksumReport { index: 5, digest: 1 });
         assert_eq!((tally.index, tally.digests), (9, BTreeMap::from([(ReplicaId(2), 2)])));
     }
 }

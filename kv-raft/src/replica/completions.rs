@@ -25,11 +25,11 @@ pub type ProposeResult = Result<Reply, ProposeError>;
 /// proposed may still apply.
 #[derive(Debug, Default)]
 pub struct ProposeResults {
-    posted: Arc<Posted>,
+    posted: Arc<CompletionQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Posted {
+struct CompletionQueue {
     /// The results, each with the number that the task gave its command.
     answers: Mutex<Vec<(usize, ProposeResult)>>,
     reader: AtomicWaker,
@@ -65,7 +65,7 @@ impl Drop for ProposeResults {
 #[derive(Debug)]
 pub(super) struct Caller {
     /// `None` after the result was sent.
-    posted: Option<Arc<Posted>>,
+    posted: Option<Arc<CompletionQueue>>,
     number: usize,
     pub(super) deadline: Option<Instant>,
 }

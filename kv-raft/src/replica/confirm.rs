@@ -39,12 +39,12 @@ const ALL_ASKED_EVERY: u32 = 256;
 
 /// The voters that confirmed the last round, and the number of rounds since all were contacted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Witnesses {
+pub(super) struct PreferredVoters {
     confirmed: BTreeSet<u64>,
     rounds: u32,
 }
 
-impl Witnesses {
+impl PreferredVoters {
     /// Starts a round. Returns the voters to contact first, or `None` to contact all.
     fn next_round(&mut self) -> Option<BTreeSet<u64>> {
         self.rounds = (self.rounds + 1) % ALL_ASKED_EVERY;
@@ -114,7 +114,7 @@ impl Replica {
     /// to openraft.
     pub(super) async fn confirmed_index(&self) -> Option<u64> {
         let applied = self.view().ok()?.applied()?;
-        let index = applied.index.max(self.outbound.told_committed());
+        let index = applied.index.max(self.outbound.sent_committed());
         let vote = self.log.vote().filter(|vote| vote.leader_id == applied.leader_id)?;
         let membership = {
             let metrics = self.raft.metrics();
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn now_and_then_all_are_asked() {
-        let mut witnesses = Witnesses { confirmed: BTreeSet::from([2]), rounds: 0 };
+        let mut witnesses = PreferredVoters { confirmed: BTreeSet::from([2]), rounds: 0 };
         let all: Vec<u32> = (1..=2 * ALL_ASKED_EVERY).filter(|_| witnesses.next_round().is_none()).collect();
         assert_eq!(all, [ALL_ASKED_EVERY, 2 * ALL_ASKED_EVERY]);
         assert_eq!(witnesses.next_round(), Some(BTreeSet::from([2])));

@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use super::errors::StartError;
 use super::load;
-use super::purge::{self, Surplus};
+use super::purge::{self, PurgeCandidates};
 use super::{Replica, maintenance, orphan_logs};
 use crate::clock::{Clock, millis};
 use crate::data_engine::{DataEngine, DataError};
@@ -71,7 +71,7 @@ pub(super) struct Shared {
     check_rate: AtomicU64,
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
     replicas: RwLock<BTreeMap<ShardId, Registered>>,
-    pub(super) surplus: Surplus,
+    pub(super) surplus: PurgeCandidates,
     /// Bytes that went into the log since the process began.
     log_bytes: AtomicU64,
     /// The node's recent CPU usage, in cores.
@@ -113,7 +113,7 @@ impl RaftContext {
             cancel: CancellationToken::new(),
             checking: tokio::sync::Semaphore::new(1),
             replicas: RwLock::default(),
-            surplus: Surplus::default(),
+            surplus: PurgeCandidates::default(),
             log_bytes: AtomicU64::new(0),
             cores_used: Mutex::default(),
             failure: Failure::default(),
@@ -133,7 +133,7 @@ impl RaftContext {
         shared.tasks.spawn(purge::run(Arc::clone(&shared)));
         shared.tasks.spawn(maintenance::follow_nodes(Arc::clone(&shared)));
         if shared.timing.hibernate_after.is_some() {
-            shared.tasks.spawn(maintenance::put_to_sleep(Arc::clone(&shared)));
+            shared.tasks.spawn(maintenance::hibernate_idle(Arc::clone(&shared)));
         }
         if let Some(interval) = shared.timing.check_interval {
             shared.tasks.spawn(maintenance::compare(Arc::clone(&shared), interval));
@@ -161,7 +161,8 @@ impl RaftContext {
     /// Deletes the logs that interrupted replica removals left behind. Fails on a log without data whose replica was
     /// never destroyed.
     pub async fn delete_left_over_logs(&self) -> Result<(), StartError> {
-        let (log, data) = (&self.shared.log, &self.shared.data);
+        let log = &self.shared.log;
+        let data = &self.shared.data;
         let held: BTreeSet<ShardId> = data.replicas().into_iter().map(|record| record.shard).collect();
         let orphans: BTreeMap<_, _> = log.shards().into_iter().filter(|(shard, _)| !held.contains(shard)).collect();
         let expected = orphan_logs::expected(log, data, &orphans).await?;
@@ -169,7 +170,8 @@ impl RaftContext {
             // Except for a split child, a replica's data is created before its log, and its tombstone is written before
             // the log is deleted.
             if data.tombstone(shard)?.is_none_or(|destroyed| destroyed < replica) {
-                let (folder, data) = (log.dir().to_owned(), data.dir().to_owned());
+                let folder = log.dir().to_owned();
+                let data = data.dir().to_owned();
                 return Err(StartError::DataLost { shard, replica, folder, data });
             }
             tracing::info!(%shard, %replica, "deleting the leftover log of a destroyed replica");
@@ -260,9 +262,9 @@ impl RaftContext {
 
     /// Updates [`Replica::load`] from the work done since the last call, `over` ago, and from the node's CPU time if it
     /// is known.
-    pub fn measure(&self, over: Duration, processor: Option<Duration>) {
+    pub fn measure(&self, over: Duration, cpu_time: Option<Duration>) {
         let mut cores_used = self.shared.cores_used.lock();
-        *cores_used = load::measure(&self.shared.replicas(), over, processor, *cores_used);
+        *cores_used = load::measure(&self.shared.replicas(), over, cpu_time, *cores_used);
     }
 
     /// Returns the node's CPU usage in cores, as a moving average like that of its replicas.

@@ -18,7 +18,7 @@ use super::Replica;
 
 /// An unfit replica campaigns after this many maximum election timeouts without a leader. A fit replica would have won
 /// long before.
-const PATIENCE_TIMEOUTS: u32 = 5;
+const LEADERLESS_TIMEOUTS: u32 = 5;
 
 /// The state that, together with hibernation, decides whether a replica campaigns.
 pub(super) struct Candidacy {
@@ -36,7 +36,8 @@ pub(super) struct Candidacy {
 impl Candidacy {
     /// Creates the state of a replica that may lead as soon as it may vote.
     pub(super) fn new(votes_from: Option<Instant>) -> Self {
-        let (heard, leaderless) = (AtomicU64::new(0), AtomicU64::new(0));
+        let heard = AtomicU64::new(0);
+        let leaderless = AtomicU64::new(0);
         Self { may_lead: AtomicBool::new(true), switching: Mutex::default(), heard, leaderless, votes_from }
     }
 }
@@ -87,8 +88,8 @@ impl Replica {
             .leaderless
             .compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire)
             .unwrap_or_else(|at| at);
-        let patience = self.context.timing.election_max * PATIENCE_TIMEOUTS;
-        if since != 0 && u128::from(now.saturating_sub(since)) >= patience.as_millis() {
+        let max_wait = self.context.timing.election_max * LEADERLESS_TIMEOUTS;
+        if since != 0 && u128::from(now.saturating_sub(since)) >= max_wait.as_millis() {
             self.raft.runtime_config().elect(true);
         }
     }

@@ -81,7 +81,9 @@ impl Replica {
         }
         let (completed, committed) = tokio::join!(completed, async { committed.await.map(|_| Instant::now()) });
         if let Ok(committed) = committed {
-            let (metrics, shard, last_commit) = (&self.context.metrics, self.shard, self.last_commit());
+            let metrics = &self.context.metrics;
+            let shard = self.shard;
+            let last_commit = self.last_commit();
             metrics.observe_duration(Stage::Commit, committed - begun);
             metrics.timeline.passed(Passage {
                 shard,

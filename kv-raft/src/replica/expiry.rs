@@ -42,7 +42,8 @@ impl Replica {
 
     /// Removes one batch, and returns whether there may be more. After a failure, the leader retries at its next poll.
     async fn remove_some(&self) -> Result<bool, ProposeError> {
-        let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.stamp()?);
+        let view = self.view().map_err(|_| ProposeError::Stopped)?;
+        let now = self.stamp()?;
         let is_heard = self.context.expired_keys.receiver_count() > 0;
         let found = spawn_blocking(move || {
             let expired = view.expired(now, KEYS_FOUND).ok()?;

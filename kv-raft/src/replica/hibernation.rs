@@ -34,7 +34,7 @@ use crate::types::Role;
 
 /// A hibernated replica's role, with the process incarnations of the nodes that it monitors.
 #[derive(Clone, Debug)]
-enum Asleep {
+enum HibernatedRole {
     /// The followers' nodes, with `None` for unreachable ones.
     Leads(Arc<[(NodeId, Option<u64>)]>),
     Follows {
@@ -44,17 +44,17 @@ enum Asleep {
 }
 
 /// A replica's hibernation state and time of last use.
-pub(super) struct Sleep {
+pub(super) struct Hibernation {
     /// Milliseconds since the context began.
     last_used: AtomicU64,
     /// Mirrors whether `asleep` is `Some`, for lock-free checks by requests and periodic tasks.
     hibernated: Arc<AtomicBool>,
-    asleep: Mutex<Option<Asleep>>,
+    asleep: Mutex<Option<HibernatedRole>>,
     /// Whether the leader is negotiating hibernation.
     dozing: AtomicBool,
 }
 
-impl Sleep {
+impl Hibernation {
     /// Creates the state of an awake replica that was last used at `now_ms`.
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
@@ -77,11 +77,11 @@ impl Sleep {
 }
 
 /// The plan for hibernating an idle shard.
-struct Quiet {
+struct HibernationPlan {
     proposal: Hibernate,
     /// The replicas that must agree.
     here: Vec<(u64, NodeId)>,
-    /// As in [`Asleep::Leads`].
+    /// As in [`HibernatedRole::Leads`].
     nodes: Arc<[(NodeId, Option<u64>)]>,
 }
 
@@ -120,7 +120,7 @@ impl Replica {
         };
         self.context.metrics.wakes.inc();
         tracing::debug!(shard = %self.shard, replica = %self.replica, ?slept, "replica woke from hibernation");
-        if let Asleep::Leads(_) = slept
+        if let HibernatedRole::Leads(_) = slept
             && let Some(replica) = self.arc()
         {
             self.tasks.spawn(async move {
@@ -137,7 +137,7 @@ impl Replica {
     }
 
     /// Hibernates the replica unless it was used after `used_before`. Returns whether it hibernated.
-    fn sleep(&self, asleep: Asleep, used_before: u64) -> bool {
+    fn sleep(&self, asleep: HibernatedRole, used_before: u64) -> bool {
         let mut slot = self.sleep.asleep.lock();
         self.sleep.hibernated.store(true, Ordering::SeqCst);
         if self.sleep.last_used.load(Ordering::SeqCst) != used_before || self.stopping.is_cancelled() {
@@ -152,7 +152,7 @@ impl Replica {
     }
 
     /// Starts hibernating the shard if this replica leads it and it has been idle for `after`.
-    pub(super) fn consider_sleep(&self, after: Duration) {
+    pub(super) fn consider_hibernation(&self, after: Duration) {
         if self.is_hibernated() || !self.is_leader() || !self.is_idle_for(after) || self.quiet().is_none() {
             return;
         }
@@ -189,7 +189,7 @@ impl Replica {
         let used_before = self.sleep.last_used.load(Ordering::SeqCst);
         // Heartbeats have stopped. Wait for the last to arrive, or it would wake a follower again.
         tokio::time::sleep(self.context.timing.heartbeat + self.context.transport.farthest()).await;
-        let Some(Quiet { proposal, here, nodes }) = self.quiet() else { return false };
+        let Some(HibernationPlan { proposal, here, nodes }) = self.quiet() else { return false };
         let body = transport::encode_hibernate(&proposal);
         // Time out before the other followers would start an election.
         let within = self.votes_within();
@@ -199,7 +199,7 @@ impl Replica {
         });
         // Stop at the first refusal.
         let all = asked.collect::<FuturesUnordered<_>>().all(future::ready).await;
-        if !all || !self.sleep(Asleep::Leads(Arc::clone(&nodes)), used_before) {
+        if !all || !self.sleep(HibernatedRole::Leads(Arc::clone(&nodes)), used_before) {
             return false;
         }
         // A node that returned before this point did not wake the leader.
@@ -210,7 +210,7 @@ impl Replica {
     }
 
     /// Returns a plan if this replica leads, a majority is live and responding, and all live followers are up to date.
-    fn quiet(&self) -> Option<Quiet> {
+    fn quiet(&self) -> Option<HibernationPlan> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let status = self.status_of(&metrics);
@@ -228,7 +228,7 @@ impl Replica {
         let quiet = settled
             && has_majority(metrics.membership_config.membership(), counts)
             && here().all(|follower| follower.lag == 0);
-        quiet.then(|| Quiet {
+        quiet.then(|| HibernationPlan {
             proposal: Hibernate { vote: metrics.vote, last: metrics.last_applied },
             here: here().map(|follower| (follower.replica.0, follower.node)).collect(),
             nodes: status
@@ -240,7 +240,7 @@ impl Replica {
     }
 
     /// Handles the leader's request to hibernate.
-    pub(super) fn fall_asleep(&self, leader_node: NodeId, body: &[u8]) -> Result<Bytes, String> {
+    pub(super) fn handle_hibernate(&self, leader_node: NodeId, body: &[u8]) -> Result<Bytes, String> {
         let proposal = transport::decode_hibernate(body).map_err(|e| e.to_string())?;
         let used_before = self.sleep.last_used.load(Ordering::SeqCst);
         let same = {
@@ -253,8 +253,9 @@ impl Replica {
         let incarnation = self.context.transport.watch_alive().borrow().get(&leader_node).copied();
         let agreed = same
             && !self.is_leader()
-            && incarnation
-                .is_some_and(|incarnation| self.sleep(Asleep::Follows { leader_node, incarnation }, used_before));
+            && incarnation.is_some_and(|incarnation| {
+                self.sleep(HibernatedRole::Follows { leader_node, incarnation }, used_before)
+            });
         Ok(transport::encode_agreement(agreed))
     }
 
@@ -262,8 +263,8 @@ impl Replica {
     pub(super) fn sleeps_under_living_leader(&self) -> bool {
         match &*self.sleep.asleep.lock() {
             None => false,
-            Some(Asleep::Leads(_)) => true,
-            Some(Asleep::Follows { leader_node, .. }) => self.context.transport.alive(*leader_node),
+            Some(HibernatedRole::Leads(_)) => true,
+            Some(HibernatedRole::Follows { leader_node, .. }) => self.context.transport.alive(*leader_node),
         }
     }
 
@@ -287,14 +288,16 @@ impl Replica {
         }
         let Some(asleep) = self.sleep.asleep.lock().clone() else { return };
         let leader_node = match asleep {
-            Asleep::Leads(nodes) => {
+            HibernatedRole::Leads(nodes) => {
                 if have_come(&nodes, alive) {
                     self.wake();
                 }
                 return;
             }
-            Asleep::Follows { leader_node, incarnation } if alive.get(&leader_node) == Some(&incarnation) => return,
-            Asleep::Follows { leader_node, .. } => leader_node,
+            HibernatedRole::Follows { leader_node, incarnation } if alive.get(&leader_node) == Some(&incarnation) => {
+                return;
+            }
+            HibernatedRole::Follows { leader_node, .. } => leader_node,
         };
         let rank = self.rank_without(leader_node);
         if rank == 0 {

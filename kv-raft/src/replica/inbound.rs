@@ -41,14 +41,14 @@ impl Inbound for Replica {
             FrameKind::Vote => async move { self.vote(&body, false).await }.boxed(),
             FrameKind::PreVote => async move { self.vote(&body, true).await }.boxed(),
             FrameKind::TransferLeader => async move { self.transferred(&body).await }.boxed(),
-            FrameKind::Hibernate => async move { self.fall_asleep(from.node, &body) }.boxed(),
+            FrameKind::Hibernate => async move { self.handle_hibernate(from.node, &body) }.boxed(),
             FrameKind::Wake => async move {
                 self.touch_and_wake();
                 Ok(Bytes::new())
             }
             .boxed(),
             FrameKind::Checked => async move { self.checked(from.replica, &body) }.boxed(),
-            FrameKind::ReadIndex => async move { self.tell_index(from.replica).await }.boxed(),
+            FrameKind::ReadIndex => async move { self.serve_read_index(from.replica).await }.boxed(),
             FrameKind::Confirm => futures::future::ready(self.confirm(&body)).boxed(),
             FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
         }

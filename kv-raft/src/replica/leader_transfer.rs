@@ -4,7 +4,7 @@
 //! instead pauses proposals, waits for those in flight, and asks only the successor to campaign. Voters grant that vote
 //! despite the leader lease. If the transfer times out, proposals resume in the same term.
 //!
-//! Invariants: proposals pause for at most [`Replica::handover_within`]; once a successor has been asked, this term's
+//! Invariants: proposals pause for at most [`Replica::transfer_timeout`]; once a successor has been asked, this term's
 //! lease serves no reads unless the successor refused, because it may be elected late.
 //!
 //! Not here: choosing leaders (kv-node, `cluster`); campaigning (`elections`).
@@ -24,14 +24,14 @@ use crate::transport::{self, CallError};
 use crate::types::Vote;
 
 /// The maximum lag of a successor, in entries. Writes wait while it catches up.
-const HANDOVER_LAG_MAX: u64 = 256;
+const TRANSFER_LAG_MAX: u64 = 256;
 
 /// The cap on the measured round trip. A longer one means that a node had stalled.
-const FARTHEST: Duration = Duration::from_secs(1);
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
 /// A leader's transfer state.
 #[derive(Default)]
-pub(super) struct Handover {
+pub(super) struct LeaderTransfer {
     /// Whether a task is transferring leadership away.
     stepping_aside: AtomicBool,
     /// Whether a successor was asked to campaign in this term, which invalidates the leader lease.
@@ -50,7 +50,7 @@ impl Replica {
         let Some((_, node)) = voter.copied() else {
             return Err(MembershipError::Refused(format!("replica {to} is not a voter")));
         };
-        self.check_target(&status, to, HANDOVER_LAG_MAX)?;
+        self.check_target(&status, to, TRANSFER_LAG_MAX)?;
         let transport = &self.context.transport;
         if transport.has_room(transport.node()) && !transport.has_room(node) {
             return Err(MembershipError::Refused(format!("the disk of node {node} is nearly full")));
@@ -60,7 +60,7 @@ impl Replica {
         }
         tracing::info!(shard = %self.shard, %to, "transferring leadership");
         failpoint!("membership.transfer_leader");
-        let handed_over = timeout(self.handover_within(), self.hand_over(to, node));
+        let handed_over = timeout(self.transfer_timeout(), self.hand_over(to, node));
         let result = self.without_proposals(handed_over).await.unwrap_or(Err(MembershipError::OutcomeUnknown));
         if let Err(error) = &result {
             tracing::info!(shard = %self.shard, %to, %error, leads = self.is_leader(), "leader transfer failed");
@@ -69,8 +69,8 @@ impl Replica {
     }
 
     /// Returns the transfer timeout, which covers the entries in flight, the successor's fsync and an election.
-    fn handover_within(&self) -> Duration {
-        (self.context.timing.election_max + self.context.transport.farthest().min(FARTHEST)) * 2
+    fn transfer_timeout(&self) -> Duration {
+        (self.context.timing.election_max + self.context.transport.farthest().min(ROUND_TRIP_MAX)) * 2
     }
 
     async fn hand_over(&self, to: ReplicaId, node: NodeId) -> Result<(), MembershipError> {
@@ -85,7 +85,7 @@ impl Replica {
         self.outbound.hurry(to);
         let given_up_before = self.handover.lease_given_up.swap(true, Ordering::SeqCst);
         let body = transport::encode_transfer(&request);
-        let answer = self.send(node, to.0, FrameKind::TransferLeader, body, self.handover_within()).await;
+        let answer = self.send(node, to.0, FrameKind::TransferLeader, body, self.transfer_timeout()).await;
         let refusal = match answer.map(|answer| transport::decode_transferred(&answer)) {
             Ok(Ok(Ok(()))) => None,
             Ok(Ok(Err(refusal))) => Some(refusal.to_string()),
@@ -115,7 +115,7 @@ impl Replica {
         let is_voter = |replica: ReplicaId| status.voters.iter().any(|(voter, _)| *voter == replica);
         let fit = status.followers.iter().filter(|follower| {
             is_voter(follower.replica)
-                && follower.lag <= HANDOVER_LAG_MAX
+                && follower.lag <= TRANSFER_LAG_MAX
                 && self.context.transport.has_room(follower.node)
                 && !self.context.transport.is_clock_off(follower.node)
         });

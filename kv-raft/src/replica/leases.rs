@@ -26,7 +26,7 @@ use crate::command::{LEASED, Operation};
 const TICK_MS: u64 = 8_000;
 
 /// A new leader expires no lease for this long, because owners may have been unable to renew.
-const RENEWED_WITHIN: Duration = Duration::from_secs(5);
+const RENEWAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The most keys that one command deletes: 100,000 keys take 49 commits, and other writes wait for one command at most.
 const COMMAND_KEYS_MAX: usize = 2048;
@@ -76,7 +76,7 @@ impl Replica {
 
     /// Returns whether clients have had time to renew their leases with this leader.
     fn has_led_long(&self) -> bool {
-        self.led_since.lock().is_some_and(|since| since.elapsed() >= RENEWED_WITHIN)
+        self.led_since.lock().is_some_and(|since| since.elapsed() >= RENEWAL_GRACE_PERIOD)
     }
 
     /// Returns the remaining milliseconds of a lease whose deadline on the session clock is `until`.

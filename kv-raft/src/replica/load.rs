@@ -47,7 +47,7 @@ const OWN_CORES: f64 = 0.02;
 /// The maximum factor by which the modelled costs are scaled up. A single client's put costs thirty times as much as
 /// one under load. The excess counts as node overhead, such as forwarding, or the only request in a minute would be
 /// charged for all of it.
-const DEARER_MAX: f64 = 50.0;
+const COST_SCALE_MAX: f64 = 50.0;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const TEN_MINUTES: Duration = Duration::from_secs(600);
@@ -82,7 +82,7 @@ pub(super) struct Load {
     /// The number of keys accessed while sampling.
     touched: AtomicU64,
     sample: Mutex<Sample>,
-    lately: Mutex<ReplicaLoad>,
+    recent: Mutex<ReplicaLoad>,
 }
 
 /// The work since the last measurement. It has its own cache line, because every request reads the neighbouring fields.
@@ -107,7 +107,8 @@ struct Work {
 
 impl Work {
     fn led(commands: usize, keys: usize, bytes: usize) -> Self {
-        let (writes, bytes) = (wide(commands), wide(bytes));
+        let writes = wide(commands);
+        let bytes = wide(bytes);
         Self { writes, bytes, reads: 0, nanos: writes * LEAD + wide(keys) * KEY + bytes * KIBIBYTE / 1024 }
     }
 
@@ -162,7 +163,8 @@ fn follow(average: f64, rate: f64, kept: f64) -> f64 {
 
 /// Returns the load after an interval with this work and CPU usage.
 fn after(before: ReplicaLoad, work: Work, cores: f64, over: Duration) -> ReplicaLoad {
-    let (short, long) = (kept(over, MINUTE), kept(over, TEN_MINUTES));
+    let short = kept(over, MINUTE);
+    let long = kept(over, TEN_MINUTES);
     let rate = |count: u64| count as f64 / over.as_secs_f64();
     let load = ReplicaLoad {
         writes: follow(before.writes, rate(work.writes), short),
@@ -176,25 +178,25 @@ fn after(before: ReplicaLoad, work: Work, cores: f64, over: Duration) -> Replica
 }
 
 /// Returns each replica's CPU usage in cores. Without the node's CPU time, it uses the cost model unscaled.
-fn shares(work: &[Work], over: Duration, processor: Option<Duration>) -> Vec<f64> {
+fn shares(work: &[Work], over: Duration, cpu_time: Option<Duration>) -> Vec<f64> {
     let by_costs = |work: &Work| Duration::from_nanos(work.nanos).as_secs_f64() / over.as_secs_f64();
     let all: f64 = work.iter().map(by_costs).sum();
-    let scale = processor.map_or(1.0, |processor| {
-        let taken = processor.as_secs_f64() / over.as_secs_f64() - OWN_CORES;
-        (taken.max(0.0) / all).min(DEARER_MAX)
+    let scale = cpu_time.map_or(1.0, |cpu_time| {
+        let taken = cpu_time.as_secs_f64() / over.as_secs_f64() - OWN_CORES;
+        (taken.max(0.0) / all).min(COST_SCALE_MAX)
     });
     work.iter().map(|work| by_costs(work) * scale).collect()
 }
 
 /// Updates the load of all replicas for the interval `over`. Returns the moving average of the node's CPU usage, whose
 /// previous value is `before`.
-pub(super) fn measure(replicas: &[Arc<Replica>], over: Duration, processor: Option<Duration>, before: f64) -> f64 {
+pub(super) fn measure(replicas: &[Arc<Replica>], over: Duration, cpu_time: Option<Duration>, before: f64) -> f64 {
     if over.is_zero() {
         return before;
     }
     let work: Vec<Work> = replicas.iter().map(|replica| replica.load.counts.take()).collect();
-    let shares = shares(&work, over, processor);
-    let all = processor.map_or_else(|| shares.iter().sum(), |processor| processor.as_secs_f64() / over.as_secs_f64());
+    let shares = shares(&work, over, cpu_time);
+    let all = cpu_time.map_or_else(|| shares.iter().sum(), |cpu_time| cpu_time.as_secs_f64() / over.as_secs_f64());
     for (replica, (work, cores)) in zip(replicas, zip(work, shares)) {
         replica.load.measured(work, cores, over);
     }
@@ -204,12 +206,12 @@ pub(super) fn measure(replicas: &[Arc<Replica>], over: Duration, processor: Opti
 impl Load {
     fn measured(&self, work: Work, cores: f64, over: Duration) {
         let load = {
-            let mut lately = self.lately.lock();
-            if work == Work::default() && *lately == ReplicaLoad::default() {
+            let mut recent = self.recent.lock();
+            if work == Work::default() && *recent == ReplicaLoad::default() {
                 return;
             }
-            *lately = after(*lately, work, cores, over);
-            *lately
+            *recent = after(*recent, work, cores, over);
+            *recent
         };
         // Start sampling immediately, and continue while the average stays high.
         let is_busy = cores.max(load.cores) > BUSY_CORES;
@@ -219,8 +221,8 @@ impl Load {
     }
 
     /// Returns the recent load, or `None` if it is zero.
-    pub(super) fn lately(&self) -> Option<ReplicaLoad> {
-        Some(*self.lately.lock()).filter(|load| *load != ReplicaLoad::default())
+    pub(super) fn recent(&self) -> Option<ReplicaLoad> {
+        Some(*self.recent.lock()).filter(|load| *load != ReplicaLoad::default())
     }
 
     /// Counts `keys` accesses and samples some of them. `key` returns a key by its index.
@@ -248,12 +250,12 @@ impl Sample {
     /// Offers a key, given a random number between 0 and 1 (Vitter's algorithm R).
     fn offer(&mut self, drawn: f64, key: impl FnOnce() -> Option<Bytes>) {
         self.offered += 1.0;
-        let place = if self.keys.len() < SAMPLES { self.keys.len() } else { (drawn * self.offered) as usize };
-        if place >= SAMPLES {
+        let slot = if self.keys.len() < SAMPLES { self.keys.len() } else { (drawn * self.offered) as usize };
+        if slot >= SAMPLES {
             return;
         }
         let Some(key) = key() else { return };
-        match self.keys.get_mut(place) {
+        match self.keys.get_mut(slot) {
             Some(old) => *old = key,
             None => self.keys.push(key),
         }
@@ -310,7 +312,7 @@ impl Replica {
     /// Returns the replica's recent load, or `None` if it is zero.
     #[must_use]
     pub fn load(&self) -> Option<ReplicaLoad> {
-        self.load.lately()
+        self.load.recent()
     }
 
     /// Returns the encoded hot keys, hottest first, each with its share of all accesses. Empty unless the replica is
@@ -478,7 +480,7 @@ mod tests {
         touch(130);
         assert_eq!(sampled(), ["0", "0", "64", "128"]);
         load.measured(Work::led(1, 1, 1), 0.0, TICK);
-        assert!(sampled().is_empty() && load.lately().is_some());
+        assert!(sampled().is_empty() && load.recent().is_some());
     }
 
     #[test]

@@ -16,14 +16,14 @@ use super::context::Shared;
 use crate::failpoint;
 
 /// How often to check whether a flush is due.
-const FLUSH_CHECK: Duration = Duration::from_millis(500);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check for expired keys. Read results do not depend on it.
-const EXPIRY_LOOK: Duration = Duration::from_millis(500);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The lower bound on the interval of polling for due consistency checks.
-const CHECK_LOOK_MIN: Duration = Duration::from_millis(50);
-const CHECK_LOOK_MAX: Duration = Duration::from_secs(10);
+const CHECK_POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const CHECK_POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Fails the context when an engine fails.
 pub(super) async fn watch_storage(shared: Arc<Shared>) {
@@ -40,9 +40,10 @@ pub(super) async fn watch_storage(shared: Arc<Shared>) {
 
 /// Flushes after the flush interval or after enough log bytes, but never without new entries.
 pub(super) async fn flush(shared: Arc<Shared>) {
-    let mut ticks = interval(FLUSH_CHECK.min(shared.timing.flush_interval));
+    let mut ticks = interval(FLUSH_POLL_INTERVAL.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut flushed_at, mut flushed_bytes) = (Instant::now(), 0);
+    let mut flushed_at = Instant::now();
+    let mut flushed_bytes = 0;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
         let due = flushed_at.elapsed() >= shared.timing.flush_interval && written > 0;
@@ -88,20 +89,20 @@ pub(super) async fn beat(shared: Arc<Shared>) {
 }
 
 /// Hibernates idle shards.
-pub(super) async fn put_to_sleep(shared: Arc<Shared>) {
+pub(super) async fn hibernate_idle(shared: Arc<Shared>) {
     let Some(after) = shared.timing.hibernate_after else { return };
-    repeat(&shared, after / 2, || shared.awake().iter().for_each(|replica| replica.consider_sleep(after))).await;
+    repeat(&shared, after / 2, || shared.awake().iter().for_each(|replica| replica.consider_hibernation(after))).await;
 }
 
 /// Starts the due consistency checks of the shards that this node leads.
 pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
-    let period = (check / 16).clamp(CHECK_LOOK_MIN, CHECK_LOOK_MAX);
+    let period = (check / 16).clamp(CHECK_POLL_INTERVAL_MIN, CHECK_POLL_INTERVAL_MAX);
     repeat(&shared, period, || shared.replicas().iter().for_each(|replica| replica.consider_check(check))).await;
 }
 
 /// Expires keys and leases, and applies retention settings, on the shards that this node leads.
 pub(super) async fn expire(shared: Arc<Shared>) {
-    let look = || {
+    let poll = || {
         let Some(now) = shared.clock.millis().map(Timestamp::from_millis) else { return };
         for replica in shared.replicas() {
             replica.consider_expired(now);
@@ -109,19 +110,19 @@ pub(super) async fn expire(shared: Arc<Shared>) {
             replica.consider_retention(now);
         }
     };
-    repeat(&shared, EXPIRY_LOOK, look).await;
+    repeat(&shared, EXPIRY_POLL_INTERVAL, poll).await;
 }
 
 /// Unblocks elections in which the only viable candidate is unfit to lead, or in which voters still hear a leader that
 /// has lost its quorum.
 pub(super) async fn watch_elections(shared: Arc<Shared>) {
-    let look = || {
+    let poll = || {
         for replica in shared.awake() {
             replica.consider_standing();
             replica.consider_silence();
         }
     };
-    repeat(&shared, shared.timing.election_max, look).await;
+    repeat(&shared, shared.timing.election_max, poll).await;
 }
 
 /// Wakes the affected hibernated replicas when a node fails, returns or restarts.

@@ -12,7 +12,7 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 
 use super::split::TRIES;
 use super::{MembershipError, Replica};
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::data_engine::DataError;
 use crate::failpoint;
 
@@ -23,21 +23,21 @@ impl Replica {
     /// Returns whether the shard has stopped serving because a merge is moving its keys.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.context.data.holding(self.shard).is_ok_and(|held| held.progress().frozen)
+        self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().frozen)
     }
 
     /// Freezes the shard if it is still at `range_epoch`, and returns its first keys as an encoded piece for a target
-    /// at `takers_epoch`. Keys that share their first `together` bytes stay in one piece.
-    pub async fn cede(&self, range_epoch: u64, takers_epoch: u64, together: usize) -> Result<Bytes, MembershipError> {
+    /// at `target_epoch`. Keys that share their first `together` bytes stay in one piece.
+    pub async fn cede(&self, range_epoch: u64, target_epoch: u64, together: usize) -> Result<Bytes, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         for _ in 0..TRIES {
             self.confirmed_status().await?;
             let (range, now) = self.range().map_err(|_| MembershipError::Stopped)?;
             if self.is_frozen() && range_epoch.checked_add(1) == Some(now) {
-                if let Some(piece) = self.piece(takers_epoch, together).await.map_err(|_| MembershipError::Stopped)? {
+                if let Some(piece) = self.piece(target_epoch, together).await.map_err(|_| MembershipError::Stopped)? {
                     return Ok(piece);
                 }
-                self.order(&Order::Thaw { range_epoch: now, start: range.start().to_vec() }).await?;
+                self.commit_admin(&AdminCommand::Thaw { range_epoch: now, start: range.start().to_vec() }).await?;
                 let why = "the rows that must move together are too large for one merge step";
                 return Err(MembershipError::Refused(why.to_owned()));
             }
@@ -47,16 +47,17 @@ impl Replica {
             }
             let _rest = self.rest().await?;
             failpoint!("merge.freeze");
-            self.order(&Order::Freeze { range_epoch }).await?;
+            self.commit_admin(&AdminCommand::Freeze { range_epoch }).await?;
         }
         Err(MembershipError::Busy)
     }
 
     /// Reads and encodes the next piece. Returns `None` if it does not fit in a log entry.
-    async fn piece(&self, takers_epoch: u64, together: usize) -> Result<Option<Bytes>, DataError> {
-        let (data, shard) = (self.context.data.clone(), self.shard);
+    async fn piece(&self, target_epoch: u64, together: usize) -> Result<Option<Bytes>, DataError> {
+        let data = self.context.data.clone();
+        let shard = self.shard;
         let read = move || {
-            let Some(piece) = data.piece(shard, takers_epoch, together)? else { return Ok(None) };
+            let Some(piece) = data.piece(shard, target_epoch, together)? else { return Ok(None) };
             let bytes = piece.to_bytes();
             let Some(room) = PIECE_BYTES_MAX.checked_sub(bytes.len()) else { return Ok(None) };
             if data.level() < MERGED_JOURNALS {
@@ -72,11 +73,11 @@ impl Replica {
     /// Absorbs a piece from the source shard. Returns the new end key, which is unchanged if the piece was outdated.
     pub async fn absorb(&self, piece: &[u8]) -> Result<Bytes, MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
-        let order = Order::absorbing(piece)
+        let admin = AdminCommand::absorbing(piece)
             .ok_or_else(|| MembershipError::Refused("cannot decode the merge piece".to_owned()))?;
         self.confirmed_status().await?;
         failpoint!("merge.absorb");
-        self.order(&order).await?;
+        self.commit_admin(&admin).await?;
         let (range, _) = self.range().map_err(|_| MembershipError::Stopped)?;
         Ok(range.end().clone())
     }
@@ -84,6 +85,6 @@ impl Replica {
     /// Resumes serving the keys from `start` on, if the shard is frozen at `range_epoch`.
     pub async fn thaw(&self, range_epoch: u64, start: &[u8]) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
-        self.order(&Order::Thaw { range_epoch, start: start.to_vec() }).await
+        self.commit_admin(&AdminCommand::Thaw { range_epoch, start: start.to_vec() }).await
     }
 }

@@ -80,17 +80,19 @@ pub use self::reads::ReadMode;
 use self::checks::Checks;
 use self::context::Shared;
 use self::elections::Candidacy;
-use self::hibernation::Sleep;
-use self::leader_transfer::Handover;
+use self::hibernation::Hibernation;
+use self::leader_transfer::LeaderTransfer;
 use self::load::Load;
 use self::proposals::Proposals;
-use self::quorum::Silence;
+use self::quorum::QuorumMonitor;
 use self::reads::Reads;
-use self::retention::Wanted;
-use crate::data_engine::{CreateError, DataEngine, DataError, Leased, Locks, NewReplica, NextExpiry, ReplicaRecord};
+use self::retention::DesiredRetention;
+use crate::data_engine::{
+    CreateError, DataEngine, DataError, LeaseIndex, Locks, NewReplica, NextExpiry, ReplicaRecord,
+};
 use crate::failpoint;
 use crate::log_store::{LogEngine, LogStore};
-use crate::pins::Holds;
+use crate::pins::PinSet;
 use crate::state_machine::StateMachine;
 use crate::transport::{Network, Outbound, ReplicaAddress};
 use crate::types::{LeaderInfo, Member, ShardRaft};
@@ -125,15 +127,15 @@ pub struct Replica {
     log: LogStore,
     outbound: Arc<Outbound>,
     /// The last log indexes of outgoing snapshots, whose receivers need the entries after them.
-    needed: Holds<u64>,
+    needed: PinSet<u64>,
     leader: watch::Sender<Option<LeaderInfo>>,
-    sleep: Sleep,
-    silence: Silence,
+    sleep: Hibernation,
+    silence: QuorumMonitor,
     candidacy: Candidacy,
-    handover: Handover,
+    handover: LeaderTransfer,
     expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
-    leased: Arc<Leased>,
+    leased: Arc<LeaseIndex>,
     locks: Arc<Locks>,
     /// Whether a task is removing expired keys.
     removes_expired: AtomicBool,
@@ -141,7 +143,7 @@ pub struct Replica {
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
     /// When this leader started tracking leases.
     led_since: parking_lot::Mutex<Option<std::time::Instant>>,
-    retention: Wanted,
+    retention: DesiredRetention,
     /// Last index known to be applied durably.
     durable: AtomicU64,
     checks: Checks,
@@ -157,7 +159,8 @@ impl Replica {
     /// Opens or creates a local replica. It accepts messages when this returns.
     pub async fn start(context: &RaftContext, spec: ReplicaSpec) -> Result<Arc<Self>, StartError> {
         let shared = Arc::clone(context.shared());
-        let (shard, replica) = (spec.shard, spec.replica);
+        let shard = spec.shard;
+        let replica = spec.replica;
         if shared.replica(shard).is_some() {
             return Err(StartError::Running(shard));
         }
@@ -168,14 +171,18 @@ impl Replica {
         let is_new = created || (record.is_newborn() && !shared.log.shards().contains_key(&shard));
         let store = open_log(&shared.log, &record).await?;
         let wait = Arc::new(shared.log.log_wait(shard)?);
-        let (data, metrics) = (shared.data.clone(), Arc::clone(&shared.metrics));
+        let data = shared.data.clone();
+        let metrics = Arc::clone(&shared.metrics);
         let machine = spawn_blocking(move || data.state_machine(shard, wait, metrics));
         let mut machine = machine.await.map_err(|e| StartError::Consensus(e.to_string()))??;
-        let (views, needed, machine_is_left) = (machine.checks(), machine.needed(), machine.is_left());
-        let holding = shared.data.holding(shard)?;
-        let (quarantined, expiries) = (holding.watch_quarantine(), Arc::clone(&holding.expiries));
-        let leased = Arc::clone(&holding.leased);
-        let locks = Arc::clone(&holding.locks);
+        let views = machine.checks();
+        let needed = machine.needed();
+        let machine_is_left = machine.is_left();
+        let replica_state = shared.data.replica_state(shard)?;
+        let quarantined = replica_state.watch_quarantine();
+        let expiries = Arc::clone(&replica_state.expiries);
+        let leased = Arc::clone(&replica_state.leased);
+        let locks = Arc::clone(&replica_state.locks);
 
         // A restarted process does not know whether it granted a leader lease, so it waits for any lease to expire.
         let votes_from = (!is_new).then(|| Instant::from(shared.started) + shared.timing.election_max);
@@ -202,10 +209,10 @@ impl Replica {
             outbound,
             needed,
             leader: watch::Sender::new(None),
-            sleep: Sleep::new(shared.now_ms()),
-            silence: Silence::default(),
+            sleep: Hibernation::new(shared.now_ms()),
+            silence: QuorumMonitor::default(),
             candidacy: Candidacy::new(votes_from),
-            handover: Handover::default(),
+            handover: LeaderTransfer::default(),
             expiries,
             leased,
             locks,
@@ -213,7 +220,7 @@ impl Replica {
             ends_leases: AtomicBool::new(false),
             releases: parking_lot::Mutex::default(),
             led_since: parking_lot::Mutex::default(),
-            retention: Wanted::default(),
+            retention: DesiredRetention::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),
             checks: Checks::new(),
             quarantined,
@@ -324,7 +331,8 @@ impl Replica {
     /// Stops the replica and deletes its data and log. This node never accepts its id again.
     pub async fn destroy(self: Arc<Self>) -> Result<(), StartError> {
         self.stop().await;
-        let (data, shard) = (self.context.data.clone(), self.shard);
+        let data = self.context.data.clone();
+        let shard = self.shard;
         spawn_blocking(move || data.destroy(shard)).await.map_err(|e| StartError::Consensus(e.to_string()))??;
         failpoint!("replica.destroy");
         self.context.log.destroy(shard).await?;
@@ -406,7 +414,7 @@ impl Replica {
         } else if leads(before) {
             tracing::info!(shard = %self.shard, replica = %self.replica, ?leader, "lost leadership");
             // Commands that wait for a leader transfer are redirected when it ends.
-            if !self.proposals.is_held() {
+            if !self.proposals.is_paused() {
                 self.proposals.fail_waiting(&ProposeError::NotLeader { leader });
             }
         }
@@ -420,7 +428,8 @@ async fn open_data(data: &DataEngine, spec: &ReplicaSpec) -> Result<(ReplicaReco
         Some(record) => Err(StartError::OtherReplica { shard: spec.shard, held: record.replica, asked: spec.replica }),
         None => {
             let ReplicaSpec { shard, replica, range, range_epoch, retention, initialize: _ } = spec.clone();
-            let (data, new) = (data.clone(), NewReplica { shard, replica, range, range_epoch, retention });
+            let data = data.clone();
+            let new = NewReplica { shard, replica, range, range_epoch, retention };
             let created = spawn_blocking(move || data.create(new)).await;
             let created = created.map_err(|e| CreateError::Data(DataError::Failed(e.to_string())))?;
             Ok((created?, true))
@@ -431,7 +440,8 @@ async fn open_data(data: &DataEngine, spec: &ReplicaSpec) -> Result<(ReplicaReco
 /// Opens the replica's log, or creates an empty one if the replica has applied nothing. It deletes an earlier replica's
 /// log, which an interrupted removal leaves because the data is deleted first.
 async fn open_log(log: &LogEngine, record: &ReplicaRecord) -> Result<LogStore, StartError> {
-    let (shard, replica) = (record.shard, record.replica);
+    let shard = record.shard;
+    let replica = record.replica;
     let found = log.shards().get(&shard).copied();
     if found != Some(replica) {
         // Applied data implies a log, except in a new split child: it came from entries, or from a snapshot after a

@@ -15,7 +15,7 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 
 use super::errors::StartError;
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::data_engine::DataEngine;
 use crate::log_store::{LogEngine, LogError};
 
@@ -44,7 +44,7 @@ pub(super) async fn expected(
             while let Some(entry) = entries.next().await {
                 let entry = entry.map_err(|error| failed(shard, error))?;
                 let EntryPayload::Normal(batch) = &entry.payload else { continue };
-                if let Some((_, Order::Split(split) | Order::SplitWithPast(split))) = batch.changes_range()
+                if let Some((_, AdminCommand::Split(split) | AdminCommand::SplitWithJournal(split))) = batch.changes_range()
                     && orphans.contains_key(&ShardId(split.child))
                     // Only the first entry counts, because a repeated proposal may never have been committed.
                     && expected.insert(ShardId(split.child))

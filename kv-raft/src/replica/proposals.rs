@@ -52,11 +52,11 @@ const QUEUE_COMMANDS: usize = 65_536;
 const QUEUE_BYTES: usize = 64 << 20;
 
 /// The minimum interval between deadline scans, because a scan locks the whole queue.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const _: () = assert!(QUEUE_BYTES > 2 * BATCH_BYTES_MAX);
 
-struct Waiting {
+struct QueuedCommand {
     command: EncodedCommand,
     caller: Caller,
     since: Instant,
@@ -64,18 +64,18 @@ struct Waiting {
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedCommand>,
     bytes: usize,
     /// Tasks that propose entries. Invariant: at most [`IN_FLIGHT`].
     in_flight: usize,
     /// The total size of the entries in flight.
     in_flight_bytes: usize,
-    /// When to scan the deadlines next: at most [`LOOK_EVERY`] after the earliest. `None` if no queued command has one.
-    next_look: Option<Deadline>,
+    /// When to scan the deadlines next: at most [`DEADLINE_POLL_INTERVAL`] after the earliest. `None` if no queued command has one.
+    next_deadline_scan: Option<Deadline>,
     /// Whether the entries in flight cannot reach a quorum.
     silent: bool,
     /// Whether proposals are paused for a leader transfer.
-    held: bool,
+    paused: bool,
 }
 
 /// The queue of one replica.
@@ -84,7 +84,7 @@ pub(super) struct Proposals {
     queue: Mutex<Queue>,
     batching_delay: BatchingDelay,
     /// Signals a new earliest deadline.
-    look_earlier: Notify,
+    earlier_deadline: Notify,
     /// Signals that a proposing task has ended.
     ended: Notify,
 }
@@ -95,46 +95,46 @@ impl Queue {
     }
 
     /// Queues a command. Returns whether its deadline is the earliest.
-    fn push(&mut self, waiting: Waiting) -> bool {
+    fn push(&mut self, waiting: QueuedCommand) -> bool {
         let deadline = waiting.caller.deadline;
-        let is_first = deadline.is_some_and(|deadline| self.next_look.is_none_or(|at| deadline < at));
+        let is_first = deadline.is_some_and(|deadline| self.next_deadline_scan.is_none_or(|at| deadline < at));
         if is_first {
-            self.next_look = deadline;
+            self.next_deadline_scan = deadline;
         }
         self.bytes += waiting.command.bytes();
         self.waiting.push_back(waiting);
         is_first
     }
 
-    fn pop(&mut self) -> Option<Waiting> {
+    fn pop(&mut self) -> Option<QueuedCommand> {
         let waiting = self.waiting.pop_front()?;
         self.bytes -= waiting.command.bytes();
         if self.waiting.is_empty() {
-            self.next_look = None;
+            self.next_deadline_scan = None;
         }
         Some(waiting)
     }
 
     /// Removes and returns the commands whose deadline has passed.
-    fn take_late(&mut self, now: Deadline) -> VecDeque<Waiting> {
-        if self.next_look.is_none_or(|at| now < at) {
+    fn take_late(&mut self, now: Deadline) -> VecDeque<QueuedCommand> {
+        if self.next_deadline_scan.is_none_or(|at| now < at) {
             return VecDeque::new();
         }
         let (late, waiting): (VecDeque<_>, _) = self.waiting.drain(..).partition(|waiting| waiting.caller.is_late(now));
         self.bytes -= late.iter().map(|waiting| waiting.command.bytes()).sum::<usize>();
         let first = waiting.iter().filter_map(|waiting| waiting.caller.deadline).min();
-        self.next_look = first.map(|first| first.max(now + LOOK_EVERY));
+        self.next_deadline_scan = first.map(|first| first.max(now + DEADLINE_POLL_INTERVAL));
         self.waiting = waiting;
         late
     }
 
     /// Whether an entry may be proposed beside `others` in flight.
     fn may_propose(&self, others: usize) -> bool {
-        !self.held && (others == 0 || (others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES))
+        !self.paused && (others == 0 || (others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES))
     }
 
     /// Returns the next entry's commands and size, for a task with no entry in flight. On `None` the task must end.
-    fn next_entry(&mut self) -> Option<(Vec<Waiting>, usize)> {
+    fn next_entry(&mut self) -> Option<(Vec<QueuedCommand>, usize)> {
         let (taken, bytes) = if self.may_propose(self.in_flight - 1) { self.take() } else { Default::default() };
         if taken.is_empty() {
             self.in_flight -= 1;
@@ -151,12 +151,12 @@ impl Queue {
         begin
     }
 
-    fn drain(&mut self) -> Vec<Waiting> {
+    fn drain(&mut self) -> Vec<QueuedCommand> {
         std::iter::from_fn(|| self.pop()).collect()
     }
 
     /// Dequeues the next entry's commands, skipping cancelled ones, and returns them with their size.
-    fn take(&mut self) -> (Vec<Waiting>, usize) {
+    fn take(&mut self) -> (Vec<QueuedCommand>, usize) {
         let mut taken = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.waiting.front() {
@@ -199,14 +199,14 @@ impl Proposals {
     }
 
     /// Pauses or resumes proposals. Returns whether the caller must start a proposing task.
-    fn set_held(&self, held: bool) -> bool {
+    fn set_paused(&self, paused: bool) -> bool {
         let mut queue = self.queue.lock();
-        queue.held = held;
+        queue.paused = paused;
         queue.begin_another()
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.queue.lock().held
+    pub(super) fn is_paused(&self) -> bool {
+        self.queue.lock().paused
     }
 
     /// Waits until no entry is in flight. Proposals must be paused.
@@ -225,14 +225,14 @@ impl Proposals {
     /// Waits until a queued command's deadline or until `at`, whichever is earlier.
     async fn late_by(&self, at: Option<Deadline>) {
         loop {
-            let next_look = self.queue.lock().next_look;
-            let Some(at) = next_look.into_iter().chain(at).min() else {
-                self.look_earlier.notified().await;
+            let next_deadline_scan = self.queue.lock().next_deadline_scan;
+            let Some(at) = next_deadline_scan.into_iter().chain(at).min() else {
+                self.earlier_deadline.notified().await;
                 continue;
             };
             tokio::select! {
                 () = tokio::time::sleep_until(at) => return,
-                () = self.look_earlier.notified() => {}
+                () = self.earlier_deadline.notified() => {}
             }
         }
     }
@@ -248,22 +248,22 @@ impl Proposals {
     }
 }
 
-fn refuse(waiting: impl IntoIterator<Item = Waiting>, error: &ProposeError) {
+fn refuse(waiting: impl IntoIterator<Item = QueuedCommand>, error: &ProposeError) {
     for waiting in waiting {
         waiting.caller.answer(Err(error.clone()));
     }
 }
 
 /// Pauses proposals until it is dropped. Queued commands then continue, or fail if the replica is no longer the leader.
-struct Held<'a>(&'a Replica);
+struct PauseGuard<'a>(&'a Replica);
 
-impl Drop for Held<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         let Self(replica) = self;
         if !replica.is_leader() {
             replica.proposals.fail_waiting(&ProposeError::NotLeader { leader: replica.leader() });
         }
-        if replica.proposals.set_held(false)
+        if replica.proposals.set_paused(false)
             && let Some(replica) = replica.arc()
             // No task can be spawned while the runtime is being dropped.
             && Handle::try_current().is_ok()
@@ -276,8 +276,8 @@ impl Drop for Held<'_> {
 impl Replica {
     /// Runs `work` with proposals paused. Queued commands still time out.
     pub(super) async fn without_proposals<T>(&self, work: impl Future<Output = T>) -> T {
-        self.proposals.set_held(true);
-        let _held = Held(self);
+        self.proposals.set_paused(true);
+        let _paused = PauseGuard(self);
         let mut work = pin!(work);
         loop {
             tokio::select! {
@@ -295,26 +295,26 @@ impl Replica {
         answers.only().await
     }
 
-    /// Like [`Replica::propose_into`], for a command that is not urgent. It waits up to `patience` to share an entry
+    /// Like [`Replica::propose_into`], for a command that is not urgent. It waits up to `max_wait` to share an entry
     /// with others.
     pub fn propose_patiently(
         &self,
         command: EncodedCommand,
         deadline: Option<Deadline>,
         (answers, number): (&ProposeResults, usize),
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<(), ProposeError> {
-        if patience.is_zero() || self.locks.has_waiting() {
+        if max_wait.is_zero() || self.locks.has_waiting() {
             return self.propose_into(command, deadline, answers, number);
         }
         let caller = || answers.caller(number, deadline);
         let (is_first, ..) = self.enter(command, Instant::now(), caller, false)?;
         if is_first {
-            self.proposals.look_earlier.notify_one();
+            self.proposals.earlier_deadline.notify_one();
         }
         if let Some(replica) = self.arc() {
             self.tasks.spawn(async move {
-                let _ = replica.stopping.run_until_cancelled(tokio::time::sleep(patience)).await;
+                let _ = replica.stopping.run_until_cancelled(tokio::time::sleep(max_wait)).await;
                 replica.hurry();
             });
         }
@@ -346,7 +346,7 @@ impl Replica {
         if start && let Some(replica) = self.arc() {
             self.tasks.spawn(replica.proposer());
         } else if is_first {
-            self.proposals.look_earlier.notify_one();
+            self.proposals.earlier_deadline.notify_one();
         }
         Ok(())
     }
@@ -370,7 +370,7 @@ impl Replica {
         if queue.is_full() {
             return Err(self.count_overload(ProposeError::Overloaded { queue: "the shard's queue of proposals" }));
         }
-        let is_first = queue.push(Waiting { command, caller: caller(), since });
+        let is_first = queue.push(QueuedCommand { command, caller: caller(), since });
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
@@ -413,7 +413,7 @@ impl Replica {
             }
             let Some((taken, bytes)) = next else {
                 // This task may have consumed a deadline notification that the other task needs.
-                self.proposals.look_earlier.notify_one();
+                self.proposals.earlier_deadline.notify_one();
                 self.proposals.ended.notify_one();
                 return;
             };
@@ -444,7 +444,7 @@ impl Replica {
         callers: &mut Callers,
     ) -> Result<Vec<Reply>, ProposeError> {
         let mut proposed = pin!(self.propose_entry(commands));
-        let mut patience = pin!(tokio::time::sleep(self.patience()));
+        let mut max_wait = pin!(tokio::time::sleep(self.quorum_timeout()));
         loop {
             tokio::select! {
                 biased;
@@ -457,9 +457,9 @@ impl Replica {
                     self.proposals.fail_late(now);
                     callers.fail_late(now);
                 }
-                () = &mut patience => {
+                () = &mut max_wait => {
                     self.proposals.set_silent(self.lacks_quorum(&self.raft.metrics().borrow_watched()));
-                    patience.as_mut().reset(Deadline::now() + self.patience());
+                    max_wait.as_mut().reset(Deadline::now() + self.quorum_timeout());
                 }
             }
         }
@@ -471,11 +471,11 @@ mod tests {
     use super::*;
     use crate::command::{Command, Operation};
 
-    fn waiting(bytes: usize, caller: Caller) -> Waiting {
+    fn waiting(bytes: usize, caller: Caller) -> QueuedCommand {
         let value = vec![0; bytes];
         let operations = vec![Operation::Put { key: b"k", value: &value }];
         let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
-        Waiting { command, caller, since: Instant::now() }
+        QueuedCommand { command, caller, since: Instant::now() }
     }
 
     #[test]
@@ -530,11 +530,15 @@ mod tests {
         let firsts = [2, 1, 3].map(|seconds| queue.push(waiting(10, answers.caller(0, Some(at(seconds))))));
         assert_eq!(firsts, [true, true, false]);
         assert!(queue.take_late(at(0)).is_empty());
-        assert_eq!((queue.take_late(at(2)).len(), queue.next_look), (2, Some(at(3))));
-        queue.push(waiting(10, answers.caller(0, Some(at(3) + LOOK_EVERY / 2))));
-        assert_eq!((queue.take_late(at(3)).len(), queue.next_look), (1, Some(at(3) + LOOK_EVERY)), "not at once again");
+        assert_eq!((queue.take_late(at(2)).len(), queue.next_deadline_scan), (2, Some(at(3))));
+        queue.push(waiting(10, answers.caller(0, Some(at(3) + DEADLINE_POLL_INTERVAL / 2))));
+        assert_eq!(
+            (queue.take_late(at(3)).len(), queue.next_deadline_scan),
+            (1, Some(at(3) + DEADLINE_POLL_INTERVAL)),
+            "not at once again"
+        );
         assert_eq!(queue.take().0.len(), 1);
-        assert_eq!((queue.bytes, queue.next_look), (0, None));
+        assert_eq!((queue.bytes, queue.next_deadline_scan), (0, None));
     }
 
     #[test]

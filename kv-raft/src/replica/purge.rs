@@ -25,7 +25,7 @@ use super::context::Shared;
 use crate::types::{LogId, ShardRaft};
 
 /// How often to examine the logs that exceed their normal size.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A purge must free this many entries, or [`PURGE_BYTES_MIN`], to be worth its cost.
 const PURGE_ENTRIES_MIN: u64 = 256;
@@ -39,11 +39,11 @@ const DISK_SHARE: u64 = 8;
 
 /// The shards whose logs may exceed their normal size.
 #[derive(Debug, Default)]
-pub(super) struct Surplus(Mutex<BTreeMap<ShardId, Remembered>>);
+pub(super) struct PurgeCandidates(Mutex<BTreeMap<ShardId, FollowerProgress>>);
 
 /// A shard's replication progress at the last poll.
 #[derive(Debug, Default)]
-struct Remembered {
+struct FollowerProgress {
     /// The first index that each snapshot receiver needs. It counts for one more poll, until openraft learns that the
     /// snapshot arrived.
     sent: Vec<u64>,
@@ -61,14 +61,14 @@ struct Log {
 
 /// A follower's need for a log from an index on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Need {
+struct RetentionNeed {
     shard: ShardId,
     from: u64,
     /// The bytes beyond the normal retention.
     bytes: u64,
 }
 
-impl Surplus {
+impl PurgeCandidates {
     /// Marks a shard for examination after its durable index has advanced.
     pub(super) fn add(&self, shard: ShardId) {
         self.0.lock().entry(shard).or_default();
@@ -77,33 +77,36 @@ impl Surplus {
 
 /// Purges logs periodically until shutdown.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut ticks = interval(LOOK.min(shared.timing.flush_interval));
+    let mut ticks = interval(POLL_INTERVAL.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let disk =
         rustix::fs::statvfs(shared.log.dir()).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     let held_max = shared.timing.log_bytes_held.min(disk / DISK_SHARE);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let has_room = shared.transport.has_room(shared.transport.node());
-        look(&shared, if has_room { held_max } else { 0 }).await;
+        poll(&shared, if has_room { held_max } else { 0 }).await;
     }
 }
 
 /// Purges the logs, except for needed entries that fit in `room` bytes.
-async fn look(shared: &Shared, room: u64) {
-    let (mut logs, mut needs) = (Vec::new(), Vec::new());
+async fn poll(shared: &Shared, room: u64) {
+    let mut logs = Vec::new();
+    let mut needs = Vec::new();
     shared.surplus.0.lock().retain(|shard, remembered| {
         let Some(replica) = shared.replica(*shard) else { return false };
         let metrics = replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(log) = replica.surplus(metrics.snapshot) else {
             // openraft may not know of the last flush yet.
-            return !replica.is_told_of_flush(metrics.snapshot);
+            return !replica.raft_knows_flush(metrics.snapshot);
         };
         let needed = if room > 0 { remembered.needed(&log, &metrics) } else { Vec::new() };
-        needs.extend(needed.into_iter().filter(|from| (log.first..log.kept).contains(from)).map(|from| Need {
-            shard: *shard,
-            from,
-            bytes: shared.log.bytes_after(*shard, from).saturating_sub(shared.timing.log_bytes_kept),
+        needs.extend(needed.into_iter().filter(|from| (log.first..log.kept).contains(from)).map(|from| {
+            RetentionNeed {
+                shard: *shard,
+                from,
+                bytes: shared.log.bytes_after(*shard, from).saturating_sub(shared.timing.log_bytes_kept),
+            }
         }));
         logs.push(log);
         true
@@ -120,8 +123,8 @@ async fn look(shared: &Shared, room: u64) {
 
 /// Returns each shard's largest need that fits the budget, which also covers its smaller needs. The cheapest come
 /// first, to serve the most followers.
-fn fitting(mut needs: Vec<Need>, mut room: u64) -> BTreeMap<ShardId, Need> {
-    let mut held = BTreeMap::<ShardId, Need>::new();
+fn fitting(mut needs: Vec<RetentionNeed>, mut room: u64) -> BTreeMap<ShardId, RetentionNeed> {
+    let mut held = BTreeMap::<ShardId, RetentionNeed>::new();
     needs.sort_by_key(|need| (need.bytes, std::cmp::Reverse(need.from)));
     for need in needs {
         let more = need.bytes - held.get(&need.shard).map_or(0, |met| met.bytes);
@@ -136,10 +139,11 @@ fn fitting(mut needs: Vec<Need>, mut room: u64) -> BTreeMap<ShardId, Need> {
     held
 }
 
-impl Remembered {
+impl FollowerProgress {
     /// Returns the first index that each follower and snapshot receiver needs.
     fn needed(&mut self, log: &Log, metrics: &RaftMetrics<ShardRaft>) -> Vec<u64> {
-        let (replica, now) = (&log.replica, Instant::now());
+        let replica = &log.replica;
+        let now = Instant::now();
         let mut needed: Vec<u64> = replica.needed.keys().into_iter().map(|last| last + 1).collect();
         needed.extend(std::mem::replace(&mut self.sent, needed.clone()));
         for (follower, matched) in metrics.replication.iter().flatten() {
@@ -181,7 +185,7 @@ impl Replica {
         end > first && (end - first >= PURGE_ENTRIES_MIN || bytes() >= PURGE_BYTES_MIN)
     }
 
-    fn is_told_of_flush(&self, durable: Option<LogId>) -> bool {
+    fn raft_knows_flush(&self, durable: Option<LogId>) -> bool {
         end(durable) > self.durable.load(std::sync::atomic::Ordering::Acquire)
     }
 
@@ -199,7 +203,7 @@ mod tests {
 
     #[test]
     fn all_that_is_held_fits_the_room_and_whoever_needs_least_comes_first() {
-        let need = |shard, from, bytes| Need { shard: ShardId(shard), from, bytes };
+        let need = |shard, from, bytes| RetentionNeed { shard: ShardId(shard), from, bytes };
         let needs = [need(1, 10, 600), need(1, 50, 100), need(2, 20, 300), need(3, 30, 400)];
         let held = |room| fitting(needs.to_vec(), room).into_values().map(|need| need.from).collect::<Vec<_>>();
         assert!(held(0).is_empty());

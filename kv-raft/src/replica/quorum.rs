@@ -9,7 +9,7 @@
 //! and for an election. openraft's `quorum_loss_probe_interval` does the same, but counts hibernation as time without a
 //! response, so half of all woken shards would start suspended.
 //!
-//! Invariants: quorum loss is never reported while a majority responds, and is reported within [`Replica::patience`],
+//! Invariants: quorum loss is never reported while a majority responds, and is reported within [`Replica::quorum_timeout`],
 //! even during hibernation; a leader never suspends heartbeats right after waking or being elected, or because
 //! responses are merely slow.
 //!
@@ -32,7 +32,7 @@ use crate::types::{Membership, ShardRaft};
 
 /// A leader's record of its quorum's responses.
 #[derive(Default)]
-pub(super) struct Silence {
+pub(super) struct QuorumMonitor {
     /// The time from which missing responses count, in milliseconds since the context started.
     asking_since: AtomicU64,
     /// The number of consecutive polls without a quorum response.
@@ -53,7 +53,7 @@ impl Replica {
 
     /// Returns the time without responses after which the quorum counts as lost. A majority could have elected a new
     /// leader by then.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn quorum_timeout(&self) -> Duration {
         self.context.timing.election_max * 3
     }
 
@@ -76,9 +76,9 @@ impl Replica {
         }
         let since = self.silence.asking_since.load(Ordering::Acquire);
         let unanswered = !self.was_answered() && self.is_unanswered();
-        let looks = if unanswered { self.silence.unanswered.load(Ordering::Acquire).saturating_add(1) } else { 0 };
-        self.silence.unanswered.store(looks, Ordering::Release);
-        self.outbound.set_silent(is_silent_at(looks));
+        let polls = if unanswered { self.silence.unanswered.load(Ordering::Acquire).saturating_add(1) } else { 0 };
+        self.silence.unanswered.store(polls, Ordering::Release);
+        self.outbound.set_silent(is_silent_at(polls));
         // The replica was elected or woken concurrently.
         if self.silence.asking_since.load(Ordering::Acquire) != since {
             self.outbound.set_silent(false);
@@ -117,16 +117,17 @@ impl Replica {
 
     /// Returns whether this replica is a leader that cannot reach a quorum.
     pub(super) fn lacks_quorum(&self, metrics: &RaftMetrics<ShardRaft>) -> bool {
-        let patience = self.patience();
-        if self.since_answer(metrics).is_none_or(|since| since < patience) {
+        let quorum_timeout = self.quorum_timeout();
+        if self.since_answer(metrics).is_none_or(|since| since < quorum_timeout) {
             return false;
         }
         // Read in the reverse order of `wake`, which resets the timer before it clears the flag.
         let is_awake = !self.is_hibernated();
-        let has_asked = is_awake && self.asks_for() >= patience;
+        let has_asked = is_awake && self.asks_for() >= quorum_timeout;
         // While the shard sends no heartbeats, node liveness substitutes for the voters' responses.
         let membership = metrics.membership_config.membership();
-        let is_heard = |voter| membership.get_node(&voter).is_some_and(|at| self.is_heard(NodeId(at.node), patience));
+        let is_heard =
+            |voter| membership.get_node(&voter).is_some_and(|at| self.is_heard(NodeId(at.node), quorum_timeout));
         has_asked || !has_majority(membership, is_heard)
     }
 
@@ -138,12 +139,12 @@ impl Replica {
 
 /// Returns whether to suspend heartbeats after this many consecutive unanswered polls, one election timeout apart.
 /// Periods are counted in polls, because a timed period would always lose the part before its first poll.
-fn is_silent_at(looks: u32) -> bool {
+fn is_silent_at(polls: u32) -> bool {
     /// One poll is not enough: a stalled process gets no response because it sent no request.
     const CERTAIN: u32 = 2;
     /// One poll for the leader lease to expire, and two for an election.
-    const TURN: u32 = 3;
-    looks.checked_sub(CERTAIN).is_some_and(|looks| (looks / TURN).is_multiple_of(2))
+    const PERIOD_POLLS: u32 = 3;
+    polls.checked_sub(CERTAIN).is_some_and(|polls| (polls / PERIOD_POLLS).is_multiple_of(2))
 }
 
 /// Returns whether `counts` selects a majority of the voters, in both sets during joint consensus.
@@ -161,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_nobody_answers_is_silent_for_its_lease_and_an_election_and_speaks_for_as_long() {
-        let turns: String = (0..12).map(|looks| if is_silent_at(looks) { 's' } else { '-' }).collect();
+        let turns: String = (0..12).map(|polls| if is_silent_at(polls) { 's' } else { '-' }).collect();
         assert_eq!(turns, "--sss---sss-");
     }
 

@@ -30,7 +30,7 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::confirm::Witnesses;
+use super::confirm::PreferredVoters;
 use super::{ReadError, Replica};
 use crate::data_engine::{DataError, ReadView};
 use crate::failpoint;
@@ -80,7 +80,7 @@ struct Round {
 
 /// The source that confirms a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Witness {
+enum ReadIndexSource {
     /// A majority that still follows this leader.
     Quorum,
     /// The leader, which asks a majority.
@@ -93,9 +93,9 @@ pub(super) struct Reads {
     quorum: Mutex<Round>,
     leader: Mutex<Round>,
     /// The send time and result of the last successful request to the leader.
-    told: Mutex<Option<(Instant, u64)>>,
+    leader_index: Mutex<Option<(Instant, u64)>>,
     /// The voters to contact first in a quorum round.
-    witnesses: Mutex<Witnesses>,
+    witnesses: Mutex<PreferredVoters>,
 }
 
 impl Reads {
@@ -109,20 +109,20 @@ impl Reads {
         round.waiting.len() + round.served
     }
 
-    fn round(&self, witness: Witness) -> &Mutex<Round> {
+    fn round(&self, witness: ReadIndexSource) -> &Mutex<Round> {
         match witness {
-            Witness::Quorum => &self.quorum,
-            Witness::Leader => &self.leader,
+            ReadIndexSource::Quorum => &self.quorum,
+            ReadIndexSource::Leader => &self.leader,
         }
     }
 
-    pub(super) fn witnesses(&self) -> MutexGuard<'_, Witnesses> {
+    pub(super) fn witnesses(&self) -> MutexGuard<'_, PreferredVoters> {
         self.witnesses.lock()
     }
 
     /// Returns the cached read index if it was requested within `bound` before `begun`.
     fn within(&self, bound: Duration, begun: Instant) -> Option<u64> {
-        let (asked, index) = (*self.told.lock())?;
+        let (asked, index) = (*self.leader_index.lock())?;
         (begun.saturating_duration_since(asked) <= bound.mul_f64(LEASE_USED)).then_some(index)
     }
 }
@@ -188,7 +188,7 @@ impl Replica {
 
     /// Confirms leadership, and returns an index that covers all previously acknowledged writes.
     pub(super) async fn read_index(&self) -> Result<u64, ReadError> {
-        self.confirmed(Witness::Quorum).await
+        self.confirmed(ReadIndexSource::Quorum).await
     }
 
     /// Returns an index that covers all writes acknowledged at least `bound` before `begun`. Works on any replica.
@@ -200,7 +200,7 @@ impl Replica {
         }
         match self.reads.within(bound, begun) {
             Some(index) => Ok(index),
-            None => self.confirmed(Witness::Leader).await,
+            None => self.confirmed(ReadIndexSource::Leader).await,
         }
     }
 
@@ -212,13 +212,13 @@ impl Replica {
         if view.last_commit() >= at {
             return Ok(view);
         }
-        let index = self.confirmed(Witness::Leader).await?;
+        let index = self.confirmed(ReadIndexSource::Leader).await?;
         let view = self.recent_view(index).await?;
         if view.last_commit() >= at { Ok(view) } else { Err(ReadError::NotLeader { leader: self.leader() }) }
     }
 
     /// Handles a follower's request for [`Replica::read_index`].
-    pub(super) async fn tell_index(&self, follower: ReplicaId) -> Result<Bytes, String> {
+    pub(super) async fn serve_read_index(&self, follower: ReplicaId) -> Result<Bytes, String> {
         self.check_reads_here().map_err(|e| e.to_string())?;
         self.touch_and_wake();
         let index = self.read_index().await.map_err(|e| e.to_string())?;
@@ -226,7 +226,7 @@ impl Replica {
         Ok(transport::encode_index(index))
     }
 
-    async fn confirmed(&self, witness: Witness) -> Result<u64, ReadError> {
+    async fn confirmed(&self, witness: ReadIndexSource) -> Result<u64, ReadError> {
         let (reader, answered) = oneshot::channel();
         let start = {
             let mut round = self.reads.round(witness).lock();
@@ -243,7 +243,7 @@ impl Replica {
     }
 
     /// Runs rounds until no read is waiting.
-    async fn run_rounds(self: Arc<Self>, witness: Witness) {
+    async fn run_rounds(self: Arc<Self>, witness: ReadIndexSource) {
         loop {
             // Let runnable tasks add more reads. This is free if there are none.
             tokio::task::yield_now().await;
@@ -260,8 +260,8 @@ impl Replica {
             self.context.metrics.read_rounds.inc();
             failpoint!("replica.read_round");
             let confirmed = match witness {
-                Witness::Quorum => self.ask_quorum().await,
-                Witness::Leader => self.ask_leader().await,
+                ReadIndexSource::Quorum => self.ask_quorum().await,
+                ReadIndexSource::Leader => self.ask_leader().await,
             };
             for reader in readers {
                 let _ = reader.send(confirmed.clone());
@@ -312,7 +312,7 @@ impl Replica {
                 return Err(ReadError::NotLeader { leader });
             }
         };
-        *self.reads.told.lock() = Some((asked, index));
+        *self.reads.leader_index.lock() = Some((asked, index));
         Ok(index)
     }
 
@@ -364,8 +364,8 @@ impl Replica {
         if self.is_leader() {
             return self.view_at(index).await;
         }
-        let patience = self.context.timing.heartbeat * CATCH_UP_HEARTBEATS;
-        let view = tokio::time::timeout(patience, self.view_at(index)).await;
+        let max_wait = self.context.timing.heartbeat * CATCH_UP_HEARTBEATS;
+        let view = tokio::time::timeout(max_wait, self.view_at(index)).await;
         view.unwrap_or_else(|_| Err(ReadError::NotLeader { leader: self.leader() }))
     }
 
@@ -383,7 +383,7 @@ impl Replica {
     /// Returns the last applied commit timestamp, or 0 if the replica was destroyed.
     #[must_use]
     pub fn last_commit(&self) -> Timestamp {
-        self.context.data.holding(self.shard).map_or(Timestamp(0), |held| held.last_commit())
+        self.context.data.replica_state(self.shard).map_or(Timestamp(0), |held| held.last_commit())
     }
 
     pub(super) fn view(&self) -> Result<ReadView, ReadError> {

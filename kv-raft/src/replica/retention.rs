@@ -16,7 +16,7 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 
 use super::Replica;
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::clock::millis;
 
 /// A shard that was written to within this time is not idle.
@@ -24,7 +24,7 @@ const IDLE_MS: u64 = 60_000;
 
 /// The retention that the catalog requests.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct DesiredRetention {
     /// The retention in milliseconds and its keyspace epoch. `None` until it is set.
     retention: Mutex<Option<(u64, u64)>>,
     is_changing: AtomicBool,
@@ -41,29 +41,30 @@ impl Replica {
     /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.
     pub(super) fn consider_retention(&self, now: Timestamp) {
         let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
-        let Ok(holding) = self.context.data.holding(self.shard) else { return };
-        let before_ms = millis(holding.retention());
+        let Ok(replica_state) = self.context.data.replica_state(self.shard) else { return };
+        let before_ms = millis(replica_state.retention());
         if !self.is_leader() {
             return;
         }
-        let is_newer = epoch > holding.retention_epoch() && self.context.data.level() >= LEASES;
-        let order = (before_ms != retention_ms && is_newer).then_some(Order::Retain { before_ms, retention_ms, epoch });
-        let progress = holding.progress();
+        let is_newer = epoch > replica_state.retention_epoch() && self.context.data.level() >= LEASES;
+        let admin =
+            (before_ms != retention_ms && is_newer).then_some(AdminCommand::Retain { before_ms, retention_ms, epoch });
+        let progress = replica_state.progress();
         let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
         let is_idle = progress.is_idle_with_old_versions(now, before_ms.max(IDLE_MS)) && !is_done;
-        if order.is_none() && !is_idle || self.retention.is_changing.swap(true, Ordering::AcqRel) {
+        if admin.is_none() && !is_idle || self.retention.is_changing.swap(true, Ordering::AcqRel) {
             return;
         }
         if let Some(replica) = self.arc() {
-            self.tasks.spawn(replica.change_retention(order, now));
+            self.tasks.spawn(replica.change_retention(admin, now));
         }
     }
 
     /// Proposes the change or a no-op. After a failure, the leader retries at its next poll.
-    async fn change_retention(self: Arc<Self>, order: Option<Order>, now: Timestamp) {
-        if let Some(order) = order {
-            let changed = self.stopping.run_until_cancelled(self.order(&order)).await;
-            tracing::info!(shard = %self.shard, ?order, ?changed, "proposed a retention change");
+    async fn change_retention(self: Arc<Self>, admin: Option<AdminCommand>, now: Timestamp) {
+        if let Some(admin) = admin {
+            let changed = self.stopping.run_until_cancelled(self.commit_admin(&admin)).await;
+            tracing::info!(shard = %self.shard, order = ?admin, ?changed, "proposed a retention change");
         } else if let Some(Ok(())) = self.stopping.run_until_cancelled(self.reach(now)).await
             && let Ok(view) = self.view()
         {

@@ -14,15 +14,15 @@ use kv_proto::levels::LEASES;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MembershipError, ProposeError, ReadError, Replica};
-use crate::admin_command::{Order, Split};
+use crate::admin_command::{AdminCommand, Split};
 use crate::data_engine::DataError;
 use crate::failpoint;
 
 /// How long to wait for the shard to have no unresolved cross-shard transactions.
-const UNLOCKED_WITHIN: Duration = Duration::from_millis(500);
+const UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The poll interval of that wait. Running transactions finish within a few round trips.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The maximum attempts of a split or freeze. An attempt fails if a transaction prepares before its entry is applied.
 pub(super) const TRIES: usize = 8;
@@ -30,14 +30,14 @@ pub(super) const TRIES: usize = 8;
 impl Replica {
     /// Returns the encoded key range and its epoch.
     pub fn range(&self) -> Result<(KeyRange, u64), DataError> {
-        let progress = self.context.data.holding(self.shard)?.progress();
+        let progress = self.context.data.replica_state(self.shard)?.progress();
         Ok((progress.range.clone(), progress.range_epoch))
     }
 
     /// Returns whether this is a split child that has applied no entry yet.
     #[must_use]
     pub fn is_newborn(&self) -> bool {
-        self.context.data.holding(self.shard).is_ok_and(|held| held.progress().is_newborn())
+        self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().is_newborn())
     }
 
     /// A key that has half of the shard's data on either side, or nearly; None if there are fewer than two keys.
@@ -61,10 +61,16 @@ impl Replica {
             }
             let _rest = self.rest().await?;
             failpoint!("split.propose");
-            let (key, leader) = (key.to_vec(), self.replica.0);
+            let key = key.to_vec();
+            let leader = self.replica.0;
             let split = Split { key, child: child.0, range_epoch, leader };
-            let has_past = self.context.data.level() >= LEASES;
-            self.order(&if has_past { Order::SplitWithPast(split) } else { Order::Split(split) }).await?;
+            let inherits_journal = self.context.data.level() >= LEASES;
+            self.commit_admin(&if inherits_journal {
+                AdminCommand::SplitWithJournal(split)
+            } else {
+                AdminCommand::Split(split)
+            })
+            .await?;
         }
         self.is_split(key, range_epoch)?.ok_or(MembershipError::Busy)
     }
@@ -88,7 +94,7 @@ impl Replica {
         let (_, before) = range()?;
         let range_epoch = range_epoch.unwrap_or(before);
         if before <= range_epoch {
-            self.order(&Order::Fence { range_epoch }).await?;
+            self.commit_admin(&AdminCommand::Fence { range_epoch }).await?;
         }
         let (range, now) = range()?;
         if now > range_epoch { Ok(range) } else { Err(MembershipError::Busy) }
@@ -98,16 +104,17 @@ impl Replica {
     /// guard is dropped.
     pub(super) async fn rest(&self) -> Result<impl Drop + use<'_>, MembershipError> {
         let first = self.locks.read_first();
-        let until = Instant::now() + UNLOCKED_WITHIN;
+        let until = Instant::now() + UNLOCK_TIMEOUT;
         while !self.locks.is_idle() {
             if Instant::now() >= until {
                 return Err(MembershipError::Refused(
                     "timed out waiting for transactions over several shards".to_owned(),
                 ));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let (data, shard) = (self.context.data.clone(), self.shard);
+        let data = self.context.data.clone();
+        let shard = self.shard;
         let written = crate::blocking::spawn_blocking(move || data.write_out(shard)).await;
         written.map_err(|_| MembershipError::Stopped)?.map_err(|_| MembershipError::Stopped)?;
         Ok(first)
@@ -120,8 +127,8 @@ impl Replica {
     }
 
     /// Commits an admin command, waits until it is applied locally, and prompts the followers to apply it.
-    pub(super) async fn order(&self, order: &Order) -> Result<(), MembershipError> {
-        let index = match self.propose_order(order).await {
+    pub(super) async fn commit_admin(&self, admin: &AdminCommand) -> Result<(), MembershipError> {
+        let index = match self.propose_admin(admin).await {
             Ok(index) => index,
             Err(ProposeError::NotLeader { leader }) => return Err(MembershipError::NotLeader { leader }),
             Err(ProposeError::NoQuorum) => return Err(MembershipError::NoQuorum),

@@ -21,18 +21,19 @@ use super::overlay::Overlay;
 use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::command::{Command, Ends, LEASED, Operation, Replies, Reply};
-use crate::data_engine::rows::Stamp;
+use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{
-    Areas, Changed, DataEngine, DataError, Held, Holding, LatestRow, Noted, Part, Progress, Store, Table, keys, rows,
+    Areas, ChunkChanges, ChunkWrites, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind, Store,
+    Table, TransactionRecord, keys, rows,
 };
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// The mutable state of a replica's state machine.
 pub(crate) struct Core {
     engine: DataEngine,
-    holding: Arc<Holding>,
+    replica_state: Arc<LocalReplicaState>,
     sessions: Sessions,
     transactions: Transactions,
 }
@@ -49,7 +50,7 @@ pub(crate) struct Chunk<'a> {
 enum Content<'a> {
     Nothing,
     Commands(Timestamp, Vec<Command<'a>>),
-    Order(Timestamp, Order),
+    AdminCommand(Timestamp, AdminCommand),
     Membership(StoredMembership),
 }
 
@@ -64,10 +65,10 @@ impl<'a> Chunk<'a> {
                 EntryPayload::Membership(membership) => {
                     Content::Membership(StoredMembership::new(Some(entry.log_id), membership.clone()))
                 }
-                EntryPayload::Normal(batch) if batch.is_order() => {
+                EntryPayload::Normal(batch) if batch.is_admin() => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
-                    let (stamp, order) = batch.decode_order().map_err(damaged)?;
-                    Content::Order(stamp, order)
+                    let (stamp, admin) = batch.decode_admin().map_err(damaged)?;
+                    Content::AdminCommand(stamp, admin)
                 }
                 EntryPayload::Normal(batch) => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
@@ -89,31 +90,31 @@ fn reads(command: &Command<'_>) -> bool {
 
 impl Core {
     /// Loads the sessions and unresolved transactions. Blocking.
-    pub(crate) fn load(engine: DataEngine, holding: Arc<Holding>) -> Result<Self, DataError> {
+    pub(crate) fn load(engine: DataEngine, replica_state: Arc<LocalReplicaState>) -> Result<Self, DataError> {
         // A replica that was stopped in this process may have buffered rows, and loading reads only RocksDB.
-        holding.write_out(engine.store())?;
-        holding.locks.clear();
-        let mut transactions = load_transactions(engine.store(), &holding, &holding.progress())?;
+        replica_state.write_out(engine.store())?;
+        replica_state.locks.clear();
+        let mut transactions = load_transactions(engine.store(), &replica_state, &replica_state.progress())?;
         transactions.release()?;
         // Watchers from a failed node may resume here, and need the changes that log replay is about to apply.
-        holding.tail.begin(engine.store().tails(), &holding.progress());
-        let mut core = Self { engine, holding, sessions: Sessions::default(), transactions };
+        replica_state.change_buffer.begin(engine.store().change_buffer_budget(), &replica_state.progress());
+        let mut core = Self { engine, replica_state, sessions: Sessions::default(), transactions };
         core.reload_sessions()?;
         Ok(core)
     }
 
     /// Returns whether the next commands may have to keep the versions that they replace.
     pub(crate) fn keeps_history(&self) -> bool {
-        let progress = self.holding.progress();
-        self.holding.keeps_history(&progress.cuts, progress.last_commit)
+        let progress = self.replica_state.progress();
+        self.replica_state.keeps_history(&progress.pins, progress.last_commit)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {
         &self.engine
     }
 
-    pub(crate) fn holding(&self) -> &Arc<Holding> {
-        &self.holding
+    pub(crate) fn replica_state(&self) -> &Arc<LocalReplicaState> {
+        &self.replica_state
     }
 
     pub(super) fn transactions(&self) -> &Transactions {
@@ -136,12 +137,12 @@ impl Core {
     /// Reloads the sessions from the replica's current journal.
     pub(crate) fn reload_sessions(&mut self) -> Result<(), DataError> {
         let store = self.engine.store();
-        let (start, end) = Part::Sessions.in_journal(&self.holding.progress());
+        let (start, end) = RowKind::Sessions.in_journal(&self.replica_state.progress());
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
         let mut found = store.db().raw_iterator_cf_opt(store.table(Table::Meta), options);
         found.seek(start);
-        let mut sessions = Sessions::new(self.holding.progress().session_clock);
+        let mut sessions = Sessions::new(self.replica_state.progress().session_clock);
         while let (Some(key), Some(row)) = (found.key(), found.value()) {
             let client = keys::decode_session(key).ok_or_else(|| rows::damaged("session's key"))?;
             sessions.load(client, row)?;
@@ -154,30 +155,31 @@ impl Core {
 
     /// Drains the write buffer, as backpressure when the buffers are full. Blocking.
     pub(crate) fn make_room(&self) -> Result<(), DataError> {
-        self.holding.write_out(self.engine.store())
+        self.replica_state.write_out(self.engine.store())
     }
 
     /// Applies a chunk as a whole and returns the replies of each entry. May block on the disk if commands read.
     pub(crate) fn apply(&mut self, chunk: &Chunk<'_>) -> Result<Vec<Replies>, DataError> {
-        let holding = Arc::clone(&self.holding);
+        let replica_state = Arc::clone(&self.replica_state);
         let store = Arc::clone(self.engine.store());
-        store.is_whole()?;
-        let writer = holding.writer();
+        store.check_healthy()?;
+        let writer = replica_state.writer();
         if writer.destroyed {
-            return Err(DataError::NotHeld(holding.shard));
+            return Err(DataError::NotHeld(replica_state.shard));
         }
-        let mut progress = Progress::clone(&holding.progress());
-        let (areas, journal) = (progress.areas.clone(), progress.journal.id());
+        let mut progress = Progress::clone(&replica_state.progress());
+        let areas = progress.areas.clone();
+        let journal = progress.journal.id();
         let reads = chunk.reads || self.keeps_history();
         let prepared = Arena::new();
         let state = (&mut self.sessions, &mut self.transactions);
-        let mut overlay = Overlay::new(&store, &holding, &areas, state, reads);
-        *overlay.cuts_mut() = std::mem::take(&mut progress.cuts);
-        let mut changed = Changed::default();
+        let mut overlay = Overlay::new(&store, &replica_state, &areas, state, reads);
+        *overlay.pins_mut() = std::mem::take(&mut progress.pins);
+        let mut changed = ChunkWrites::default();
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
         // For the change buffer: the position of each command that changed keys, and the end index of its rows.
-        let mut followed = holding.tail.is_kept().then(Vec::new);
+        let mut followed = replica_state.change_buffer.is_active().then(Vec::new);
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
             progress.applied = Some(*log_id);
@@ -188,14 +190,14 @@ impl Core {
                     progress.membership = Arc::new(membership.clone());
                     changed.membership = true;
                 }
-                Content::Order(stamp, order) => {
+                Content::AdminCommand(stamp, admin) => {
                     overlay.sessions_mut().advance(*stamp);
-                    changed.quarantined = changed.quarantined.or(order.condemns(holding.replica));
+                    changed.quarantined = changed.quarantined.or(admin.condemns(replica_state.replica));
                 }
                 Content::Commands(stamp, commands) => {
                     overlay.sessions_mut().advance(*stamp);
                     answers.reserve_exact(commands.len());
-                    for (command, place) in commands.iter().zip(0..) {
+                    for (command, command_index) in commands.iter().zip(0..) {
                         if !command.is_within(&progress.range) || progress.frozen && !command.ends() {
                             answers.push(Reply::Moved);
                             continue;
@@ -213,39 +215,42 @@ impl Core {
                             None => (decide(&overlay, commit, command)?, commit),
                         };
                         let commit = commit.max(written);
-                        let place = Place { areas: &areas, journal, commit, index: log_id.index, place };
+                        let command_index =
+                            CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };
                         let before = changed.latest.len();
-                        put(&mut changed, &place, written, edits, &mut overlay)?;
+                        put(&mut changed, &command_index, written, edits, &mut overlay)?;
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
                         }
                         progress.last_commit = commit;
-                        progress.safepoint = holding.safepoint_at(overlay.cuts_mut(), commit, progress.safepoint);
+                        progress.safepoint = replica_state.safepoint_at(overlay.pins_mut(), commit, progress.safepoint);
                         answers.push(reply);
                     }
                 }
             }
             replies.push(Replies(answers));
         }
-        progress.cuts = std::mem::take(overlay.cuts_mut());
+        progress.pins = std::mem::take(overlay.pins_mut());
         changed.sessions = self.sessions.take_changed();
         progress.session_clock = self.sessions.clock();
-        let (quarantined, first_expiry) = (changed.quarantined, changed.first_expiry);
+        let quarantined = changed.quarantined;
+        let first_expiry = changed.first_expiry;
         let leased = std::mem::take(&mut changed.leased);
-        let (last_commit, progress) = (progress.last_commit, Arc::new(progress));
-        let followed = followed.map(|ends| Noted::new(&changed.latest, &ends));
-        holding.raise_floor(progress.safepoint);
-        holding.unwritten.add(&store, changed, Arc::clone(&progress));
-        holding.publish(progress);
+        let last_commit = progress.last_commit;
+        let progress = Arc::new(progress);
+        let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends));
+        replica_state.raise_floor(progress.safepoint);
+        replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
+        replica_state.publish(progress);
         if let Some(noted) = followed {
-            holding.tail.push(noted, last_commit);
+            replica_state.change_buffer.push(noted, last_commit);
         }
         self.transactions.release()?;
-        first_expiry.into_iter().for_each(|expires| holding.expiries.came(expires));
+        first_expiry.into_iter().for_each(|expires| replica_state.expiries.came(expires));
         self.engine.lease_ends().record(&leased);
-        holding.leased.came(leased);
+        replica_state.leased.came(leased);
         if let Some(checked) = quarantined {
-            holding.quarantine(checked);
+            replica_state.quarantine(checked);
         }
         drop(writer);
         Ok(replies)
@@ -255,11 +260,11 @@ impl Core {
 /// Loads a replica's unresolved transactions. Blocking.
 pub(super) fn load_transactions(
     store: &Store,
-    holding: &Holding,
+    replica_state: &LocalReplicaState,
     progress: &Progress,
 ) -> Result<Transactions, DataError> {
-    let mut transactions = Transactions::new(Arc::clone(&holding.locks));
-    let (start, end) = Part::Transactions.in_journal(progress);
+    let mut transactions = Transactions::new(Arc::clone(&replica_state.locks));
+    let (start, end) = RowKind::Transactions.in_journal(progress);
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(end);
     let mut found = store.db().raw_iterator_cf_opt(store.table(Table::Meta), options);
@@ -274,18 +279,18 @@ pub(super) fn load_transactions(
 }
 
 /// A command's storage prefixes and its position in the log.
-struct Place<'p> {
+struct CommandLocation<'p> {
     areas: &'p Areas,
     journal: JournalId,
     commit: Timestamp,
     index: u64,
-    place: u32,
+    command_index: u32,
 }
 
 /// Converts the edits of one command to rows, and adds them to `changed`.
 fn put<'a>(
-    changed: &mut Changed,
-    at: &Place<'_>,
+    changed: &mut ChunkWrites,
+    at: &CommandLocation<'_>,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
     overlay: &mut Overlay<'a, '_>,
@@ -304,7 +309,7 @@ fn put<'a>(
                 changed.once.push((Table::History, keys::history(at.areas.of(key), key, commit), Some(row)));
             }
             Edit::Put { key, value, ends } => {
-                let stamp = Stamp { commit, ends };
+                let stamp = VersionHeader { commit, ends };
                 changed.latest.push(LatestRow::new(at.areas.of(key), key, (stamp, &value)));
                 changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
                 changed.note_leased(key, ends);
@@ -331,16 +336,16 @@ fn put<'a>(
                 changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), None));
             }
             Edit::Settle { tag, outcome } => overlay.sessions_mut().settle(&tag, outcome),
-            Edit::Cut { keep_ms, since } => overlay.cuts_mut().keep_since(since, commit, keep_ms),
-            Edit::Hold { id, held } => {
-                let row = held.as_deref().map(Held::encode);
+            Edit::PinSnapshot { keep_ms, since } => overlay.pins_mut().keep_since(since, commit, keep_ms),
+            Edit::SetTransaction { id, txn_record } => {
+                let row = txn_record.as_deref().map(TransactionRecord::encode);
                 changed.once.push((Table::Meta, keys::meta_transaction(at.journal, id), row));
-                overlay.transactions_mut().set(id, held.map(|held| *held))?;
+                overlay.transactions_mut().set(id, txn_record.map(|txn_record| *txn_record))?;
             }
         }
     }
     if !keys_changed.is_empty() {
-        let change = keys::change(at.journal, at.commit, at.index, at.place);
+        let change = keys::change(at.journal, at.commit, at.index, at.command_index);
         changed.once.push((Table::Changes, change, Some(keys_changed)));
     }
     Ok(())

@@ -19,20 +19,20 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::timestamp::Timestamp;
 
-use super::session::{Admission, Outcome, Remembered, Sessions};
+use super::session::{Admission, Outcome, Sessions, StoredReply};
 use super::steps;
 use super::transactions::Transactions;
 use crate::command::{
-    Command, Condition, Ends, Expected, Expiry, LEASED, NO_OWNER, Operation, Reply, SEAL_MARK_BYTES, SessionTag,
+    Command, Condition, Ends, Expected, Expiry, FINGERPRINT_BYTES, LEASED, NO_OWNER, Operation, Reply, SessionTag,
     Versioned, seal_mark,
 };
-use crate::data_engine::rows::Stamp;
-use crate::data_engine::{Access, Held};
+use crate::data_engine::rows::VersionHeader;
+use crate::data_engine::{Access, TransactionRecord};
 use crate::transaction::TransactionId;
 
 /// The stored version of a key.
 pub(crate) struct Version<'a> {
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: VersionHeader,
     pub(crate) value: Cow<'a, [u8]>,
 }
 
@@ -42,11 +42,11 @@ pub(crate) trait View {
     /// Why reading failed.
     type Error;
     /// Returns a key's commit timestamp and expiry, or `None` if it is absent.
-    fn stamp(&self, key: &[u8]) -> Result<Option<Stamp>, Self::Error>;
+    fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, Self::Error>;
     /// A key's latest version.
     fn version(&self, key: &[u8]) -> Result<Option<Version<'_>>, Self::Error>;
     /// Visits the keys of a range in order, until `ends` returns true.
-    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], Stamp) -> bool) -> Result<(), Self::Error>;
+    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), Self::Error>;
     /// Returns the client sessions.
     fn sessions(&self) -> &Sessions;
     /// Returns the unresolved cross-shard transactions.
@@ -61,11 +61,11 @@ pub(crate) trait View {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Edit<'a> {
     /// Moves the version that this commit replaces to the history.
-    Keep { key: &'a [u8], stamp: Stamp, value: Vec<u8> },
+    Keep { key: &'a [u8], stamp: VersionHeader, value: Vec<u8> },
     /// Writes a key.
     Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends },
     /// Extends a lease without creating a new version.
-    Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: Stamp },
+    Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: VersionHeader },
     /// Deletes a key that exists.
     Delete { key: &'a [u8] },
     /// Adds a key to the expiry index.
@@ -75,9 +75,9 @@ pub(crate) enum Edit<'a> {
     /// Records the write's outcome in its session. `None` records only a retry.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
     /// Pins a snapshot at this commit, or from `since` on.
-    Cut { keep_ms: u64, since: Option<Timestamp> },
+    PinSnapshot { keep_ms: u64, since: Option<Timestamp> },
     /// Sets or deletes a transaction's record.
-    Hold { id: TransactionId, held: Option<Box<Held>> },
+    SetTransaction { id: TransactionId, txn_record: Option<Box<TransactionRecord>> },
 }
 
 /// A command's reply and edits.
@@ -122,20 +122,24 @@ pub(crate) fn decide<'a, V: View>(
         return Ok(unchanged(Reply::SessionStale, None));
     }
     let (mut edits, deleted) = operate(view, commit, if is_refused { otherwise.unwrap_or_default() } else { then })?;
-    edits.extend(cut(command));
-    let written = Remembered { commit, deleted, otherwise: is_refused };
+    edits.extend(snapshot_pin(command));
+    let written = StoredReply { commit, deleted, otherwise: is_refused };
     edits.extend(settle(Some(Outcome::Written(written))));
     Ok(Decision { reply: written.into(), edits })
 }
 
 /// Returns the edit that pins a snapshot, if the command requests one.
-pub(super) fn cut<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
+pub(super) fn snapshot_pin<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
     let since = command
         .operations
         .iter()
         .find_map(|operation| if let Operation::Since { at } = operation { Some(*at) } else { None });
     command.operations.iter().find_map(|operation| {
-        if let Operation::Cut { keep_ms } = operation { Some(Edit::Cut { keep_ms: *keep_ms, since }) } else { None }
+        if let Operation::Cut { keep_ms } = operation {
+            Some(Edit::PinSnapshot { keep_ms: *keep_ms, since })
+        } else {
+            None
+        }
     })
 }
 
@@ -173,7 +177,7 @@ pub(super) fn refusal<V: View>(
             }
         } else if !holds(view, at, condition)? {
             let current = view.version(condition.key)?.filter(|version| version.stamp.is_alive(at));
-            let current = current.map(|Version { stamp: Stamp { commit, ends }, value }| Versioned {
+            let current = current.map(|Version { stamp: VersionHeader { commit, ends }, value }| Versioned {
                 commit,
                 value: Bytes::from(value.into_owned()),
                 ends,
@@ -192,7 +196,7 @@ pub(super) fn operate<'a, V: View>(
 ) -> Result<(Vec<Edit<'a>>, u32), V::Error> {
     let asks = view.keeps_history() || operations.iter().any(Operation::reads);
     let edits = Vec::with_capacity(operations.len() + 1);
-    let mut changes = Changes { view, commit, edits, touched: asks.then(BTreeMap::new) };
+    let mut changes = EditBuilder { view, commit, edits, touched: asks.then(BTreeMap::new) };
     let mut deleted = 0;
     for operation in operations {
         match *operation {
@@ -224,7 +228,7 @@ fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<
         }
         Expected::SealedAs(marks) => view.version(condition.key)?.is_some_and(|version| {
             let mark = seal_mark(&version.value).filter(|_| version.stamp.is_alive(at));
-            mark.is_some_and(|mark| marks.chunks(SEAL_MARK_BYTES).any(|one| one == mark))
+            mark.is_some_and(|mark| marks.chunks(FINGERPRINT_BYTES).any(|one| one == mark))
         }),
         Expected::WrittenAt(commit) => stamp()?.map(|stamp| stamp.commit) == Some(commit),
         Expected::Exists(exists) => stamp()?.is_some() == exists,
@@ -265,49 +269,49 @@ fn within_time(ms: u64) -> Timestamp {
 }
 
 /// The edits of one command so far.
-struct Changes<'a, 'v, V> {
+struct EditBuilder<'a, 'v, V> {
     view: &'v V,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
     /// The state of each key that this command has changed. `None` if no operation reads.
-    touched: Option<BTreeMap<&'a [u8], Option<Stamp>>>,
+    touched: Option<BTreeMap<&'a [u8], Option<VersionHeader>>>,
 }
 
-impl<'a, V: View> Changes<'a, '_, V> {
+impl<'a, V: View> EditBuilder<'a, '_, V> {
     /// Resolves a requested expiry against the current time.
     fn ends(&self, expiry: Expiry) -> Ends {
         match expiry {
             Expiry::After(ms) => Ends::At(within_time(self.commit.millis().saturating_add(ms))),
             Expiry::At(ms) => Ends::At(within_time(ms)),
-            Expiry::Lease(ms) => Ends::Lease { until: self.lived().saturating_add(ms), owner: NO_OWNER },
-            Expiry::OwnedLease { ms, owner } => Ends::Lease { until: self.lived().saturating_add(ms), owner },
+            Expiry::Lease(ms) => Ends::Lease { until: self.session_time().saturating_add(ms), owner: NO_OWNER },
+            Expiry::OwnedLease { ms, owner } => Ends::Lease { until: self.session_time().saturating_add(ms), owner },
             Expiry::With(lease) => Ends::With(lease),
         }
     }
 
     /// Returns the session clock's time, by which leases expire.
-    fn lived(&self) -> u64 {
+    fn session_time(&self) -> u64 {
         self.view.sessions().clock().now().0
     }
 
-    fn touch(&mut self, key: &'a [u8], left: Option<Stamp>) {
+    fn touch(&mut self, key: &'a [u8], left: Option<VersionHeader>) {
         if let Some(touched) = &mut self.touched {
             touched.insert(key, left);
         }
     }
 
-    fn touched(&self, key: &[u8]) -> Option<Option<Stamp>> {
+    fn touched(&self, key: &[u8]) -> Option<Option<VersionHeader>> {
         self.touched.as_ref()?.get(key).copied()
     }
 
     /// Returns the header of the key's current version, even if it has expired.
-    fn found(&self, key: &[u8]) -> Result<Option<Stamp>, V::Error> {
+    fn found(&self, key: &[u8]) -> Result<Option<VersionHeader>, V::Error> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
 
     fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends) -> Result<(), V::Error> {
         self.keep(key)?;
-        self.touch(key, Some(Stamp { commit: self.commit, ends }));
+        self.touch(key, Some(VersionHeader { commit: self.commit, ends }));
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
         self.edits.push(Edit::Put { key, value, ends });
         Ok(())
@@ -338,7 +342,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
             // A renewal never changes the owner, and one user cannot use it to end the lease of another.
             let is_foreign = owner != NO_OWNER && user != NO_OWNER && user != owner;
             let until = if is_foreign { until.max(before) } else { until };
-            let stamp = Stamp { ends: Ends::Lease { until, owner }, ..found };
+            let stamp = VersionHeader { ends: Ends::Lease { until, owner }, ..found };
             self.touch(key, Some(stamp));
             self.edits.push(Edit::Renew { key, value, stamp });
             return Ok(());
@@ -354,7 +358,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
         let is_over = match ends {
             Ends::Never => false,
             Ends::At(at) => at <= self.commit,
-            Ends::Lease { until, .. } => until <= self.lived(),
+            Ends::Lease { until, .. } => until <= self.session_time(),
             Ends::With(lease) => ended == Some(lease),
         };
         if ends.marked() != Some(expired) {
@@ -376,7 +380,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
     /// Moves the key's version to the history, unless this command wrote it. A lease that this command renewed still
     /// has its old version.
     fn keep(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
-        let is_own = |left: Option<Stamp>| left.is_none_or(|left| left.commit == self.commit);
+        let is_own = |left: Option<VersionHeader>| left.is_none_or(|left| left.commit == self.commit);
         if self.view.keeps_history()
             && !self.touched(key).is_some_and(is_own)
             && let Some(Version { stamp, value }) = self.view.version(key)?

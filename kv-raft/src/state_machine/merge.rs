@@ -16,11 +16,11 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
-use crate::admin_command::{Piece, PieceJournal};
+use crate::admin_command::{MergePiece, PieceJournal};
 use crate::command::Ends;
-use crate::data_engine::rows::{CutRow, Stamp, read_version, version};
+use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
-use crate::data_engine::{Cuts, DataError, Part, Progress, Table, keys};
+use crate::data_engine::{DataError, PinnedSnapshots, Progress, RowKind, Table, keys};
 
 /// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied row a timestamp.
 pub(super) const CARRIED_PIECES_MAX: usize = 512;
@@ -51,7 +51,7 @@ impl Core {
     pub(super) fn absorb(
         &mut self,
         progress: &mut Progress,
-        piece: &Piece,
+        piece: &MergePiece,
         journal: Option<&PieceJournal>,
         stamp: Timestamp,
         batch: &mut WriteBatch,
@@ -64,23 +64,24 @@ impl Core {
         let (Some(keys), Some(wider)) = (keys, wider.filter(|_| is_next && !progress.frozen)) else { return Ok(()) };
         let last_commit = progress.last_commit.max(Timestamp(piece.last_commit));
         let safepoint = progress.safepoint.max(Timestamp(piece.safepoint));
-        let cuts: Vec<CutRow> = piece.cuts.iter().map(|(at, until)| CutRow { at: *at, until: *until }).collect();
+        let pins: Vec<PinnedSnapshotRow> =
+            piece.pins.iter().map(|(at, until)| PinnedSnapshotRow { at: *at, until: *until }).collect();
         // An idle shard's last commit is old, and by that time its pins would never expire.
         let now = last_commit.max(stamp);
-        let cuts = progress.cuts.with(&Cuts::load(&cuts), now);
-        if cuts.first(now).is_some_and(|cut| cut < safepoint) {
+        let pins = progress.pins.with(&PinnedSnapshots::load(&pins), now);
+        if pins.first(now).is_some_and(|pin| pin < safepoint) {
             return Ok(());
         }
         let store = self.engine().store();
         let (extent, _) = self.engine().allot()?;
         for (key, row) in &piece.latest {
-            let latest = Part::Latest.under(extent.id().0, key);
+            let latest = RowKind::Latest.under(extent.id().0, key);
             let (stamp, value) = read_version(row)?;
             if let Ends::Lease { until, owner } = stamp.ends {
                 // Translate the lease's remaining time to this shard's session clock.
                 let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
                 let ends = Ends::Lease { until, owner };
-                batch.put_cf(store.table(Table::Latest), latest, version(Stamp { ends, ..stamp }, value));
+                batch.put_cf(store.table(Table::Latest), latest, version(VersionHeader { ends, ..stamp }, value));
             } else {
                 batch.put_cf(store.table(Table::Latest), latest, row);
             }
@@ -89,7 +90,7 @@ impl Core {
             }
         }
         for (key, row) in &piece.history {
-            batch.put_cf(store.table(Table::History), Part::History.under(extent.id().0, key), row);
+            batch.put_cf(store.table(Table::History), RowKind::History.under(extent.id().0, key), row);
         }
         progress.areas = progress.areas.followed_by(&keys, &extent);
         for (client, row) in &piece.sessions {
@@ -97,7 +98,7 @@ impl Core {
         }
         progress.range = wider;
         progress.range_epoch += 1;
-        (progress.last_commit, progress.safepoint, progress.cuts) = (last_commit, safepoint, cuts);
+        (progress.last_commit, progress.safepoint, progress.pins) = (last_commit, safepoint, pins);
         match journal {
             Some(journal) => self.absorb_journal(progress, journal, batch),
             None => progress.joined_at = last_commit,
@@ -113,8 +114,8 @@ impl Core {
         }
         let merge = progress.last_commit.next();
         let changes = self.engine().store().table(Table::Changes);
-        for (place, row) in &journal.entries {
-            batch.put_cf(changes, keys::carried_change(progress.journal.id(), merge, Timestamp(*place)), row);
+        for (position, row) in &journal.entries {
+            batch.put_cf(changes, keys::carried_change(progress.journal.id(), merge, Timestamp(*position)), row);
         }
         let (dropped, kept) = progress.merges.split_at(progress.merges.len().saturating_sub(CARRIED_PIECES_MAX - 1));
         progress.joined_at = dropped.iter().copied().fold(progress.joined_at, Timestamp::max);

@@ -48,14 +48,14 @@ use self::apply::{Chunk, Core, load_transactions};
 pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
 pub use self::source::{SnapshotFile, SnapshotSource};
-use crate::admin_command::Order;
+use crate::admin_command::AdminCommand;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch, Replies};
 use crate::data_engine::checksum::{CheckView, NewestView};
 use crate::data_engine::{DataEngine, DataError};
 use crate::failpoint;
 use crate::log_store;
 use crate::metrics::{RaftMetrics, Stage};
-use crate::pins::Holds;
+use crate::pins::PinSet;
 use crate::transaction::Unfinished;
 use crate::types::{LeaderId, LogId, Member, ShardRaft, SnapshotMeta, StoredMembership};
 
@@ -97,7 +97,7 @@ pub struct StateMachine {
     log: Arc<dyn LogWait>,
     metrics: Arc<RaftMetrics>,
     checks: Option<Arc<NewestView>>,
-    needed: Holds<u64>,
+    needed: PinSet<u64>,
     is_left: Arc<AtomicBool>,
 }
 
@@ -109,21 +109,22 @@ impl DataEngine {
         log: Arc<dyn LogWait>,
         metrics: Arc<RaftMetrics>,
     ) -> Result<StateMachine, DataError> {
-        let core = Core::load(self.clone(), self.holding(shard)?)?;
+        let core = Core::load(self.clone(), self.replica_state(shard)?)?;
         #[cfg(kv_sim)]
         {
-            let (replica, applied) = (core.holding().replica, core.holding().progress().applied);
+            let replica = core.replica_state().replica;
+            let applied = core.replica_state().progress().applied;
             crate::simulated::saw(shard, crate::simulated::Event::Loaded { replica, applied });
         }
         let core = Arc::new(Mutex::new(core));
-        Ok(StateMachine { shard, core, log, metrics, checks: None, needed: Holds::default(), is_left: Arc::default() })
+        Ok(StateMachine { shard, core, log, metrics, checks: None, needed: PinSet::default(), is_left: Arc::default() })
     }
 
     /// Returns the unresolved transactions of a replica whose state machine is not running. Blocking.
     pub(crate) fn unfinished(&self, shard: ShardId) -> Result<Vec<Unfinished>, DataError> {
-        let holding = self.holding(shard)?;
-        load_transactions(self.store(), &holding, &holding.progress())?;
-        Ok(holding.locks.unfinished())
+        let replica_state = self.replica_state(shard)?;
+        load_transactions(self.store(), &replica_state, &replica_state.progress())?;
+        Ok(replica_state.locks.unfinished())
     }
 
     /// Allocates an extent and a scratch directory for an incoming snapshot. Both are freed if the snapshot is dropped
@@ -140,7 +141,7 @@ impl StateMachine {
     }
 
     /// Returns the last log indexes of outgoing snapshots, whose receivers need the entries after them.
-    pub(crate) fn needed(&self) -> Holds<u64> {
+    pub(crate) fn needed(&self) -> PinSet<u64> {
         self.needed.clone()
     }
 
@@ -152,11 +153,11 @@ impl StateMachine {
     /// If the entry just applied starts a consistency check, takes a view of exactly this state.
     fn take_check(&self, batch: Option<&CommandBatch>) -> Result<(), DataError> {
         let Some(checks) = &self.checks else { return Ok(()) };
-        let order = batch.and_then(|batch| batch.decode_order().ok()).map(|(_, order)| order);
-        if order == Some(Order::Check { algorithm: CHECKSUM_ALGORITHM }) {
+        let admin = batch.and_then(|batch| batch.decode_admin().ok()).map(|(_, admin)| admin);
+        if admin == Some(AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM }) {
             let core = self.core.lock();
             failpoint!("check.view");
-            checks.put(off_async_threads(|| CheckView::take(core.engine(), core.holding()))?);
+            checks.put(off_async_threads(|| CheckView::take(core.engine(), core.replica_state()))?);
         }
         Ok(())
     }
@@ -170,21 +171,21 @@ impl StateMachine {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             if let EntryPayload::Normal(batch) = &entry.payload
-                && let Some((stamp, order)) = batch.changes_range()
+                && let Some((stamp, admin)) = batch.changes_range()
             {
                 self.apply_chunk(std::mem::take(&mut chunk), std::mem::take(&mut bytes)).await?;
-                self.change_range((entry, responder), stamp, order).await?;
+                self.change_range((entry, responder), stamp, admin).await?;
                 continue;
             }
-            let mut order = None;
+            let mut admin = None;
             if let EntryPayload::Normal(batch) = &entry.payload {
                 bytes += batch.as_bytes().len();
-                order = batch.is_order().then(|| batch.clone());
+                admin = batch.is_admin().then(|| batch.clone());
             }
             chunk.push((entry, responder));
-            if chunk.len() >= CHUNK_ENTRIES || bytes >= CHUNK_BYTES || order.is_some() {
+            if chunk.len() >= CHUNK_ENTRIES || bytes >= CHUNK_BYTES || admin.is_some() {
                 self.apply_chunk(std::mem::take(&mut chunk), bytes).await?;
-                self.take_check(order.as_ref())?;
+                self.take_check(admin.as_ref())?;
                 bytes = 0;
             }
         }
@@ -218,11 +219,11 @@ impl StateMachine {
         &self,
         (entry, responder): EntryResponder<ShardRaft>,
         stamp: Timestamp,
-        order: Order,
+        admin: AdminCommand,
     ) -> io::Result<()> {
         self.log.wait_durable(entry.log_id.index).await?;
         let log_id = entry.log_id;
-        self.blocking(move |core| core.change_range(log_id, stamp, &order)).await?;
+        self.blocking(move |core| core.change_range(log_id, stamp, &admin)).await?;
         let replies = Replies::default();
         #[cfg(kv_sim)]
         crate::simulated::saw(self.shard, crate::simulated::Event::Applied { entry: &entry, replies: &replies });
@@ -235,7 +236,7 @@ impl StateMachine {
     fn decide_and_write(&self, entries: &[EntryResponder<ShardRaft>], bytes: usize) -> Result<Vec<Replies>, DataError> {
         let chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
         let mut core = self.core.lock();
-        let is_full = core.engine().store().unwritten().is_full();
+        let is_full = core.engine().store().write_buffer().is_full();
         let blocks = chunk.reads || bytes > INLINE_BYTES || core.keeps_history() || is_full;
         let mut apply = || {
             if is_full {
@@ -272,7 +273,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let progress = self.core.lock().holding().progress();
+        let progress = self.core.lock().replica_state().progress();
         Ok((progress.applied, StoredMembership::clone(&progress.membership)))
     }
 
@@ -292,13 +293,13 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let core = self.core.lock();
-        let deferred = !force && core.holding().durable().applied.is_none();
-        (!deferred).then(|| SnapshotBuilder::new(core.engine().clone(), Arc::clone(core.holding()), force))
+        let deferred = !force && core.replica_state().durable().applied.is_none();
+        (!deferred).then(|| SnapshotBuilder::new(core.engine().clone(), Arc::clone(core.replica_state()), force))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let core = self.core.lock();
-        SnapshotBuilder::new(core.engine().clone(), Arc::clone(core.holding()), true)
+        SnapshotBuilder::new(core.engine().clone(), Arc::clone(core.replica_state()), true)
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
@@ -323,11 +324,12 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<ShardSnapshot>> {
-        if self.core.lock().holding().progress().applied.is_none() {
+        if self.core.lock().replica_state().progress().applied.is_none() {
             return Ok(None);
         }
         let needed = self.needed.clone();
-        let taken = self.blocking(move |core| Ok(SnapshotView::take(core.engine(), core.holding())?.needing(&needed)));
+        let taken =
+            self.blocking(move |core| Ok(SnapshotView::take(core.engine(), core.replica_state())?.needing(&needed)));
         taken.await.map(|view| Some(view.into()))
     }
 }

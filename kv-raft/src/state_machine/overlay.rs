@@ -19,25 +19,25 @@ use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::command::{Command, SessionTag};
-use crate::data_engine::rows::{Stamp, damaged, read_version};
-use crate::data_engine::{Areas, Cuts, DataError, Held, Holding, Store, Table, keys};
+use crate::data_engine::rows::{VersionHeader, damaged, read_version};
+use crate::data_engine::{Areas, DataError, LocalReplicaState, PinnedSnapshots, Store, Table, TransactionRecord, keys};
 use crate::transaction::{Commit, Step};
 
 /// The writes of earlier commands in the chunk. `None` is a deletion.
 type Written<'a> = BTreeMap<&'a [u8], Option<Stored<'a>>>;
 
 /// A version written earlier in the chunk.
-type Stored<'a> = (Stamp, Cow<'a, [u8]>);
+type Stored<'a> = (VersionHeader, Cow<'a, [u8]>);
 
 /// The stored state combined with the current chunk's writes.
 pub(crate) struct Overlay<'a, 's> {
     store: &'s Store,
-    holding: &'s Holding,
+    replica_state: &'s LocalReplicaState,
     areas: &'s Areas,
     sessions: &'s mut Sessions,
     transactions: &'s mut Transactions,
     /// The pinned snapshots.
-    cuts: Cuts,
+    pins: PinnedSnapshots,
     /// Whether the current command keeps the versions that it replaces.
     keeps_history: bool,
     /// None if no command of the chunk reads.
@@ -47,22 +47,32 @@ pub(crate) struct Overlay<'a, 's> {
 impl<'a, 's> Overlay<'a, 's> {
     pub(crate) fn new(
         store: &'s Store,
-        holding: &'s Holding,
+        replica_state: &'s LocalReplicaState,
         areas: &'s Areas,
         (sessions, transactions): (&'s mut Sessions, &'s mut Transactions),
         reads: bool,
     ) -> Self {
-        let (cuts, keeps_history) = (Cuts::default(), false);
-        Self { store, holding, areas, sessions, transactions, cuts, keeps_history, written: reads.then(Written::new) }
+        let pins = PinnedSnapshots::default();
+        let keeps_history = false;
+        Self {
+            store,
+            replica_state,
+            areas,
+            sessions,
+            transactions,
+            pins,
+            keeps_history,
+            written: reads.then(Written::new),
+        }
     }
 
     /// Prepares to evaluate a command at `commit`.
     pub(crate) fn begin(&mut self, commit: Timestamp) {
-        self.keeps_history = self.holding.keeps_history(&self.cuts, commit);
+        self.keeps_history = self.replica_state.keeps_history(&self.pins, commit);
     }
 
-    pub(crate) fn cuts_mut(&mut self) -> &mut Cuts {
-        &mut self.cuts
+    pub(crate) fn pins_mut(&mut self) -> &mut PinnedSnapshots {
+        &mut self.pins
     }
 
     /// Makes a write visible to later commands.
@@ -84,9 +94,9 @@ impl<'a, 's> Overlay<'a, 's> {
     pub(crate) fn prepared(&self, command: &Command<'_>) -> Option<(SessionTag, Option<Commit>, Bytes)> {
         let Some(Step::Finish { commit }) = command.step() else { return None };
         let tag = command.session?;
-        match self.transactions.held(tag.transaction())? {
-            Held::Prepared { command, .. } => Some((tag, commit, command.clone())),
-            Held::Committed { .. } => None,
+        match self.transactions.txn_record(tag.transaction())? {
+            TransactionRecord::Prepared { command, .. } => Some((tag, commit, command.clone())),
+            TransactionRecord::Committed { .. } => None,
         }
     }
 
@@ -109,7 +119,7 @@ impl<'a, 's> Overlay<'a, 's> {
         &self,
         extent: ExtentId,
         range: &KeyRange,
-        ends: &mut dyn FnMut(&[u8], Stamp) -> bool,
+        ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool,
     ) -> Result<bool, DataError> {
         let (start, end) = keys::latest_range(extent, range);
         let mut options = ReadOptions::default();
@@ -142,8 +152,8 @@ impl<'a, 's> Overlay<'a, 's> {
     /// Reads the row that earlier chunks left.
     fn stored<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> Result<T, DataError>) -> Result<Option<T>, DataError> {
         let key = keys::latest(self.areas.of(key), key);
-        let unwritten = self.holding.unwritten.read().get(&key);
-        if let Some(row) = unwritten {
+        let buffered = self.replica_state.write_buffer.read().get(&key);
+        if let Some(row) = buffered {
             return row.map(|row| read(&row)).transpose();
         }
         let row = self.store.db().get_pinned_cf(self.store.table(Table::Latest), key);
@@ -154,7 +164,7 @@ impl<'a, 's> Overlay<'a, 's> {
 impl View for Overlay<'_, '_> {
     type Error = DataError;
 
-    fn stamp(&self, key: &[u8]) -> Result<Option<Stamp>, DataError> {
+    fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, DataError> {
         match self.earlier(key) {
             Some(version) => Ok(version.map(|(stamp, _)| *stamp)),
             None => self.stored(key, |row| Ok(read_version(row)?.0)),
@@ -171,9 +181,9 @@ impl View for Overlay<'_, '_> {
         })
     }
 
-    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], Stamp) -> bool) -> Result<(), DataError> {
+    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), DataError> {
         // The write buffer is unordered, so drain it first.
-        self.holding.write_out(self.store)?;
+        self.replica_state.write_out(self.store)?;
         for (extent, stretch) in self.areas.within(range) {
             if self.walk_in(extent, &stretch, ends)? {
                 break;
@@ -191,7 +201,7 @@ impl View for Overlay<'_, '_> {
     }
 
     fn shard(&self) -> ShardId {
-        self.holding.shard
+        self.replica_state.shard
     }
 
     fn keeps_history(&self) -> bool {

@@ -35,13 +35,13 @@ use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
 use crate::command::{Command, Condition, Ends, Expected, Expiry, LEASED, NO_OWNER, Operation, Reply, SessionTag};
-use crate::data_engine::Held;
-use crate::data_engine::rows::Stamp;
+use crate::data_engine::TransactionRecord;
+use crate::data_engine::rows::VersionHeader;
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
 
 #[derive(Default)]
 struct Model {
-    keys: BTreeMap<Vec<u8>, (Stamp, Vec<u8>)>,
+    keys: BTreeMap<Vec<u8>, (VersionHeader, Vec<u8>)>,
     sessions: Sessions,
     transactions: Transactions,
     keeps_history: bool,
@@ -52,7 +52,7 @@ struct Model {
 impl View for Model {
     type Error = Infallible;
 
-    fn stamp(&self, key: &[u8]) -> Result<Option<Stamp>, Infallible> {
+    fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, Infallible> {
         Ok(self.keys.get(key).map(|(stamp, _)| *stamp))
     }
 
@@ -61,7 +61,7 @@ impl View for Model {
         Ok(version.map(|(stamp, value)| Version { stamp: *stamp, value: Cow::Borrowed(value) }))
     }
 
-    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], Stamp) -> bool) -> Result<(), Infallible> {
+    fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), Infallible> {
         let _ended = self.keys.iter().any(|(key, (stamp, _))| range.contains(key) && ends(key, *stamp));
         Ok(())
     }
@@ -110,13 +110,18 @@ fn parse_stamp(text: &str) -> Result<Timestamp, Box<dyn Error>> {
 impl Model {
     fn write(&mut self, name: &str, arguments: &[Argument]) -> Result<String, Box<dyn Error>> {
         let mut command = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
-        let (mut client, mut sequence, mut lowest) = (None, 1, 1);
+        let mut client = None;
+        let mut sequence = 1;
+        let mut lowest = 1;
         let mut expiry = None;
-        let (mut participants, mut latest, mut finish) = (Bytes::new(), Timestamp(u64::MAX), None);
+        let mut participants = Bytes::new();
+        let mut latest = Timestamp(u64::MAX);
+        let mut finish = None;
         for argument in arguments {
             let Argument::KeyValue(name, value) = argument else { return Err("arguments are name=value".into()) };
             let (name, key) = name.split_once('.').unwrap_or((name, value));
-            let (key, value) = (key.as_bytes(), value.as_str());
+            let key = key.as_bytes();
+            let value = value.as_str();
             let condition = |expected| Condition { key, expected };
             match name {
                 "put" => command.operations.push(match expiry {
@@ -195,9 +200,10 @@ impl Model {
     }
 
     fn apply(&mut self, command: &Command<'_>) -> String {
-        let held = command.session.and_then(|tag| self.transactions.held(tag.transaction()).cloned());
-        let held = if let Some(Held::Prepared { command, .. }) = held { command } else { Bytes::new() };
-        let prepared = Command::decode(&held).ok();
+        let txn_record = command.session.and_then(|tag| self.transactions.txn_record(tag.transaction()).cloned());
+        let txn_record =
+            if let Some(TransactionRecord::Prepared { command, .. }) = txn_record { command } else { Bytes::new() };
+        let prepared = Command::decode(&txn_record).ok();
         let (commit, Decision { reply, edits }) = self.decide(command, prepared.as_ref());
         let mut out = String::new();
         let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
@@ -210,7 +216,8 @@ impl Model {
                 writeln!(out, "refused by condition {condition}: no such key")
             }
             Reply::Refused { condition, current: Some(current) } => {
-                let (value, written) = (text(&current.value), stamp(current.commit));
+                let value = text(&current.value);
+                let written = stamp(current.commit);
                 writeln!(out, "refused by condition {condition}: it is {value}, written at {written}")
             }
             Reply::SessionStale => writeln!(out, "session is stale"),
@@ -229,11 +236,11 @@ impl Model {
         };
         for edit in edits {
             let _ = match edit {
-                Edit::Keep { key, stamp: Stamp { commit: start, .. }, value } => {
+                Edit::Keep { key, stamp: VersionHeader { commit: start, .. }, value } => {
                     writeln!(out, "  keep {}={} of [{}, {})", text(key), text(&value), stamp(start), stamp(commit))
                 }
                 Edit::Put { key, value, ends } => {
-                    self.keys.insert(key.to_vec(), (Stamp { commit, ends }, value.to_vec()));
+                    self.keys.insert(key.to_vec(), (VersionHeader { commit, ends }, value.to_vec()));
                     writeln!(out, "  put {}={}{}", text(key), text(&value), until(ends))
                 }
                 Edit::Renew { key, value, stamp: renewed } => {
@@ -255,17 +262,17 @@ impl Model {
                     };
                     writeln!(out, "  {what} write {} of client {}", tag.sequence, tag.client)
                 }
-                Edit::Cut { keep_ms, since: None } => writeln!(out, "  keep this moment for {keep_ms} ms"),
-                Edit::Cut { keep_ms, since: Some(at) } => {
+                Edit::PinSnapshot { keep_ms, since: None } => writeln!(out, "  keep this moment for {keep_ms} ms"),
+                Edit::PinSnapshot { keep_ms, since: Some(at) } => {
                     writeln!(out, "  keep all since {} for {keep_ms} ms", at.0)
                 }
-                Edit::Hold { id, held } => {
-                    let what = match held.as_deref() {
-                        Some(Held::Prepared { .. }) => "hold back",
-                        Some(Held::Committed { .. }) => "remember the commit of",
+                Edit::SetTransaction { id, txn_record } => {
+                    let what = match txn_record.as_deref() {
+                        Some(TransactionRecord::Prepared { .. }) => "hold back",
+                        Some(TransactionRecord::Committed { .. }) => "remember the commit of",
                         None => "hold no more of",
                     };
-                    self.transactions.set(id, held.map(|held| *held)).unwrap();
+                    self.transactions.set(id, txn_record.map(|txn_record| *txn_record)).unwrap();
                     writeln!(out, "  {what} transaction {id}")
                 }
             };
@@ -286,7 +293,8 @@ impl goldenscript::Runner for Model {
                 Ok(String::new())
             }
             "keys" => Ok(self.keys.iter().fold(String::new(), |mut out, (key, (found, value))| {
-                let (key, value) = (key.escape_ascii(), value.escape_ascii());
+                let key = key.escape_ascii();
+                let value = value.escape_ascii();
                 let _ = writeln!(out, "{key}={value} written at {}", stamp(found.commit));
                 out
             })),

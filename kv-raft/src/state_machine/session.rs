@@ -9,7 +9,7 @@
 //!
 //! Invariants: sessions depend only on the applied entries, not on timing or batching; there are at most
 //! [`CLIENTS_MAX`] sessions, [`REPLIES_MAX`] replies per session and [`TOTAL_MAX`] replies in total; a client that
-//! wrote within [`ACTIVE`] is never evicted; sessions age by the shard's replicated clock, never by a wall clock.
+//! wrote within [`RETRY_WINDOW`] is never evicted; sessions age by the shard's replicated clock, never by a wall clock.
 //!
 //! Not here: evaluating commands (`decide`).
 
@@ -32,27 +32,27 @@ const REPLIES_MAX: usize = SESSION_REPLIES_MAX;
 const TOTAL_MAX: usize = SHARD_REPLIES_MAX;
 
 /// An unused session expires after this time on the session clock.
-const IDLE: Duration = Duration::from_secs(3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A client that wrote within this time may still retry. It is twice the maximum request timeout.
-const ACTIVE: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
+const RETRY_WINDOW: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 
 /// The maximum number of sessions expired per write. It exceeds the number that a write can create.
 const EXPIRED_AT_ONCE: usize = 4;
 
-const _: () = assert!(ACTIVE.as_secs() < IDLE.as_secs());
+const _: () = assert!(RETRY_WINDOW.as_secs() < IDLE_TIMEOUT.as_secs());
 
 /// The stored reply to an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Remembered {
+pub(crate) struct StoredReply {
     pub(crate) commit: Timestamp,
     pub(crate) deleted: u32,
     /// Whether the failure branch was applied.
     pub(crate) otherwise: bool,
 }
 
-impl From<Remembered> for Reply {
-    fn from(Remembered { commit, deleted, otherwise }: Remembered) -> Self {
+impl From<StoredReply> for Reply {
+    fn from(StoredReply { commit, deleted, otherwise }: StoredReply) -> Self {
         if otherwise { Self::Otherwise { commit, deleted } } else { Self::Written { commit, deleted } }
     }
 }
@@ -61,7 +61,7 @@ impl From<Remembered> for Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Applied, with this reply.
-    Written(Remembered),
+    Written(StoredReply),
     /// Refused by a condition.
     Refused,
 }
@@ -96,7 +96,7 @@ pub(crate) struct Sessions {
     /// Invariant: one entry per session.
     by_use: BTreeSet<(SessionTime, ClientId)>,
     /// Invariant: one entry per session that has outcomes.
-    holding: BTreeSet<(SessionTime, ClientId)>,
+    with_outcomes: BTreeSet<(SessionTime, ClientId)>,
     /// Invariant: the number of outcomes in all sessions.
     total: usize,
     /// The clients whose stored row is out of date.
@@ -139,12 +139,14 @@ impl Sessions {
 
     fn has_room(&self) -> bool {
         self.by_client.len() < CLIENTS_MAX
-            || self.by_use.first().is_some_and(|(last_use, _)| self.is_older(*last_use, ACTIVE))
+            || self.by_use.first().is_some_and(|(last_use, _)| self.is_older(*last_use, RETRY_WINDOW))
     }
 
     /// Records a write's outcome. `None` records a retry, which only updates the time of last use.
     pub(crate) fn settle(&mut self, tag: &SessionTag, outcome: Option<Outcome>) {
-        let (client, floor, last_use) = (tag.client, tag.lowest_unfinished.0, self.clock.now());
+        let client = tag.client;
+        let floor = tag.lowest_unfinished.0;
+        let last_use = self.clock.now();
         let mut is_new = false;
         let session = self.by_client.entry(client).or_insert_with(|| {
             is_new = true;
@@ -157,13 +159,13 @@ impl Sessions {
             session.outcomes.insert(tag.sequence.0, outcome);
         }
         session.raise(floor);
-        session.give_up(session.outcomes.len().saturating_sub(REPLIES_MAX));
+        session.evict_oldest(session.outcomes.len().saturating_sub(REPLIES_MAX));
         let held = session.outcomes.len();
         self.total = self.total + held - before.1;
         // Writes at the same session time do not change the LRU order.
         if (before.0, before.1 > 0) != (last_use, held > 0) || is_new {
             move_entry(&mut self.by_use, (before.0, client), Some((last_use, client)));
-            move_entry(&mut self.holding, (before.0, client), (held > 0).then_some((last_use, client)));
+            move_entry(&mut self.with_outcomes, (before.0, client), (held > 0).then_some((last_use, client)));
         }
         self.changed.insert(client);
         self.forget_idle();
@@ -173,7 +175,7 @@ impl Sessions {
     fn take(&mut self, client: ClientId) -> Option<Session> {
         let session = self.by_client.remove(&client)?;
         self.by_use.remove(&(session.last_use, client));
-        self.holding.remove(&(session.last_use, client));
+        self.with_outcomes.remove(&(session.last_use, client));
         self.total -= session.outcomes.len();
         Some(session)
     }
@@ -181,7 +183,7 @@ impl Sessions {
     fn put(&mut self, client: ClientId, session: Session) {
         self.by_use.insert((session.last_use, client));
         if !session.outcomes.is_empty() {
-            self.holding.insert((session.last_use, client));
+            self.with_outcomes.insert((session.last_use, client));
         }
         self.total += session.outcomes.len();
         self.by_client.insert(client, session);
@@ -191,7 +193,7 @@ impl Sessions {
         for _ in 0..EXPIRED_AT_ONCE {
             let Some((last_use, client)) = self.by_use.first().copied() else { return };
             let crowded = self.by_client.len() > CLIENTS_MAX;
-            if !self.is_older(last_use, if crowded { ACTIVE } else { IDLE }) {
+            if !self.is_older(last_use, if crowded { RETRY_WINDOW } else { IDLE_TIMEOUT }) {
                 return;
             }
             self.take(client);
@@ -203,10 +205,10 @@ impl Sessions {
     /// reply.
     fn make_room(&mut self) {
         while self.total > TOTAL_MAX
-            && let Some((_, client)) = self.holding.first().copied()
+            && let Some((_, client)) = self.with_outcomes.first().copied()
             && let Some(mut session) = self.take(client)
         {
-            session.give_up(session.outcomes.len().div_ceil(2));
+            session.evict_oldest(session.outcomes.len().div_ceil(2));
             self.put(client, session);
             self.changed.insert(client);
         }
@@ -239,13 +241,14 @@ impl Sessions {
         let age = then.0.saturating_sub(other.last_use.0);
         let last_use = SessionTime(self.clock.now().0.saturating_sub(age));
         let own = self.take(client).unwrap_or(Session { floor: 0, last_use, outcomes: BTreeMap::new() });
-        let (floor, last_use) = (own.floor.max(other.floor), own.last_use.max(last_use));
+        let floor = own.floor.max(other.floor);
+        let last_use = own.last_use.max(last_use);
         let mut outcomes = other.outcomes;
         // If both shards know a write, each stored its own part's outcome. Keep this shard's.
         outcomes.extend(own.outcomes);
         outcomes.retain(|sequence, _| *sequence >= floor);
         let mut session = Session { floor, last_use, outcomes };
-        session.give_up(session.outcomes.len().saturating_sub(REPLIES_MAX));
+        session.evict_oldest(session.outcomes.len().saturating_sub(REPLIES_MAX));
         self.put(client, session);
         self.changed.insert(client);
         self.make_room();
@@ -297,7 +300,7 @@ impl Session {
     }
 
     /// Evicts the oldest outcomes, which makes their sequence numbers stale.
-    fn give_up(&mut self, count: usize) {
+    fn evict_oldest(&mut self, count: usize) {
         for _ in 0..count {
             let Some((oldest, _)) = self.outcomes.pop_first() else { return };
             self.floor = oldest.saturating_add(1);
@@ -315,7 +318,7 @@ impl Session {
             let distance = sequence - before;
             before = *sequence;
             let reply = match *outcome {
-                Outcome::Written(Remembered { commit, deleted, otherwise }) => {
+                Outcome::Written(StoredReply { commit, deleted, otherwise }) => {
                     let deleted = if otherwise { deleted | OTHERWISE } else { deleted };
                     Some(ReplyRow { age: newest.0 - commit.0, deleted })
                 }
@@ -338,7 +341,7 @@ impl Session {
                 Some(ReplyRow { age, deleted }) => {
                     let commit = Timestamp(newest.0.checked_sub(age).ok_or_else(damaged)?);
                     let otherwise = deleted & OTHERWISE != 0;
-                    Outcome::Written(Remembered { commit, deleted: deleted & !OTHERWISE, otherwise })
+                    Outcome::Written(StoredReply { commit, deleted: deleted & !OTHERWISE, otherwise })
                 }
                 None => Outcome::Refused,
             };
@@ -368,7 +371,7 @@ mod tests {
     }
 
     fn written(commit: Timestamp) -> Option<Outcome> {
-        Some(Outcome::Written(Remembered { commit, deleted: 0, otherwise: false }))
+        Some(Outcome::Written(StoredReply { commit, deleted: 0, otherwise: false }))
     }
 
     /// Somebody writes every second.
@@ -483,7 +486,7 @@ mod tests {
             prop_assert_eq!(loaded.total, sessions.total);
             prop_assert_eq!(loaded.by_client, sessions.by_client);
             prop_assert_eq!(loaded.by_use, sessions.by_use);
-            prop_assert_eq!(loaded.holding, sessions.holding);
+            prop_assert_eq!(loaded.with_outcomes, sessions.with_outcomes);
         }
     }
 }

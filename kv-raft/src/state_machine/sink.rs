@@ -15,7 +15,7 @@ use kv_proto::ids::{ExtentId, ShardId};
 use parking_lot::Mutex;
 
 use super::snapshot::{SnapshotData, SnapshotView};
-use super::source::{Folder, SnapshotSource, at};
+use super::source::{ScratchDir, SnapshotSource, at};
 use crate::data_engine::{DataEngine, DataError, Extent, Journal, Table};
 use crate::failpoint;
 use crate::types::SnapshotMeta;
@@ -51,7 +51,7 @@ pub struct ReceivedSnapshot {
     extent: Extent,
     journal: Journal,
     files: Vec<(Table, PathBuf)>,
-    folder: Folder,
+    folder: ScratchDir,
 }
 
 fn refuse<T>(what: String) -> Result<T, DataError> {
@@ -60,8 +60,8 @@ fn refuse<T>(what: String) -> Result<T, DataError> {
 
 impl SnapshotSink {
     pub(super) fn new(engine: DataEngine, shard: ShardId, meta: SnapshotMeta) -> Result<Self, DataError> {
-        engine.holding(shard)?;
-        let folder = Folder::create(&engine.scratch(), "in")?;
+        engine.replica_state(shard)?;
+        let folder = ScratchDir::create(&engine.scratch(), "in")?;
         let (extent, journal) = engine.allot()?;
         let id = extent.id();
         let received = ReceivedSnapshot { shard, meta, extent, journal, files: Vec::new(), folder };
@@ -175,7 +175,7 @@ impl ReceivedSnapshot {
     }
 
     /// Returns the extent and journal that hold the rows after ingestion.
-    pub(super) fn places(&self) -> (Extent, Journal) {
+    pub(super) fn claims(&self) -> (Extent, Journal) {
         (self.extent.clone(), self.journal.clone())
     }
 

@@ -24,11 +24,11 @@ use super::sink::ReceivedSnapshot;
 use crate::clock::millis;
 use crate::data_engine::rows::{self, SummaryRow};
 use crate::data_engine::{
-    Areas, Cuts, DataEngine, DataError, Extent, HeldSafepoint, Holding, Journal, Past, Pinned, Progress, Store, Table,
-    format1, keys,
+    Areas, DataEngine, DataError, DbSnapshot, Extent, InheritedChanges, Journal, LocalReplicaState, PinnedSnapshots,
+    Progress, SafepointGuard, Store, Table, format1, keys,
 };
 use crate::failpoint;
-use crate::pins::{Held, Holds};
+use crate::pins::{PinGuard, PinSet};
 use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
 
 /// A snapshot handle, which holds no data in memory. It must be small, because every replica has queues with thousands
@@ -44,7 +44,7 @@ pub enum SnapshotData {
 
 /// A replica's state at one applied entry. Its data occupies disk space until the view is dropped.
 pub struct SnapshotView {
-    pub(super) pinned: Pinned,
+    pub(super) pinned: DbSnapshot,
     pub(super) progress: Arc<Progress>,
     pub(super) scratch: PathBuf,
     /// Whether the replica's data is known to be corrupt, and so must not be sent.
@@ -52,28 +52,28 @@ pub struct SnapshotView {
     /// The retention in milliseconds, and its keyspace epoch.
     pub(super) retention: (u64, u64),
     /// Dropped after the view.
-    _held: HeldSafepoint,
+    _held: SafepointGuard,
     /// Retains the later log entries for the receiver.
-    _log: Option<Held<u64>>,
+    _log: Option<PinGuard<u64>>,
 }
 
 impl SnapshotView {
     /// Pins the state as applied now and makes it durable. Blocking.
-    pub(super) fn take(engine: &DataEngine, holding: &Holding) -> Result<Self, DataError> {
+    pub(super) fn take(engine: &DataEngine, replica_state: &LocalReplicaState) -> Result<Self, DataError> {
         failpoint!("snapshot.view");
-        let (pinned, progress, held) = engine.pin(holding)?;
+        let (pinned, progress, held) = engine.pin(replica_state)?;
         // A new split child needs no flush, because replaying the split entry recreates its state.
         if !progress.is_newborn() {
-            engine.flush_through(holding, progress.applied)?;
+            engine.flush_through(replica_state, progress.applied)?;
         }
-        let quarantined = holding.is_quarantined();
-        let retention = (millis(holding.retention()), holding.retention_epoch());
+        let quarantined = replica_state.is_quarantined();
+        let retention = (millis(replica_state.retention()), replica_state.retention_epoch());
         let scratch = engine.scratch();
         Ok(Self { pinned, progress, scratch, quarantined, retention, _held: held, _log: None })
     }
 
     /// Pins the log entries after the snapshot.
-    pub(super) fn needing(mut self, needed: &Holds<u64>) -> Self {
+    pub(super) fn needing(mut self, needed: &PinSet<u64>) -> Self {
         self._log = self.progress.applied.map(|applied| needed.hold(applied.index));
         self
     }
@@ -97,7 +97,7 @@ impl From<SnapshotView> for ShardSnapshot {
 
 /// The number of ingestion retries. With the backoff, they outlast a flush.
 const INGEST_TRIES: u32 = 500;
-const INGEST_PAUSE: Duration = Duration::from_millis(10);
+const INGEST_BACKOFF: Duration = Duration::from_millis(10);
 
 fn meta_of(progress: &Progress) -> SnapshotMeta {
     SnapshotMeta { last_log_id: progress.applied, last_membership: StoredMembership::clone(&progress.membership) }
@@ -106,14 +106,14 @@ fn meta_of(progress: &Progress) -> SnapshotMeta {
 /// Reports up to where the state is durable, so that the log before it may be purged.
 pub struct SnapshotBuilder {
     engine: DataEngine,
-    holding: Arc<Holding>,
+    replica_state: Arc<LocalReplicaState>,
     /// Whether the snapshot must cover all applied entries, which justifies a flush.
     everything: bool,
 }
 
 impl SnapshotBuilder {
-    pub(super) fn new(engine: DataEngine, holding: Arc<Holding>, everything: bool) -> Self {
-        Self { engine, holding, everything }
+    pub(super) fn new(engine: DataEngine, replica_state: Arc<LocalReplicaState>, everything: bool) -> Self {
+        Self { engine, replica_state, everything }
     }
 }
 
@@ -122,10 +122,11 @@ impl RaftSnapshotBuilder<ShardRaft> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<ShardSnapshot> {
         if !self.everything {
-            return Ok(ShardSnapshot { meta: meta_of(&self.holding.durable()), snapshot: SnapshotData::Durable });
+            return Ok(ShardSnapshot { meta: meta_of(&self.replica_state.durable()), snapshot: SnapshotData::Durable });
         }
-        let (engine, holding) = (self.engine.clone(), Arc::clone(&self.holding));
-        let view = crate::blocking::spawn_blocking(move || SnapshotView::take(&engine, &holding)).await;
+        let engine = self.engine.clone();
+        let replica_state = Arc::clone(&self.replica_state);
+        let view = crate::blocking::spawn_blocking(move || SnapshotView::take(&engine, &replica_state)).await;
         Ok(view.map_err(io::Error::other)??.into())
     }
 }
@@ -133,43 +134,44 @@ impl RaftSnapshotBuilder<ShardRaft> for SnapshotBuilder {
 impl Core {
     /// Durably replaces the replica's state with a received snapshot. Blocking.
     pub(super) fn install(&mut self, meta: &SnapshotMeta, received: Box<ReceivedSnapshot>) -> Result<(), DataError> {
-        let holding = Arc::clone(self.holding());
-        received.check_announced(holding.shard, meta)?;
+        let replica_state = Arc::clone(self.replica_state());
+        received.check_announced(replica_state.shard, meta)?;
         let store = Arc::clone(self.engine().store());
         failpoint!("snapshot.ingest");
         ingest(&store, &received)?;
         failpoint!("snapshot.ingested");
-        let before = holding.progress();
-        let places = received.places();
-        let extent = places.0.id();
-        let (progress, retention) = announced(&store, places, &before, meta)?;
-        let writer = holding.writer();
+        let before = replica_state.progress();
+        let claims = received.claims();
+        let extent = claims.0.id();
+        let (progress, retention) = announced(&store, claims, &before, meta)?;
+        let writer = replica_state.writer();
         if writer.destroyed {
-            return Err(DataError::NotHeld(holding.shard));
+            return Err(DataError::NotHeld(replica_state.shard));
         }
         // Drain the write buffer for readers of the old extent, and so that it is not written after the switch.
-        holding.write_out(&store)?;
+        replica_state.write_out(&store)?;
         let mut batch = WriteBatch::default();
-        retention.into_iter().for_each(|(retention_ms, epoch)| holding.set_retention(retention_ms, epoch));
-        holding.put_rows(&store, &progress, &mut batch);
+        retention.into_iter().for_each(|(retention_ms, epoch)| replica_state.set_retention(retention_ms, epoch));
+        replica_state.put_rows(&store, &progress, &mut batch);
         for letter in keys::META_SUMMARIES {
             batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));
         }
-        holding.raise_floor(progress.safepoint);
+        replica_state.raise_floor(progress.safepoint);
         store.write(batch)?;
         failpoint!("snapshot.switched");
-        let (applied, has_range_changed) = (progress.applied, progress.range_epoch != before.range_epoch);
+        let applied = progress.applied;
+        let has_range_changed = progress.range_epoch != before.range_epoch;
         // Load the snapshot's locks before its data becomes readable.
-        let mut transactions = load_transactions(&store, &holding, &progress)?;
-        holding.publish(Arc::new(progress));
-        holding.tail.restart(&holding.progress());
+        let mut transactions = load_transactions(&store, &replica_state, &progress)?;
+        replica_state.publish(Arc::new(progress));
+        replica_state.change_buffer.restart(&replica_state.progress());
         transactions.replace(self.transactions())?;
         self.set_transactions(transactions);
         // The keys that came with the snapshot may expire at any time.
-        holding.expiries.came(Timestamp(0));
-        holding.leased.forget();
+        replica_state.expiries.came(Timestamp(0));
+        replica_state.leased.forget();
         drop(writer);
-        self.engine().flush_through(&holding, applied)?;
+        self.engine().flush_through(&replica_state, applied)?;
         failpoint!("snapshot.flushed");
         drop((before, received));
         failpoint!("snapshot.installed");
@@ -194,7 +196,7 @@ pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), D
             if !taken.as_ref().is_err_and(|error| error.kind() == ErrorKind::TryAgain) {
                 break;
             }
-            std::thread::sleep(INGEST_PAUSE);
+            std::thread::sleep(INGEST_BACKOFF);
             taken = take();
         }
         store.checked(taken)?;
@@ -235,9 +237,9 @@ fn announced(
         last_commit: Timestamp(state.last_commit),
         safepoint: Timestamp(state.safepoint),
         session_clock: state.session_clock(),
-        cuts: Cuts::load(&state.cuts),
-        past: Past::default(),
-        joined_at: state.noted_since(),
+        pins: PinnedSnapshots::load(&state.pins),
+        inherited: InheritedChanges::default(),
+        joined_at: state.journal_complete_since(),
         merges: state.merge_timestamps(),
     };
     let epoch = summary.retention_epoch;

@@ -18,7 +18,7 @@ use rocksdb::{ReadOptions, SstFileWriter};
 
 use super::snapshot::SnapshotView;
 use crate::data_engine::rows::{self, MembershipRow, SummaryRow};
-use crate::data_engine::{DataError, Part, format1, keys, snapshot_file};
+use crate::data_engine::{DataError, RowKind, format1, keys, snapshot_file};
 use crate::failpoint;
 
 /// The target file size: small enough to build in the time that sending one takes, and large enough to ingest whole.
@@ -29,9 +29,9 @@ const READ_BYTES: usize = 256 << 10;
 
 /// A temporary directory below the engine's scratch directory. It is deleted on drop.
 #[derive(Debug)]
-pub(super) struct Folder(PathBuf);
+pub(super) struct ScratchDir(PathBuf);
 
-impl Folder {
+impl ScratchDir {
     pub(super) fn create(scratch: &Path, kind: &str) -> Result<Self, DataError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let path = scratch.join(format!("{kind}-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
@@ -44,7 +44,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             tracing::warn!(folder = %self.0.display(), %error, "cannot remove a scratch directory; the next start removes it");
@@ -81,18 +81,18 @@ pub struct SnapshotSource {
 struct Cursor {
     view: Box<SnapshotView>,
     extent: ExtentId,
-    folder: Folder,
+    folder: ScratchDir,
     /// Files made so far.
     made: u32,
     /// The remaining ranges, with the next one last.
-    left: Vec<Stretch>,
+    left: Vec<RowRange>,
     /// See [`SNAPSHOT_FIELDS`].
     has_fields: bool,
 }
 
 /// A contiguous range of rows of one kind.
-struct Stretch {
-    part: Part,
+struct RowRange {
+    part: RowKind,
     start: Vec<u8>,
     end: Vec<u8>,
     /// Whether none of these rows has been written yet.
@@ -105,12 +105,12 @@ impl SnapshotSource {
         if view.quarantined {
             return Err(DataError::BadSnapshot("the sender's content differs from that of its peers".to_owned()));
         }
-        let folder = Folder::create(&view.scratch, "out")?;
-        let stretches = |part: Part| {
-            let stretch = move |(start, end)| Stretch { part, start, end, begins: true };
+        let folder = ScratchDir::create(&view.scratch, "out")?;
+        let stretches = |part: RowKind| {
+            let stretch = move |(start, end)| RowRange { part, start, end, begins: true };
             part.bounds(&view.progress).into_iter().rev().map(stretch)
         };
-        let left = Part::ALL.into_iter().rev().flat_map(stretches).collect();
+        let left = RowKind::ALL.into_iter().rev().flat_map(stretches).collect();
         let has_fields = view.store().level() >= SNAPSHOT_FIELDS;
         let cursor = Arc::new(Mutex::new(Cursor { view, extent, folder, made: 0, left, has_fields }));
         Ok(Self { extent, cursor })
@@ -140,7 +140,7 @@ impl Cursor {
             let path = self.folder.file(self.made);
             let (rows, next) = self.write_file(&stretch, &path)?;
             let part = stretch.part;
-            self.left.extend(next.map(|start| Stretch { start, begins: false, ..stretch }));
+            self.left.extend(next.map(|start| RowRange { start, begins: false, ..stretch }));
             if rows == 0 {
                 continue;
             }
@@ -153,10 +153,11 @@ impl Cursor {
     }
 
     /// Writes one file. Returns the number of rows and, if the range is unfinished, the key to continue from.
-    fn write_file(&self, stretch: &Stretch, path: &Path) -> Result<(u64, Option<Vec<u8>>), DataError> {
-        let Stretch { part, start, end, begins } = stretch;
+    fn write_file(&self, stretch: &RowRange, path: &Path) -> Result<(u64, Option<Vec<u8>>), DataError> {
+        let RowRange { part, start, end, begins } = stretch;
         let part = *part;
-        let (store, table) = (self.view.store(), part.table());
+        let store = self.view.store();
+        let table = part.table();
         // A scratch file that cannot be written fails the snapshot, not the engine.
         let failed = |error: rocksdb::Error| DataError::Failed(format!("{}: {error}", path.display()));
         let options = snapshot_file(table);
@@ -167,7 +168,7 @@ impl Cursor {
         read.set_iterate_upper_bound(end.clone());
         let mut rows = self.view.pinned.borrow_dependent().raw_iterator_cf_opt(store.table(table), read);
         rows.seek(start);
-        if part == Part::Sessions && *begins {
+        if part == RowKind::Sessions && *begins {
             writer.open(path).map_err(failed)?;
             // The summary's key sorts before the session keys.
             let (key, row) = self.summary();
@@ -197,7 +198,7 @@ impl Cursor {
     }
 
     /// Rewrites a key for the receiver's extent and feature level.
-    fn moved(&self, part: Part, key: &[u8]) -> Vec<u8> {
+    fn moved(&self, part: RowKind, key: &[u8]) -> Vec<u8> {
         let key = if self.has_fields { key } else { part.at_first_level(key) };
         part.moved(key, self.extent)
     }
@@ -227,7 +228,8 @@ impl Cursor {
 fn measure(path: &Path) -> Result<(u64, u32), DataError> {
     let mut file = File::open(path).map_err(|error| at(path, &error))?;
     let mut buffer = vec![0; READ_BYTES];
-    let (mut bytes, mut checksum) = (0, 0);
+    let mut bytes = 0;
+    let mut checksum = 0;
     loop {
         let read = file.read(&mut buffer).map_err(|error| at(path, &error))?;
         let Some(data) = buffer.get(..read).filter(|data| !data.is_empty()) else { return Ok((bytes, checksum)) };

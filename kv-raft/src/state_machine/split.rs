@@ -19,74 +19,85 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
-use crate::admin_command::{Order, Split};
+use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
-use crate::data_engine::{DataError, Holding, Past, Progress, Table, keys, safepoint};
+use crate::data_engine::{DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys, safepoint};
 use crate::failpoint;
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
 
 impl Core {
     /// Applies an admin command that changes the range or retention. An outdated command has no effect. Blocking.
-    pub(super) fn change_range(&mut self, log_id: LogId, stamp: Timestamp, order: &Order) -> Result<(), DataError> {
-        let (engine, holding) = (self.engine().clone(), Arc::clone(self.holding()));
+    pub(super) fn change_range(
+        &mut self,
+        log_id: LogId,
+        stamp: Timestamp,
+        admin: &AdminCommand,
+    ) -> Result<(), DataError> {
+        let engine = self.engine().clone();
+        let replica_state = Arc::clone(self.replica_state());
         let store = Arc::clone(engine.store());
-        store.is_whole()?;
-        let writer = holding.writer();
+        store.check_healthy()?;
+        let writer = replica_state.writer();
         if writer.destroyed {
-            return Err(DataError::NotHeld(holding.shard));
+            return Err(DataError::NotHeld(replica_state.shard));
         }
         // Drain earlier changes first, so that this entry's changes form one write.
-        holding.write_out(&store)?;
-        let before = holding.progress();
+        replica_state.write_out(&store)?;
+        let before = replica_state.progress();
         assert!(Some(log_id) > before.applied, "entries are applied in log order");
         self.sessions_mut().advance(stamp);
         let session_clock = self.sessions_mut().clock();
         let mut progress = Progress { applied: Some(log_id), session_clock, ..Progress::clone(&before) };
         let mut batch = WriteBatch::default();
-        let (mut child, mut taken) = (None, None);
-        match order {
-            Order::Split(split) | Order::SplitWithPast(split) => {
+        let mut child = None;
+        let mut taken = None;
+        match admin {
+            AdminCommand::Split(split) | AdminCommand::SplitWithJournal(split) => {
                 if let Some((left, right)) = self.halves(&before, split) {
                     progress.range_epoch += 1;
-                    let has_past = matches!(order, Order::SplitWithPast(_));
-                    child = self.child(&progress, (split, has_past), &right, &mut batch)?;
+                    let inherits_journal = matches!(admin, AdminCommand::SplitWithJournal(_));
+                    child = self.child(&progress, (split, inherits_journal), &right, &mut batch)?;
                     progress.areas = progress.areas.part(&left);
                     progress.range = left;
                 }
             }
-            Order::Fence { range_epoch } => progress.range_epoch += u64::from(*range_epoch == before.range_epoch),
-            Order::Freeze { range_epoch } => self.freeze(&mut progress, *range_epoch),
-            Order::Thaw { range_epoch, start } => self.thaw(&mut progress, *range_epoch, start),
-            Order::Absorb(piece) | Order::AbsorbWithJournal(piece, _) => {
-                let journal = if let Order::AbsorbWithJournal(_, journal) = order { Some(journal) } else { None };
+            AdminCommand::Fence { range_epoch } => {
+                progress.range_epoch += u64::from(*range_epoch == before.range_epoch)
+            }
+            AdminCommand::Freeze { range_epoch } => self.freeze(&mut progress, *range_epoch),
+            AdminCommand::Thaw { range_epoch, start } => self.thaw(&mut progress, *range_epoch, start),
+            AdminCommand::Absorb(piece) | AdminCommand::AbsorbWithJournal(piece, _) => {
+                let journal =
+                    if let AdminCommand::AbsorbWithJournal(_, journal) = admin { Some(journal) } else { None };
                 self.absorb(&mut progress, piece, journal, stamp, &mut batch)?;
                 let keys = KeyRange::new(piece.start.clone(), piece.end.clone());
                 let is_taken = progress.range_epoch > before.range_epoch;
                 taken = keys.filter(|_| is_taken).map(|keys| (keys, Timestamp(piece.last_commit)));
             }
-            Order::Retain { epoch, .. } if *epoch <= holding.retention_epoch() => {}
-            Order::Retain { before_ms, retention_ms, epoch } => {
-                let (cuts, last) = (&progress.cuts, progress.last_commit);
-                progress.safepoint = safepoint(Duration::from_millis(*before_ms), cuts, last, progress.safepoint);
-                holding.set_retention(*retention_ms, *epoch);
+            AdminCommand::Retain { epoch, .. } if *epoch <= replica_state.retention_epoch() => {}
+            AdminCommand::Retain { before_ms, retention_ms, epoch } => {
+                let pins = &progress.pins;
+                let last = progress.last_commit;
+                progress.safepoint = safepoint(Duration::from_millis(*before_ms), pins, last, progress.safepoint);
+                replica_state.set_retention(*retention_ms, *epoch);
             }
-            Order::Check { .. } | Order::Verdict { .. } => {}
+            AdminCommand::Check { .. } | AdminCommand::Verdict { .. } => {}
         }
-        holding.put_rows(&store, &progress, &mut batch);
+        replica_state.put_rows(&store, &progress, &mut batch);
         self.put_sessions(&progress, &mut batch);
-        holding.raise_floor(progress.safepoint);
+        replica_state.raise_floor(progress.safepoint);
         failpoint!("split.write");
         // Keep concurrent reads, and reads of the old range, from filling the row cache.
-        let writing = store.rows().begin_write(&holding.gate);
+        let writing = store.rows().begin_write(&replica_state.gate);
         store.write(batch)?;
         if let Some(mut child) = child {
-            child.tail = Arc::new(holding.tail.part(&child.progress()));
+            child.change_buffer = Arc::new(replica_state.change_buffer.part(&child.progress()));
             engine.adopt(child);
         }
-        holding.publish(Arc::new(progress));
-        holding.tail.ranged(store.tails(), &holding.progress(), taken);
-        holding.expiries.came(Timestamp(0));
-        holding.leased.forget();
+        replica_state.publish(Arc::new(progress));
+        replica_state.change_buffer.ranged(store.change_buffer_budget(), &replica_state.progress(), taken);
+        replica_state.expiries.came(Timestamp(0));
+        replica_state.leased.forget();
         drop((writing, writer));
         failpoint!("split.written");
         engine.note_ranges();
@@ -97,7 +108,8 @@ impl Core {
     fn halves(&self, before: &Progress, split: &Split) -> Option<(KeyRange, KeyRange)> {
         let is_settled = before.membership.membership().get_joint_config().len() == 1;
         let is_due = before.range_epoch == split.range_epoch && is_settled && self.is_at_rest(before);
-        let (range, key) = (&before.range, split.key.as_slice());
+        let range = &before.range;
+        let key = split.key.as_slice();
         let is_inside = range.contains(key) && range.start() != key;
         let left = KeyRange::new(range.start().clone(), split.key.clone()).filter(|_| is_due && is_inside)?;
         Some((left, KeyRange::new(split.key.clone(), range.end().clone())?))
@@ -108,30 +120,33 @@ impl Core {
     fn child(
         &mut self,
         parent: &Progress,
-        (split, has_past): (&Split, bool),
+        (split, inherits_journal): (&Split, bool),
         range: &KeyRange,
         batch: &mut WriteBatch,
-    ) -> Result<Option<Holding>, DataError> {
-        let (engine, holding) = (self.engine().clone(), Arc::clone(self.holding()));
-        let (shard, replica) = (ShardId(split.child), holding.replica);
+    ) -> Result<Option<LocalReplicaState>, DataError> {
+        let engine = self.engine().clone();
+        let replica_state = Arc::clone(self.replica_state());
+        let shard = ShardId(split.child);
+        let replica = replica_state.replica;
         let membership = parent.membership.membership();
         let is_gone = engine.tombstone(shard)?.is_some_and(|destroyed| replica <= destroyed);
-        if membership.get_node(&replica.0).is_none() || is_gone || engine.holding(shard).is_ok() {
+        if membership.get_node(&replica.0).is_none() || is_gone || engine.replica_state(shard).is_ok() {
             return Ok(None);
         }
         #[cfg(kv_sim)]
         crate::simulated::saw(shard, crate::simulated::Event::Born(membership));
-        let birth = Birth { parent: holding.shard, range_epoch: parent.range_epoch, leader: ReplicaId(split.leader) };
-        let (past, joined_at) = if has_past {
-            (parent.past.followed_by(&parent.journal, parent.last_commit, parent.safepoint), parent.joined_at)
+        let birth =
+            Birth { parent: replica_state.shard, range_epoch: parent.range_epoch, leader: ReplicaId(split.leader) };
+        let (inherited, joined_at) = if inherits_journal {
+            (parent.inherited.followed_by(&parent.journal, parent.last_commit, parent.safepoint), parent.joined_at)
         } else {
             // The child inherits no change history.
-            (Past::default(), parent.last_commit)
+            (InheritedChanges::default(), parent.last_commit)
         };
         let progress = Progress {
             areas: parent.areas.part(range),
             journal: engine.allot_journal()?,
-            past,
+            inherited,
             joined_at,
             range: range.clone(),
             birth: Some(birth),
@@ -143,10 +158,11 @@ impl Core {
         for (client, row) in self.sessions_mut().rows() {
             batch.put_cf(meta, keys::meta_session(progress.journal.id(), client), row);
         }
-        let child = Holding::new(shard, replica, holding.retention(), progress).born(&holding.durable());
-        child.set_retention(millis(holding.retention()), holding.retention_epoch());
+        let child =
+            LocalReplicaState::new(shard, replica, replica_state.retention(), progress).born(&replica_state.durable());
+        child.set_retention(millis(replica_state.retention()), replica_state.retention_epoch());
         child.put_rows(engine.store(), &child.progress(), batch);
-        if let Some(checked) = *holding.watch_quarantine().borrow() {
+        if let Some(checked) = *replica_state.watch_quarantine().borrow() {
             child.put_quarantine(engine.store(), checked, batch);
             child.quarantine(checked);
         }

@@ -8,10 +8,10 @@
 
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::{Decision, Edit, View, cut, denial, operate, refusal};
-use super::session::{Admission, Outcome, Remembered};
+use super::decide::{Decision, Edit, View, denial, operate, refusal, snapshot_pin};
+use super::session::{Admission, Outcome, StoredReply};
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
-use crate::data_engine::Held;
+use crate::data_engine::TransactionRecord;
 use crate::transaction::{Commit, Prepared, Step, decode_participants};
 
 /// Evaluates a step at `commit`. [`finish`] handles the step that resolves a prepared transaction.
@@ -24,7 +24,8 @@ pub(super) fn decide<'a, V: View>(
     let Some(tag) = command.session else { return Ok(unchanged(Reply::SessionStale)) };
     match step {
         Step::Prepare { latest, .. } => {
-            if let Some(Held::Prepared { command: before, .. }) = view.transactions().held(tag.transaction())
+            if let Some(TransactionRecord::Prepared { command: before, .. }) =
+                view.transactions().txn_record(tag.transaction())
                 && !is_same(before, command)
             {
                 // This retry was routed to different shards or keys. The first attempt must be resolved before it.
@@ -32,10 +33,11 @@ pub(super) fn decide<'a, V: View>(
             }
             prepare(view, commit, command, tag, latest)
         }
-        Step::Inquire | Step::Finish { .. } => Ok(give_up(view, tag)),
+        Step::Inquire | Step::Finish { .. } => Ok(abort_unless_prepared(view, tag)),
         Step::Forget => {
-            let is_over = matches!(view.transactions().held(tag.transaction()), Some(Held::Committed { .. }));
-            let edits = is_over.then_some(Edit::Hold { id: tag.transaction(), held: None });
+            let is_over =
+                matches!(view.transactions().txn_record(tag.transaction()), Some(TransactionRecord::Committed { .. }));
+            let edits = is_over.then_some(Edit::SetTransaction { id: tag.transaction(), txn_record: None });
             Ok(Decision { reply: Reply::Written { commit, deleted: 0 }, edits: edits.into_iter().collect() })
         }
     }
@@ -63,11 +65,11 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
 
 /// Returns the transaction's recorded state as a reply, or `None` if this shard has not seen it.
 fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
-    match view.transactions().held(tag.transaction()) {
-        Some(Held::Prepared { prepared, .. }) => return Some(Reply::Prepared(*prepared)),
-        Some(Held::Committed { commit, deleted, .. }) => {
+    match view.transactions().txn_record(tag.transaction()) {
+        Some(TransactionRecord::Prepared { prepared, .. }) => return Some(Reply::Prepared(*prepared)),
+        Some(TransactionRecord::Committed { commit, deleted, .. }) => {
             let Commit { at: commit, otherwise } = *commit;
-            return Some(Remembered { commit, deleted: *deleted, otherwise }.into());
+            return Some(StoredReply { commit, deleted: *deleted, otherwise }.into());
         }
         None => {}
     }
@@ -123,10 +125,14 @@ fn prepare<'a, V: View>(
             expiring.push(position);
         }
     }
-    let held = Held::Prepared { command: EncodedCommand::new(command).as_bytes().clone(), prepared, expiring };
+    let txn_record =
+        TransactionRecord::Prepared { command: EncodedCommand::new(command).as_bytes().clone(), prepared, expiring };
     // The locks keep the state unchanged until the commit, but time may pass, so pin the snapshot now.
-    let cut = cut(command);
-    let edits = cut.into_iter().chain([Edit::Hold { id: tag.transaction(), held: Some(Box::new(held)) }]).collect();
+    let snapshot_pin = snapshot_pin(command);
+    let edits = snapshot_pin
+        .into_iter()
+        .chain([Edit::SetTransaction { id: tag.transaction(), txn_record: Some(Box::new(txn_record)) }])
+        .collect();
     Ok(Decision { reply: Reply::Prepared(prepared), edits })
 }
 
@@ -138,7 +144,7 @@ fn deletes<V: View>(view: &V, commit: Timestamp, operations: &[Operation<'_>]) -
 
 /// Returns the transaction's state, and aborts it if it has not prepared. The abort is recorded even if the session
 /// table is full, because the other participants are waiting.
-fn give_up<'a, V: View>(view: &V, tag: SessionTag) -> Decision<'a> {
+fn abort_unless_prepared<'a, V: View>(view: &V, tag: SessionTag) -> Decision<'a> {
     known(view, tag).filter(|reply| *reply != Reply::SessionsFull).map_or_else(
         || Decision { reply: Reply::Aborted, edits: vec![Edit::Settle { tag, outcome: Some(Outcome::Refused) }] },
         unchanged,
@@ -155,7 +161,10 @@ pub(super) fn finish<'a, V: View>(
     let id = tag.transaction();
     let Some(commit) = commit else {
         let settle = Edit::Settle { tag, outcome: Some(Outcome::Refused) };
-        return Ok(Decision { reply: Reply::Aborted, edits: vec![Edit::Hold { id, held: None }, settle] });
+        return Ok(Decision {
+            reply: Reply::Aborted,
+            edits: vec![Edit::SetTransaction { id, txn_record: None }, settle],
+        });
     };
     let Commit { at, otherwise } = commit;
     let (then, instead) = prepared.either();
@@ -163,13 +172,13 @@ pub(super) fn finish<'a, V: View>(
     let decided = match prepared.step() {
         Some(Step::Prepare { participants, began, .. }) => {
             let participants = decode_participants(participants);
-            let is_home = participants.len() > 1 && participants.first() == Some(&view.shard());
-            is_home.then(|| Box::new(Held::Committed { participants, began, commit, deleted }))
+            let is_primary = participants.len() > 1 && participants.first() == Some(&view.shard());
+            is_primary.then(|| Box::new(TransactionRecord::Committed { participants, began, commit, deleted }))
         }
         _ => None,
     };
-    edits.push(Edit::Hold { id, held: decided });
-    let written = Remembered { commit: at, deleted, otherwise };
+    edits.push(Edit::SetTransaction { id, txn_record: decided });
+    let written = StoredReply { commit: at, deleted, otherwise };
     edits.push(Edit::Settle { tag, outcome: Some(Outcome::Written(written)) });
     Ok(Decision { reply: written.into(), edits })
 }

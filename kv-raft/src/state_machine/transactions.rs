@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::command::Command;
-use crate::data_engine::{Access, DataError, Held, Locks, accesses, ranges};
+use crate::data_engine::{Access, DataError, Locks, TransactionRecord, accesses, ranges};
 use crate::transaction::TransactionId;
 
 /// The records of a shard's unresolved transactions.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    held: BTreeMap<TransactionId, Held>,
+    records: BTreeMap<TransactionId, TransactionRecord>,
     locks: Arc<Locks>,
     /// The transactions that the current chunk has committed or removed.
     changed: Vec<TransactionId>,
@@ -30,31 +30,31 @@ impl Transactions {
 
     /// Returns whether there are no records.
     pub(crate) fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.records.is_empty()
     }
 
-    pub(crate) fn held(&self, id: TransactionId) -> Option<&Held> {
-        self.held.get(&id)
+    pub(crate) fn txn_record(&self, id: TransactionId) -> Option<&TransactionRecord> {
+        self.records.get(&id)
     }
 
     /// Adds a record from its stored row.
     pub(crate) fn load(&mut self, id: TransactionId, row: &[u8]) -> Result<(), DataError> {
-        self.set(id, Some(Held::decode(row)?))
+        self.set(id, Some(TransactionRecord::decode(row)?))
     }
 
     /// Sets or removes a transaction's record.
-    pub(crate) fn set(&mut self, id: TransactionId, held: Option<Held>) -> Result<(), DataError> {
-        match held {
-            Some(held @ Held::Prepared { .. }) => {
-                self.locks.set(held.locked(id)?);
-                self.held.insert(id, held);
+    pub(crate) fn set(&mut self, id: TransactionId, txn_record: Option<TransactionRecord>) -> Result<(), DataError> {
+        match txn_record {
+            Some(txn_record @ TransactionRecord::Prepared { .. }) => {
+                self.locks.set(txn_record.locked(id)?);
+                self.records.insert(id, txn_record);
             }
-            Some(held) => {
-                self.held.insert(id, held);
+            Some(txn_record) => {
+                self.records.insert(id, txn_record);
                 self.changed.push(id);
             }
             None => {
-                self.held.remove(&id);
+                self.records.remove(&id);
                 self.changed.push(id);
             }
         }
@@ -68,8 +68,8 @@ impl Transactions {
         }
         let mut ended = Vec::new();
         for id in self.changed.drain(..) {
-            match self.held.get(&id) {
-                Some(held) => self.locks.set(held.locked(id)?),
+            match self.records.get(&id) {
+                Some(txn_record) => self.locks.set(txn_record.locked(id)?),
                 None => ended.push(id),
             }
         }
@@ -79,23 +79,23 @@ impl Transactions {
 
     /// Releases the locks of the transactions in `before` that an installed snapshot has resolved.
     pub(crate) fn replace(&mut self, before: &Self) -> Result<(), DataError> {
-        self.changed.extend(before.held.keys().filter(|id| !self.held.contains_key(id)));
+        self.changed.extend(before.records.keys().filter(|id| !self.records.contains_key(id)));
         self.release()
     }
 
     /// Returns whether `command` conflicts with a prepared transaction.
     pub(crate) fn lock_out(&self, command: &Command<'_>) -> bool {
-        !self.held.is_empty()
+        !self.records.is_empty()
             && (accesses(command).any(|(key, access)| self.is_locked(key, access))
                 || ranges(command).any(|range| self.locks.changes_within(&range, |id| self.is_prepared(id))))
     }
 
     /// Returns whether a prepared transaction's lock conflicts with this access.
     pub(crate) fn is_locked(&self, key: &[u8], access: Access) -> bool {
-        !self.held.is_empty() && self.locks.keeps_out(key, access, |id| self.is_prepared(id))
+        !self.records.is_empty() && self.locks.keeps_out(key, access, |id| self.is_prepared(id))
     }
 
     fn is_prepared(&self, id: TransactionId) -> bool {
-        matches!(self.held.get(&id), Some(Held::Prepared { .. }))
+        matches!(self.records.get(&id), Some(TransactionRecord::Prepared { .. }))
     }
 }

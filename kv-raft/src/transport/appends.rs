@@ -35,47 +35,47 @@ const BYTES_IN_FLIGHT: usize = STREAM_WINDOW_BYTES as usize;
 
 /// How long a commit index update waits for entries to piggyback on. Only the follower's state depends on it, and
 /// sending it alone would double the messages under load. tokio's timers add up to a millisecond.
-const NOTICE_WAITS: Duration = Duration::from_millis(2);
+const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 
 /// How long entries and commit updates for a deferred follower wait. That combines about ten of a single client's
 /// writes, and twice as many would save little more.
-const DEFERRED_WAITS: Duration = Duration::from_millis(10);
+const DEFERRED_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum commands in a request that may be delayed. A larger one serves several clients, is worth a message, and
 /// should be committed by the fastest follower.
-const LONE_COMMANDS: usize = 2;
+const SMALL_COMMANDS_MAX: usize = 2;
 
 /// The maximum size of a request that may be delayed, about a hundred short rows. Above it, the payload costs more than
 /// the message.
-const LONE_BYTES: usize = 32 << 10;
+const SMALL_BYTES_MAX: usize = 32 << 10;
 
 /// The maximum delayed bytes per follower, which covers a single client's writes during the delay. The disk's
 /// throughput bounds the total across shards.
-const WAITING_BYTES: usize = 256 << 10;
+const DELAYED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) type Request = AppendEntriesRequest<ShardRaft>;
-pub(super) type Answer = Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>>;
+pub(super) type AppendResult = Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>>;
 pub(super) type Appended = Result<StreamAppendResult<ShardRaft>, RPCError<ShardRaft>>;
 
 /// A request in flight.
 pub(super) struct Append {
-    pub(super) answer: BoxFuture<'static, Answer>,
+    pub(super) answer: BoxFuture<'static, AppendResult>,
     /// Its size.
     pub(super) bytes: usize,
 }
 
 /// The limits on delaying a request.
-pub(super) struct Holding {
+pub(super) struct DelayLimits {
     /// Ends the delay immediately.
     hurry: Arc<Notify>,
     notice: Duration,
     deferred: Duration,
 }
 
-impl Holding {
+impl DelayLimits {
     /// Uses the default delays, which `hurry` can cut short.
     pub(super) fn until(hurry: Arc<Notify>) -> Self {
-        Self { hurry, notice: NOTICE_WAITS, deferred: DEFERRED_WAITS }
+        Self { hurry, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY }
     }
 }
 
@@ -84,11 +84,11 @@ pub(super) struct Appends<S, F> {
     /// The requests from openraft. `None` after their end or an error.
     input: Option<S>,
     send: F,
-    in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
-    sent: VecDeque<Sent>,
+    in_flight: FuturesOrdered<BoxFuture<'static, AppendResult>>,
+    sent: VecDeque<InFlightRequest>,
     bytes: usize,
-    held: Option<Held>,
-    holding: Holding,
+    delayed: Option<DelayedRequest>,
+    delays: DelayLimits,
     /// Whether entries were sent, so that later empty requests are not probes.
     begun: bool,
     deferral: Deferral,
@@ -96,7 +96,7 @@ pub(super) struct Appends<S, F> {
 
 /// The metadata of a request in flight.
 #[derive(Clone, Copy)]
-struct Sent {
+struct InFlightRequest {
     prev: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
@@ -106,18 +106,18 @@ struct Sent {
 }
 
 /// A delayed request.
-struct Held {
+struct DelayedRequest {
     request: Request,
     /// The size of its entries.
     bytes: usize,
     until: Instant,
 }
 
-impl Held {
+impl DelayedRequest {
     /// Returns whether `request` continues these entries and fits the size limit.
     fn takes(&self, request: &Request, bytes: usize) -> bool {
         let last = self.request.entries.last().map(|entry| entry.log_id);
-        last.is_some() && request.prev_log_id == last && self.bytes + bytes <= WAITING_BYTES
+        last.is_some() && request.prev_log_id == last && self.bytes + bytes <= DELAYED_BYTES_MAX
     }
 
     fn add(&mut self, request: Request, bytes: usize) {
@@ -132,15 +132,15 @@ where
     S: Stream<Item = Request> + Send + Unpin,
     F: Fn(&Request) -> Append + Send,
 {
-    pub(super) fn new(input: S, send: F, holding: Holding) -> Self {
+    pub(super) fn new(input: S, send: F, delays: DelayLimits) -> Self {
         Self {
             input: Some(input),
             send,
             in_flight: FuturesOrdered::new(),
             sent: VecDeque::new(),
             bytes: 0,
-            held: None,
-            holding,
+            delayed: None,
+            delays,
             begun: false,
             deferral: Deferral::default(),
         }
@@ -151,12 +151,12 @@ where
         loop {
             let has_room = self.sent.len() < IN_FLIGHT && self.bytes < BYTES_IN_FLIGHT;
             if self.input.is_none() {
-                self.send_held(false);
+                self.send_delayed(false);
             }
             if self.sent.is_empty() && self.input.is_none() {
                 return None;
             }
-            let held_until = self.held.as_ref().map(|held| held.until);
+            let delayed_until = self.delayed.as_ref().map(|delayed| delayed.until);
             tokio::select! {
                 // Handle input before the timer, because it shows whether the delayed entries are committed.
                 biased;
@@ -164,7 +164,7 @@ where
                     let appended = self.appended(answer);
                     if !matches!(appended, Ok(Ok(_))) {
                         self.input = None;
-                        self.held = None;
+                        self.delayed = None;
                         self.in_flight.clear();
                         self.sent.clear();
                     }
@@ -174,8 +174,8 @@ where
                     Some(request) => self.accept(request),
                     None => self.input = None,
                 },
-                () = passed(held_until), if held_until.is_some() => self.send_held(true),
-                () = self.holding.hurry.notified(), if held_until.is_some() => self.send_held(false),
+                () = passed(delayed_until), if delayed_until.is_some() => self.send_delayed(true),
+                () = self.delays.hurry.notified(), if delayed_until.is_some() => self.send_delayed(false),
             }
         }
     }
@@ -185,32 +185,33 @@ where
         self.note_committed(request.leader_commit);
         let bytes = request.entries.iter().map(codec::entry_bytes).sum();
         let lone = is_lone(&request, bytes);
-        if let Some(held) = self.held.as_mut().filter(|held| lone && held.takes(&request, bytes)) {
-            held.add(request, bytes);
+        if let Some(delayed) = self.delayed.as_mut().filter(|delayed| lone && delayed.takes(&request, bytes)) {
+            delayed.add(request, bytes);
             return;
         }
         // This request supersedes a delayed commit update, because a response covers all earlier requests.
-        let told = self.held.take_if(|held| held.request.entries.is_empty());
-        self.send_held(false);
+        let commit_update = self.delayed.take_if(|delayed| delayed.request.entries.is_empty());
+        self.send_delayed(false);
         let until = if request.entries.is_empty() {
-            self.begun.then(|| told.map_or_else(|| Instant::now() + self.holding.notice, |held| held.until))
+            self.begun
+                .then(|| commit_update.map_or_else(|| Instant::now() + self.delays.notice, |delayed| delayed.until))
         } else {
             self.begun = true;
-            (lone && self.deferral.is_deferred()).then(|| Instant::now() + self.holding.deferred)
+            (lone && self.deferral.is_deferred()).then(|| Instant::now() + self.delays.deferred)
         };
         match until {
-            Some(until) => self.held = Some(Held { request, bytes, until }),
+            Some(until) => self.delayed = Some(DelayedRequest { request, bytes, until }),
             None => self.send_now(&request, lone),
         }
     }
 
     /// Sends the delayed request. If it is still uncommitted after the full delay, the quorum needs this follower.
-    fn send_held(&mut self, time_is_over: bool) {
-        let Some(held) = self.held.take() else { return };
-        if let Some(first) = held.request.entries.first() {
-            self.deferral.has_waited(!time_is_over || held.request.leader_commit >= Some(first.log_id));
+    fn send_delayed(&mut self, time_is_over: bool) {
+        let Some(delayed) = self.delayed.take() else { return };
+        if let Some(first) = delayed.request.entries.first() {
+            self.deferral.has_waited(!time_is_over || delayed.request.leader_commit >= Some(first.log_id));
         }
-        self.send_now(&held.request, false);
+        self.send_now(&delayed.request, false);
     }
 
     fn send_now(&mut self, request: &Request, shows: bool) {
@@ -219,7 +220,7 @@ where
         let last = request.entries.last().map(|entry| entry.log_id);
         let shows = shows && last > request.leader_commit;
         self.bytes += bytes;
-        self.sent.push_back(Sent { prev, last: last.or(prev), bytes, shows });
+        self.sent.push_back(InFlightRequest { prev, last: last.or(prev), bytes, shows });
         self.in_flight.push_back(answer);
     }
 
@@ -230,7 +231,7 @@ where
         }
     }
 
-    fn appended(&mut self, answer: Answer) -> Appended {
+    fn appended(&mut self, answer: AppendResult) -> Appended {
         let sent = self.sent.pop_front().expect("there is one sent request per call in flight");
         self.bytes -= sent.bytes;
         let response = answer?;
@@ -252,7 +253,7 @@ fn is_lone(request: &Request, bytes: usize) -> bool {
         EntryPayload::Normal(batch) => batch.count(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     });
-    bytes <= LONE_BYTES && commands.sum::<usize>() <= LONE_COMMANDS
+    bytes <= SMALL_BYTES_MAX && commands.sum::<usize>() <= SMALL_COMMANDS_MAX
 }
 
 /// Sleeps until `until`, or forever if it is `None`.

@@ -8,7 +8,7 @@
 //! Each follower's stream decides from the commit index alone, without knowing the membership or the other responses.
 //!
 //! Invariants: a follower that the quorum needs stops being deferred after one delay without a commit; every deferral
-//! ends after [`TURNS`] delays.
+//! ends after [`DELAYS_MAX`] delays.
 //!
 //! Not here: delaying the requests (`appends`).
 
@@ -18,7 +18,7 @@ const LATE: u32 = 3;
 
 /// The delays, about a second's worth, after which a follower is tested again. The others may have slowed down without
 /// stalling commits.
-const TURNS: u32 = 100;
+const DELAYS_MAX: u32 = 100;
 
 /// One follower's deferral state.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl Deferral {
     /// Records a completed delay. `committed` says whether the entries committed without this follower.
     pub(super) fn has_waited(&mut self, committed: bool) {
         self.turns += 1;
-        if !committed || self.turns >= TURNS {
+        if !committed || self.turns >= DELAYS_MAX {
             *self = Self::default();
         }
     }
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn one_that_was_spared_for_long_takes_part_again() {
         let mut deferral = deferred();
-        (1..TURNS).for_each(|_| deferral.has_waited(true));
+        (1..DELAYS_MAX).for_each(|_| deferral.has_waited(true));
         assert!(deferral.is_deferred());
         deferral.has_waited(true);
         assert!(!deferral.is_deferred());

@@ -18,13 +18,13 @@ use kv_proto::levels::FIRST;
 use kv_proto::pb::raft::v1::{Hello, Refusal};
 use parking_lot::Mutex;
 
-use super::peers::Presence;
-use super::starts::judge;
+use super::peers::PeerStreamGuard;
+use super::starts::check_starts;
 use super::{Inner, TRANSPORT_FORMAT, Transport};
 
 /// How often the peers' log positions are persisted. Losing an update matters only if a peer is restored from a copy
 /// made since the last save.
-const KEEP_EVERY: Duration = Duration::from_secs(10);
+const PERSIST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a rejection is listed. A rejected process retries every second or two, so after this time it has stopped.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
@@ -47,9 +47,9 @@ pub struct Refused {
 
 /// Recent rejections, by node and address.
 #[derive(Debug, Default)]
-pub(super) struct RefusedLately(Mutex<BTreeMap<(NodeId, String), (Instant, Refusal)>>);
+pub(super) struct RecentRefusals(Mutex<BTreeMap<(NodeId, String), (Instant, Refusal)>>);
 
-impl RefusedLately {
+impl RecentRefusals {
     fn add(&self, hello: &Hello, refusal: &Refusal) {
         let mut refused = self.0.lock();
         refused.retain(|_, (when, _)| when.elapsed() < REFUSED_FOR);
@@ -61,8 +61,8 @@ impl RefusedLately {
 
     fn list(&self) -> Vec<Refused> {
         let refused = self.0.lock();
-        let lately = refused.iter().filter(|(_, (when, _))| when.elapsed() < REFUSED_FOR);
-        lately
+        let recent = refused.iter().filter(|(_, (when, _))| when.elapsed() < REFUSED_FOR);
+        recent
             .map(|((node, address), (_, refusal))| {
                 let Refusal { why, help, .. } = refusal.clone();
                 Refused { node: *node, address: address.clone(), why, help }
@@ -167,7 +167,7 @@ impl Inner {
 
     /// Accepts a process as its node, unless it is outdated or a duplicate. `hello` must have passed
     /// [`Inner::check_hello`].
-    pub(super) async fn admit(&self, hello: &Hello) -> Result<Presence, Refusal> {
+    pub(super) async fn admit(&self, hello: &Hello) -> Result<PeerStreamGuard, Refusal> {
         let node = NodeId(hello.from_node_id);
         self.review(hello)?;
         let cell = self.peers.cell(node);
@@ -184,7 +184,7 @@ impl Inner {
     }
 
     /// Records a peer's liveness, disk state and log position.
-    pub(super) fn note(&self, hello: &Hello, presence: &Presence) {
+    pub(super) fn note(&self, hello: &Hello, presence: &PeerStreamGuard) {
         presence.cell().heard();
         presence.cell().set_full(hello.full);
         self.starts.advance(NodeId(hello.from_node_id), presence.incarnation(), hello.position);
@@ -198,19 +198,20 @@ impl Inner {
             return Ok(());
         }
         self.check_level(hello).map_err(|refusal| self.refuse(hello, refusal))?;
-        let (judged, is_taken) = if node == self.config.node {
-            (self.starts.own().last().map_or(Ok(()), |newest| judge(node, *newest, &hello.starts)), true)
+        let (checked, is_taken) = if node == self.config.node {
+            (self.starts.own().last().map_or(Ok(()), |newest| check_starts(node, *newest, &hello.starts)), true)
         } else {
             let is_taken = self.peers.is_taken(node, hello.incarnation, self.config.timing.silence());
-            (self.starts.judge(node, hello), is_taken)
+            (self.starts.check_starts(node, hello), is_taken)
         };
-        let reviewed = judged.and(if is_taken { Err(taken(node)) } else { Ok(()) });
+        let reviewed = checked.and(if is_taken { Err(taken(node)) } else { Ok(()) });
         reviewed.map_err(|refusal| self.refuse(hello, refusal))
     }
 
     /// Rejects a build that does not support the cluster's feature level, because it could not decode its messages.
     fn check_level(&self, hello: &Hello) -> Result<(), Refusal> {
-        let (known, level) = (hello.known_feature_level.max(FIRST), self.level.load(Ordering::Relaxed));
+        let known = hello.known_feature_level.max(FIRST);
+        let level = self.level.load(Ordering::Relaxed);
         if known >= level {
             return Ok(());
         }
@@ -243,7 +244,7 @@ fn taken(node: NodeId) -> Refusal {
 pub(super) async fn remember(inner: Arc<Inner>) {
     let is_due = || async {
         tokio::select! {
-            () = tokio::time::sleep(KEEP_EVERY) => {}
+            () = tokio::time::sleep(PERSIST_INTERVAL) => {}
             () = inner.keep_now.notified() => {}
         }
     };

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::peers::{PeerCell, Presence};
+use super::peers::{PeerCell, PeerStreamGuard};
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
 use crate::failpoint;
 
@@ -68,7 +68,7 @@ pub(crate) enum CallError {
     Refused { node: NodeId, reason: String },
 }
 
-type Answer = oneshot::Sender<Result<Bytes, CallError>>;
+type ResponseSender = oneshot::Sender<Result<Bytes, CallError>>;
 
 /// One link; its task holds the receiving end of the queue.
 pub(crate) struct Link {
@@ -78,7 +78,7 @@ pub(crate) struct Link {
     /// False while the last attempt to connect failed: calls fail at once instead of waiting.
     reachable: AtomicBool,
     next_request: AtomicU64,
-    waiting: Mutex<HashMap<u64, Answer>>,
+    waiting: Mutex<HashMap<u64, ResponseSender>>,
     cancel: CancellationToken,
 }
 
@@ -143,7 +143,7 @@ impl Link {
         }
     }
 
-    fn enqueue(&self, frame: Frame, answer: Answer) -> Result<(), CallError> {
+    fn enqueue(&self, frame: Frame, answer: ResponseSender) -> Result<(), CallError> {
         if !self.reachable.load(Ordering::Relaxed) {
             return Err(self.unreachable("connecting"));
         }
@@ -200,8 +200,8 @@ impl Link {
 /// Keeps the stream up until the link is closed.
 pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Receiver<Frame>) {
     let cell = inner.peers.cell(link.node);
-    let mut pause = RECONNECT_MIN;
-    let mut told = false;
+    let mut backoff = RECONNECT_MIN;
+    let mut reported = false;
     let mut taken: Option<Instant> = None;
     loop {
         let session = session(&inner, &link, &cell, &mut queue);
@@ -210,7 +210,7 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
         link.reachable.store(false, Ordering::Relaxed);
         link.broken(&mut queue, &ended.reason);
         if ended.was_up {
-            (pause, told) = (RECONNECT_MIN, false);
+            (backoff, reported) = (RECONNECT_MIN, false);
         }
         if let Some(refusal) = &ended.refusal {
             // The peer may consider this node's previous process alive until it detects the exit.
@@ -221,17 +221,17 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
         } else {
             taken = None;
         }
-        if told {
+        if reported {
             tracing::debug!(peer = %link.node, reason = ended.reason, "still no link");
         } else {
             tracing::info!(peer = %link.node, reason = ended.reason, "no link to node");
-            told = true;
+            reported = true;
         }
-        let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
+        let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         if link.cancel.run_until_cancelled(tokio::time::sleep(jittered)).await.is_none() {
             break;
         }
-        pause = (pause * 2).min(RECONNECT_MAX);
+        backoff = (backoff * 2).min(RECONNECT_MAX);
     }
     cell.set_connected(false);
     link.reachable.store(false, Ordering::Relaxed);
@@ -239,24 +239,29 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
     link.broken(&mut queue, "the link was closed");
 }
 
-struct Ended {
+struct StreamEnd {
     was_up: bool,
     reason: String,
     /// Set if the peer rejected this process.
     refusal: Option<Refusal>,
 }
 
-impl Ended {
+impl StreamEnd {
     fn before_it_was_up(reason: impl Into<String>) -> Self {
         Self { was_up: false, reason: reason.into(), refusal: None }
     }
 }
 
 /// Runs one connection, and returns why it ended.
-async fn session(inner: &Arc<Inner>, link: &Arc<Link>, cell: &PeerCell, queue: &mut mpsc::Receiver<Frame>) -> Ended {
+async fn session(
+    inner: &Arc<Inner>,
+    link: &Arc<Link>,
+    cell: &PeerCell,
+    queue: &mut mpsc::Receiver<Frame>,
+) -> StreamEnd {
     let (outgoing, mut incoming) = match open(inner, link.node).await {
         Ok(opened) => opened,
-        Err(reason) => return Ended::before_it_was_up(reason),
+        Err(reason) => return StreamEnd::before_it_was_up(reason),
     };
     let presence = match greet(inner, link.node, &outgoing, &mut incoming).await {
         Ok(presence) => presence,
@@ -267,7 +272,7 @@ async fn session(inner: &Arc<Inner>, link: &Arc<Link>, cell: &PeerCell, queue: &
     link.reachable.store(true, Ordering::Relaxed);
     tracing::info!(peer = %link.node, "link to node is up");
     let reason = exchange(inner, link, &presence, queue, outgoing, incoming).await;
-    Ended { was_up: true, reason, refusal: None }
+    StreamEnd { was_up: true, reason, refusal: None }
 }
 
 /// Waits for the peer's handshake, and notifies the peer if it is rejected.
@@ -276,31 +281,31 @@ async fn greet(
     node: NodeId,
     outgoing: &mpsc::Sender<ExchangeRequest>,
     incoming: &mut Streaming<ExchangeResponse>,
-) -> Result<Presence, Ended> {
+) -> Result<PeerStreamGuard, StreamEnd> {
     let within = inner.config.timing.election_max * 2;
     let first = tokio::time::timeout(within, incoming.message()).await;
-    let first = first.map_err(|_| Ended::before_it_was_up("the node sent no handshake"))?;
+    let first = first.map_err(|_| StreamEnd::before_it_was_up("the node sent no handshake"))?;
     let hello = match first {
         Ok(Some(ExchangeResponse { hello: Some(hello), .. })) => hello,
-        Ok(_) => return Err(Ended::before_it_was_up("the node sent no handshake")),
-        Err(status) => return Err(Ended::before_it_was_up(format!("{:?}: {}", status.code(), status.message()))),
+        Ok(_) => return Err(StreamEnd::before_it_was_up("the node sent no handshake")),
+        Err(status) => return Err(StreamEnd::before_it_was_up(format!("{:?}: {}", status.code(), status.message()))),
     };
     if let Some(refusal) = hello.refusal {
-        return Err(Ended { was_up: false, reason: refusal.why.clone(), refusal: Some(refusal) });
+        return Err(StreamEnd { was_up: false, reason: refusal.why.clone(), refusal: Some(refusal) });
     }
-    inner.check_hello(&hello, Some(node)).map_err(Ended::before_it_was_up)?;
+    inner.check_hello(&hello, Some(node)).map_err(StreamEnd::before_it_was_up)?;
     match inner.admit(&hello).await {
         Ok(presence) => Ok(presence),
         Err(refusal) => {
             let reason = format!("refused: {}", refusal.why);
             let hello = Some(Hello { refusal: Some(refusal), ..inner.hello(node, 0) });
             // The peer closes the stream after reading the rejection.
-            let told = async {
+            let reported = async {
                 outgoing.send(ExchangeRequest { hello, frames: Vec::new() }).await.ok()?;
                 incoming.message().await.ok()
             };
-            drop(tokio::time::timeout(within, told).await);
-            Err(Ended::before_it_was_up(reason))
+            drop(tokio::time::timeout(within, reported).await);
+            Err(StreamEnd::before_it_was_up(reason))
         }
     }
 }
@@ -311,7 +316,8 @@ pub(super) async fn connect(inner: &Inner, node: NodeId) -> Result<TransportServ
     let address = inner.directory.address(node).ok_or_else(|| format!("the address of node {node} is not known"))?;
     let timing = &inner.config.timing;
     let pings = Pings { every: timing.election_max, timeout: timing.election_max * 2, while_idle: true };
-    let (within, tls) = (Some(timing.election_max), Some(&inner.config.tls));
+    let within = Some(timing.election_max);
+    let tls = Some(&inner.config.tls);
     let settings = Settings { within, pings: Some(pings), tls, ..Default::default() };
     let channel = dial(&address, settings).await.map_err(|error| format!("{address}: {error}"))?;
     Ok(TransportServiceClient::new(channel)
@@ -338,7 +344,7 @@ async fn open(inner: &Arc<Inner>, node: NodeId) -> Result<Opened, String> {
 async fn exchange(
     inner: &Arc<Inner>,
     link: &Arc<Link>,
-    presence: &Presence,
+    presence: &PeerStreamGuard,
     queue: &mut mpsc::Receiver<Frame>,
     outgoing: mpsc::Sender<ExchangeRequest>,
     mut incoming: Streaming<ExchangeResponse>,
@@ -373,7 +379,8 @@ async fn exchange(
                     inner.note(&hello, presence);
                     // Read the clock before measuring the round trip, so that the round trip covers any stall in
                     // between.
-                    let (cell, own) = (presence.cell(), inner.clock.read());
+                    let cell = presence.cell();
+                    let own = inner.clock.read();
                     // If the peer does not echo the send time, assume that it responds to the last heartbeat, as a
                     // nearby peer does.
                     let round_trip = (hello.echo_us > 0)
@@ -398,7 +405,7 @@ async fn exchange(
                         break;
                     }
                 }
-                let mut message = ExchangeRequest { hello: None, frames: cut(link, &mut gathered) };
+                let mut message = ExchangeRequest { hello: None, frames: take_frames(link, &mut gathered) };
                 if hello_due {
                     message.hello = Some(inner.hello(link.node, 0));
                     (hello_due, hello_sent) = (false, Instant::now());
@@ -425,7 +432,7 @@ async fn exchange(
 }
 
 /// Takes the frames for the next message, up to the target size but at least one.
-fn cut(link: &Link, gathered: &mut VecDeque<Frame>) -> Vec<Frame> {
+fn take_frames(link: &Link, gathered: &mut VecDeque<Frame>) -> Vec<Frame> {
     let mut frames = Vec::with_capacity(gathered.len());
     let mut bytes = 0;
     while bytes < MESSAGE_BYTES_TARGET {
@@ -490,8 +497,8 @@ mod tests {
         let (link, _queue) = link();
         link.queued_bytes.store(usize::MAX / 2, Ordering::Relaxed);
         let mut gathered = VecDeque::from([frame(3 * MESSAGE_BYTES_TARGET), frame(1), frame(MESSAGE_BYTES_TARGET)]);
-        assert_eq!(cut(&link, &mut gathered).len(), 1);
-        assert_eq!(cut(&link, &mut gathered).len(), 2);
-        assert!(cut(&link, &mut gathered).is_empty());
+        assert_eq!(take_frames(&link, &mut gathered).len(), 1);
+        assert_eq!(take_frames(&link, &mut gathered).len(), 2);
+        assert!(take_frames(&link, &mut gathered).is_empty());
     }
 }

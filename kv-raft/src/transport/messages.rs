@@ -262,16 +262,16 @@ pub(crate) fn decode_hibernate(body: &[u8]) -> Result<Hibernate, MessageError> {
 
 /// A replica's checksum as of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Checked {
+pub(crate) struct ChecksumReport {
     pub(crate) index: u64,
     pub(crate) digest: u64,
 }
 
-pub(crate) fn encode_checked(checked: Checked) -> Bytes {
+pub(crate) fn encode_checked(checked: ChecksumReport) -> Bytes {
     encode_part(&checked)
 }
 
-pub(crate) fn decode_checked(body: &[u8]) -> Result<Checked, MessageError> {
+pub(crate) fn decode_checked(body: &[u8]) -> Result<ChecksumReport, MessageError> {
     decode_whole("checksum report", body)
 }
 

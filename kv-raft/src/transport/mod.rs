@@ -52,7 +52,7 @@ use tokio_util::task::TaskTracker;
 pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
-    Checked, Hibernate, decode_agreement, decode_append, decode_checked, decode_hibernate, decode_index,
+    ChecksumReport, Hibernate, decode_agreement, decode_append, decode_checked, decode_hibernate, decode_index,
     decode_transfer, decode_transferred, decode_vote_alone, decode_vote_request, encode_agreement, encode_appended,
     encode_checked, encode_hibernate, encode_index, encode_transfer, encode_transferred, encode_vote_alone,
     encode_vote_response,
@@ -66,7 +66,7 @@ pub(crate) use self::registry::{Inbound, Origin};
 pub use self::service::Service;
 pub use self::starts::{GIVEN_UP, Memory, Past};
 
-use self::handshake::RefusedLately;
+use self::handshake::RecentRefusals;
 use self::link::Link;
 use self::peers::Peers;
 use self::snapshot::Transfers;
@@ -137,7 +137,7 @@ pub(crate) struct Inner {
     metrics: Arc<RaftMetrics>,
     peers: Peers,
     starts: Starts,
-    refused: RefusedLately,
+    refused: RecentRefusals,
     /// Requests that the peers' starts be persisted immediately.
     keep_now: Notify,
     /// The reason, once a peer has rejected this process.
@@ -171,7 +171,7 @@ impl Transport {
             clock,
             metrics,
             peers: Peers::new(),
-            refused: RefusedLately::default(),
+            refused: RecentRefusals::default(),
             keep_now: Notify::new(),
             outcast: Failure::default(),
             links: Mutex::default(),

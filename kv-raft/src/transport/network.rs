@@ -28,7 +28,7 @@ use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::appends::{Append, Appended, Appends, Holding, Request};
+use super::appends::{Append, Appended, Appends, DelayLimits, Request};
 use super::link::{CallError, Link};
 use super::messages::{self, MessageError};
 use super::{Inner, snapshot};
@@ -55,11 +55,11 @@ pub(crate) struct Outbound {
 
 impl Outbound {
     /// Returns the highest commit index that may have been sent to another replica. It is raised before sending.
-    pub(crate) fn told_committed(&self) -> u64 {
+    pub(crate) fn sent_committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn tell_committed(&self, committed: u64) {
+    pub(crate) fn record_sent_committed(&self, committed: u64) {
         self.committed.fetch_max(committed, Ordering::AcqRel);
     }
 
@@ -116,9 +116,10 @@ impl RaftNetworkFactory<ShardRaft> for Network {
     async fn new_client(&mut self, target: u64, member: &Member) -> Connection {
         let to = ReplicaId(target);
         let link = self.inner.link(NodeId(member.node));
-        let (inner, outbound) = (Arc::clone(&self.inner), Arc::clone(&self.outbound));
+        let inner = Arc::clone(&self.inner);
+        let outbound = Arc::clone(&self.outbound);
         let hurry = outbound.hurry_of(to);
-        Connection { inner, link, from: self.from, to, outbound, hurry, place: None }
+        Connection { inner, link, from: self.from, to, outbound, hurry, permit: None }
     }
 }
 
@@ -131,7 +132,7 @@ pub(crate) struct Connection {
     outbound: Arc<Outbound>,
     hurry: Arc<Notify>,
     /// The permit for the next snapshot transfer.
-    place: Option<snapshot::Place>,
+    permit: Option<snapshot::SendPermit>,
 }
 
 impl Connection {
@@ -166,7 +167,8 @@ impl Connection {
 
     /// Returns a converter from call errors to openraft's errors.
     fn error(&self, action: RPCTypes) -> impl Fn(CallError) -> RPCError<ShardRaft> + use<> {
-        let (id, target) = (self.from.replica.0, self.to.0);
+        let id = self.from.replica.0;
+        let target = self.to.0;
         move |error| match error {
             CallError::Unreachable { .. } | CallError::Refused { .. } => {
                 Error::Unreachable(Unreachable::from_string(error))
@@ -191,11 +193,12 @@ impl Connection {
             };
             return Append { answer: Box::pin(std::future::ready(Err(error(silent)))), bytes: 0 };
         }
-        self.outbound.tell_committed(request.leader_commit.map_or(0, |id| id.index));
+        self.outbound.record_sent_committed(request.leader_commit.map_or(0, |id| id.index));
         let body = messages::encode_append(request);
         let bytes = body.len();
         let observed = (!request.entries.is_empty()).then(|| Arc::clone(&self.inner.metrics));
-        let (sent, node) = (Instant::now(), self.link.node());
+        let sent = Instant::now();
+        let node = self.link.node();
         let answer = self.call(FrameKind::Append, body, within);
         let answer = async move {
             let answer = answer.await.map_err(error)?;
@@ -210,10 +213,12 @@ impl Connection {
     }
 
     /// Waits for a snapshot permit. The returned error makes openraft retry immediately with a new view.
-    async fn wait_for_place(&mut self, cancel: impl Future<Output = ReplicationClosed>) -> StreamingError<ShardRaft> {
-        let (id, target, began) = (self.from.replica.0, self.to.0, Instant::now());
+    async fn wait_for_permit(&mut self, cancel: impl Future<Output = ReplicationClosed>) -> StreamingError<ShardRaft> {
+        let id = self.from.replica.0;
+        let target = self.to.0;
+        let began = Instant::now();
         tokio::select! {
-            place = self.inner.snapshots.place() => self.place = place,
+            permit = self.inner.snapshots.permit() => self.permit = permit,
             closed = cancel => return StreamingError::Closed(closed),
         }
         StreamingError::Timeout(Timeout { action: RPCTypes::InstallSnapshot, id, target, timeout: began.elapsed() })
@@ -244,7 +249,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         Box::pin(async move {
             let this = &*self;
             let send = move |request: &Request| this.append(request, within);
-            let appends = Appends::new(input, send, Holding::until(Arc::clone(&this.hurry)));
+            let appends = Appends::new(input, send, DelayLimits::until(Arc::clone(&this.hurry)));
             Ok(Box::pin(futures::stream::unfold(appends, Appends::next)) as BoxStream<'s, Appended>)
         })
     }
@@ -276,15 +281,15 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<ShardRaft>, StreamingError<ShardRaft>> {
-        let Some(place) = self.place.take().or_else(|| self.inner.snapshots.free_place()) else {
+        let Some(permit) = self.permit.take().or_else(|| self.inner.snapshots.try_send_permit()) else {
             // Holding the view while waiting would pin disk space and then send outdated data.
             drop(snapshot);
-            return Err(self.wait_for_place(cancel).await);
+            return Err(self.wait_for_permit(cancel).await);
         };
         let meta: SnapshotMeta = snapshot.meta;
-        let sending = snapshot::Sending { from: self.from, to: self.to, node: self.link.node(), vote, meta };
+        let sending = snapshot::TransferSpec { from: self.from, to: self.to, node: self.link.node(), vote, meta };
         tokio::select! {
-            sent = snapshot::send(&self.inner, place, sending, snapshot.snapshot) => {
+            sent = snapshot::send(&self.inner, permit, sending, snapshot.snapshot) => {
                 sent.map(SnapshotResponse::new).map_err(|error| {
                     tracing::info!(shard = %self.from.shard, to = %self.to, %error, "cannot send snapshot");
                     StreamingError::Unreachable(Unreachable::from_string(error))

@@ -66,15 +66,15 @@ pub(super) struct PeerCell {
 
 /// A longer round trip raises the estimate by 1/N of the difference, because a brief stall says nothing about the
 /// network.
-const LONGER_BELIEVED: u64 = 8;
+const ROUND_TRIP_SMOOTHING: u64 = 8;
 
 /// Registers a stream of an accepted process until it is dropped.
-pub(super) struct Presence {
+pub(super) struct PeerStreamGuard {
     cell: Arc<PeerCell>,
     incarnation: u64,
 }
 
-impl Presence {
+impl PeerStreamGuard {
     /// Returns false once another process has replaced this one.
     pub(super) fn is_current(&self) -> bool {
         self.cell.incarnation.load(Ordering::Relaxed) == self.incarnation
@@ -89,7 +89,7 @@ impl Presence {
     }
 }
 
-impl Drop for Presence {
+impl Drop for PeerStreamGuard {
     fn drop(&mut self) {
         let mut streams = self.cell.streams.lock();
         if self.is_current() {
@@ -119,7 +119,7 @@ impl PeerCell {
 
     /// Registers a stream and makes its process the current one. Returns `None` if another process is live as this
     /// node.
-    pub(super) fn enter(self: &Arc<Self>, incarnation: u64, silence: Duration) -> Option<Presence> {
+    pub(super) fn enter(self: &Arc<Self>, incarnation: u64, silence: Duration) -> Option<PeerStreamGuard> {
         let mut streams = self.streams.lock();
         if self.is_taken_with(*streams, incarnation, silence) {
             return None;
@@ -134,7 +134,7 @@ impl PeerCell {
         *streams += 1;
         drop(streams);
         self.heard();
-        Some(Presence { cell: Arc::clone(self), incarnation })
+        Some(PeerStreamGuard { cell: Arc::clone(self), incarnation })
     }
 
     pub(super) fn heard(&self) {
@@ -167,7 +167,7 @@ impl PeerCell {
         let now = u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX).max(1);
         let before = self.round_trip.load(Ordering::Relaxed);
         let rises = before > 0 && now > before;
-        let next = if rises { before + (now - before).div_ceil(LONGER_BELIEVED) } else { now };
+        let next = if rises { before + (now - before).div_ceil(ROUND_TRIP_SMOOTHING) } else { now };
         self.round_trip.store(next, Ordering::Relaxed);
     }
 
@@ -205,7 +205,8 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new() -> Self {
-        let (origin, cells) = (Instant::now(), RwLock::default());
+        let origin = Instant::now();
+        let cells = RwLock::default();
         let (alive, compared) = Default::default();
         Self { origin, cells, alive, compared, farthest: AtomicU64::new(0) }
     }

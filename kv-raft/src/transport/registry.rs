@@ -60,17 +60,19 @@ pub struct Registry {
     /// Signals each new registration.
     came: Arc<Notify>,
     /// Limits the messages that wait for a registration.
-    places: Arc<Semaphore>,
+    waiters: Arc<Semaphore>,
 }
 
 /// The maximum messages that wait for a replica, which a local split may be about to create.
 const WAITING_MAX: usize = 64;
-const WAIT: Duration = Duration::from_millis(200);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Default for Registry {
     fn default() -> Self {
-        let (held, came, places) = (Arc::default(), Arc::default(), Arc::new(Semaphore::new(WAITING_MAX)));
-        Self { held, came, places }
+        let held = Arc::default();
+        let came = Arc::default();
+        let waiters = Arc::new(Semaphore::new(WAITING_MAX));
+        Self { held, came, waiters }
     }
 }
 
@@ -122,8 +124,8 @@ impl Registry {
 
     /// Like [`Registry::find`], but waits briefly for the replica to be registered.
     pub(crate) async fn find_soon(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<dyn Inbound>, String> {
-        let Ok(_place) = self.places.try_acquire() else { return self.find(shard, replica) };
-        let until = Instant::now() + WAIT;
+        let Ok(_permit) = self.waiters.try_acquire() else { return self.find(shard, replica) };
+        let until = Instant::now() + REGISTRATION_TIMEOUT;
         loop {
             // Subscribe before checking, so that no registration is missed.
             let came = self.came.notified();

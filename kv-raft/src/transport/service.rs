@@ -22,18 +22,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::peers::Presence;
+use super::peers::PeerStreamGuard;
 use super::registry::Origin;
 use super::{Inner, MESSAGE_BYTES_TARGET, snapshot};
 use crate::failpoint;
 
 /// The maximum frames in flight per stream: a full append window for many shards. They wait for an fsync, so a lower
 /// limit would delay unrelated shards.
-const FRAMES_AT_WORK: usize = 4096;
+const FRAMES_IN_FLIGHT_MAX: usize = 4096;
 
 /// The maximum payload bytes in flight per stream, which replicas hold until they are written. One frame is always
 /// admitted.
-const BYTES_AT_WORK: usize = 64 << 20;
+const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
 /// The responses buffered ahead of HTTP/2 flow control. One is sent while the next is assembled.
 const ANSWERS_AHEAD: usize = 1;
@@ -118,7 +118,7 @@ fn refused(introduction: Hello, refusal: Refusal) -> ResponseStream<ExchangeResp
 struct Stream {
     inner: Arc<Inner>,
     node: NodeId,
-    presence: Presence,
+    presence: PeerStreamGuard,
 }
 
 /// A frame being handled. It yields the request's size and the response.
@@ -126,7 +126,7 @@ type Work = Pin<Box<dyn Future<Output = (usize, Frame)> + Send>>;
 
 /// A stream's frames in flight and unsent responses.
 #[derive(Default)]
-struct Hands {
+struct InFlightFrames {
     work: FuturesUnordered<Work>,
     /// The total payload size of the frames in flight.
     bytes: usize,
@@ -134,9 +134,9 @@ struct Hands {
     done: Vec<Frame>,
 }
 
-impl Hands {
+impl InFlightFrames {
     fn have_room(&self) -> bool {
-        self.work.len() + self.done.len() < FRAMES_AT_WORK && self.bytes < BYTES_AT_WORK
+        self.work.len() + self.done.len() < FRAMES_IN_FLIGHT_MAX && self.bytes < BYTES_IN_FLIGHT_MAX
     }
 
     fn finish(&mut self, (bytes, frame): (usize, Frame)) {
@@ -157,13 +157,13 @@ impl Stream {
         mut incoming: Streaming<ExchangeRequest>,
         answers: mpsc::Sender<Result<ExchangeResponse, Status>>,
     ) {
-        let mut hands = Hands::default();
+        let mut in_flight = InFlightFrames::default();
         // The send time of the last heartbeat, until it is echoed.
         let mut greeted = None;
         loop {
-            let something = greeted.is_some() || !hands.done.is_empty();
+            let something = greeted.is_some() || !in_flight.done.is_empty();
             tokio::select! {
-                message = incoming.message(), if hands.have_room() => {
+                message = incoming.message(), if in_flight.have_room() => {
                     let message = match message {
                         Ok(Some(message)) => message,
                         Ok(None) => return,
@@ -195,33 +195,33 @@ impl Stream {
                     }
                     failpoint!("transport.receive");
                     for frame in message.frames {
-                        self.begin(frame, &mut hands).await;
+                        self.begin(frame, &mut in_flight).await;
                     }
                 }
-                Some(finished) = hands.work.next(), if !hands.work.is_empty() => {
-                    hands.finish(finished);
-                    hands.finish_ready();
+                Some(finished) = in_flight.work.next(), if !in_flight.work.is_empty() => {
+                    in_flight.finish(finished);
+                    in_flight.finish_ready();
                 }
                 permit = answers.reserve(), if something => {
                     let Ok(permit) = permit else { return };
                     // Let runnable tasks add more responses. This is free if there are none.
                     tokio::task::yield_now().await;
-                    hands.finish_ready();
+                    in_flight.finish_ready();
                     failpoint!("transport.answer");
                     let hello = greeted.take().map(|sent_us| self.inner.hello(self.node, sent_us));
-                    permit.send(Ok(ExchangeResponse { hello, frames: cut(&mut hands.done) }));
+                    permit.send(Ok(ExchangeResponse { hello, frames: take_frames(&mut in_flight.done) }));
                 }
             }
         }
     }
 
     /// Dispatches a frame. To preserve order, it polls the handler once, exempt from tokio's task budget.
-    async fn begin(&self, frame: Frame, hands: &mut Hands) {
-        hands.bytes += frame.body.len();
+    async fn begin(&self, frame: Frame, in_flight: &mut InFlightFrames) {
+        in_flight.bytes += frame.body.len();
         let mut handled: Work = Box::pin(tokio::task::unconstrained(self.handle(frame)));
         match poll!(handled.as_mut()) {
-            std::task::Poll::Ready(finished) => hands.finish(finished),
-            std::task::Poll::Pending => hands.work.push(handled),
+            std::task::Poll::Ready(finished) => in_flight.finish(finished),
+            std::task::Poll::Pending => in_flight.work.push(handled),
         }
     }
 
@@ -241,7 +241,9 @@ impl Stream {
 
     fn dispatch(&self, frame: &Frame, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         let origin = Origin { node: self.node, replica: ReplicaId(frame.from_replica_id) };
-        let (shard, to, kind) = (ShardId(frame.shard_id), ReplicaId(frame.to_replica_id), frame.kind());
+        let shard = ShardId(frame.shard_id);
+        let to = ReplicaId(frame.to_replica_id);
+        let kind = frame.kind();
         match self.inner.registry.find(shard, to) {
             Ok(replica) => replica.handle(origin, kind, body),
             Err(_) if kind == FrameKind::Vote => {
@@ -254,7 +256,7 @@ impl Stream {
 }
 
 /// Takes the responses for the next message, up to the target size.
-fn cut(done: &mut Vec<Frame>) -> Vec<Frame> {
+fn take_frames(done: &mut Vec<Frame>) -> Vec<Frame> {
     let mut bytes = 0;
     let count = done
         .iter()

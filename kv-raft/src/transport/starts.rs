@@ -48,13 +48,13 @@ pub(super) struct Starts {
     own: Vec<Start>,
     position: Arc<AtomicU64>,
     memory: Option<Arc<dyn Memory>>,
-    known: Mutex<Known>,
+    known: Mutex<PeerStarts>,
     /// Serializes saves, so that the last one has the newest state.
     keeping: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct PeerStarts {
     newest: BTreeMap<NodeId, Start>,
     /// Whether there are unsaved changes.
     is_news: bool,
@@ -63,7 +63,7 @@ struct Known {
 impl Starts {
     pub(super) fn new(past: Past) -> Self {
         let Past { starts: own, position, known, memory } = past;
-        let known = Mutex::new(Known { newest: known, is_news: false });
+        let known = Mutex::new(PeerStarts { newest: known, is_news: false });
         Self { own, position, memory, known, keeping: tokio::sync::Mutex::default() }
     }
 
@@ -84,14 +84,14 @@ impl Starts {
     }
 
     /// Checks a handshake against the node's newest known start.
-    pub(super) fn judge(&self, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
+    pub(super) fn check_starts(&self, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
         let newest = self.known.lock().newest.get(&node).copied();
         let Some(newest) = newest else { return Ok(()) };
         // A build without feature levels cannot open a directory that a newer build has used, so this is an old copy.
         if newest != GIVEN_UP && hello.starts.is_empty() && hello.known_feature_level == 0 {
             return Err(outdated(node));
         }
-        judge(node, newest, &hello.starts)
+        check_starts(node, newest, &hello.starts)
     }
 
     /// Checks and records a peer's current process, and persists it before returning.
@@ -101,7 +101,7 @@ impl Starts {
         {
             let mut known = self.known.lock();
             let newest = known.newest.get(&node).copied();
-            newest.map_or(Ok(()), |newest| judge(node, newest, claimed))?;
+            newest.map_or(Ok(()), |newest| check_starts(node, newest, claimed))?;
             if newest.is_none_or(|newest| newest.incarnation != met.incarnation) {
                 known.newest.insert(node, met);
                 known.is_news = true;
@@ -143,7 +143,7 @@ impl Starts {
 
 /// Checks that a directory with the starts `claimed` (the current one last) continues from the node's `newest` known
 /// start.
-pub(super) fn judge(node: NodeId, newest: Start, claimed: &[Start]) -> Result<(), Refusal> {
+pub(super) fn check_starts(node: NodeId, newest: Start, claimed: &[Start]) -> Result<(), Refusal> {
     if newest == GIVEN_UP {
         let why = format!("the data of node {node} was abandoned when a shard was recovered without it");
         return Err(Refusal { why, outdated: true, ..Refusal::default() });
@@ -202,7 +202,7 @@ mod tests {
             ("given up, and no list", &format!("{0} 0 {0}", u64::MAX), "", false),
         ];
         for (what, newest, claimed, is_taken) in cases {
-            let verdict = judge(NODE, starts(newest)[0], &starts(claimed));
+            let verdict = check_starts(NODE, starts(newest)[0], &starts(claimed));
             assert_eq!(verdict.is_ok(), is_taken, "{what}");
         }
     }
@@ -216,25 +216,25 @@ mod tests {
     async fn a_build_that_keeps_no_list_is_the_node_only_until_a_newer_one_was() {
         let known = Starts::new(Past::default());
         let first_release = Hello::default();
-        known.judge(NODE, &first_release).unwrap();
+        known.check_starts(NODE, &first_release).unwrap();
         known.meet(NODE, &starts("1 11 0"), 0).await.unwrap();
-        assert!(known.judge(NODE, &first_release).unwrap_err().outdated);
-        known.judge(NODE, &hello(&[])).unwrap();
+        assert!(known.check_starts(NODE, &first_release).unwrap_err().outdated);
+        known.check_starts(NODE, &hello(&[])).unwrap();
     }
 
     #[tokio::test]
     async fn of_two_copies_the_first_that_is_met_is_the_node_from_then_on() {
         let known = Starts::new(Past::default());
         let [one, other] = ["1 11 0, 2 22 300", "1 11 0, 2 99 300"].map(starts);
-        known.judge(NODE, &hello(&other)).unwrap();
+        known.check_starts(NODE, &hello(&other)).unwrap();
         known.meet(NODE, &one, 300).await.unwrap();
-        assert!(known.judge(NODE, &hello(&other)).is_err() && known.meet(NODE, &other, 900).await.is_err());
+        assert!(known.check_starts(NODE, &hello(&other)).is_err() && known.meet(NODE, &other, 900).await.is_err());
         known.meet(NODE, &one, 300).await.unwrap();
         known.advance(NODE, 99, 900);
         let restarted = |position| starts(&format!("2 22 300, 3 33 {position}"));
-        known.judge(NODE, &hello(&restarted(300))).unwrap();
+        known.check_starts(NODE, &hello(&restarted(300))).unwrap();
         known.advance(NODE, 22, 400);
-        assert!(known.judge(NODE, &hello(&restarted(300))).is_err(), "it had come further");
-        known.judge(NODE, &hello(&restarted(400))).unwrap();
+        assert!(known.check_starts(NODE, &hello(&restarted(300))).is_err(), "it had come further");
+        known.check_starts(NODE, &hello(&restarted(400))).unwrap();
     }
 }

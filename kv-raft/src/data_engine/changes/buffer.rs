@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use crate::command::Versioned;
 use crate::data_engine::error::DataError;
 use crate::data_engine::keys::ID_BYTES;
-use crate::data_engine::replica_state::{Holding, Progress};
+use crate::data_engine::replica_state::{LocalReplicaState, Progress};
 use crate::data_engine::write_buffer::LatestRow;
 use crate::data_engine::{DataEngine, rows};
 
@@ -80,28 +80,28 @@ pub enum Gap {
 
 /// The memory budget that all change buffers of a node share.
 #[derive(Debug)]
-pub(crate) struct TailSpace {
+pub(crate) struct ChangeBufferBudget {
     used: AtomicUsize,
-    tails: AtomicUsize,
+    buffers: AtomicUsize,
     most: usize,
 }
 
-impl TailSpace {
+impl ChangeBufferBudget {
     pub(crate) fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), tails: AtomicUsize::new(0), most })
+        Arc::new(Self { used: AtomicUsize::new(0), buffers: AtomicUsize::new(0), most })
     }
 
     /// Returns whether a buffer of `own` bytes must shrink: the budget is exceeded, and the buffer is above its equal
     /// share.
     fn is_over(&self, own: usize) -> bool {
-        let share = self.most / self.tails.load(Ordering::Relaxed).max(1);
+        let share = self.most / self.buffers.load(Ordering::Relaxed).max(1);
         own > share && self.used.load(Ordering::Relaxed) > self.most
     }
 }
 
 /// The changes of one applied chunk of entries.
 #[derive(Clone)]
-struct Stretch {
+struct BufferedChunk {
     /// The position of the last command.
     last: Timestamp,
     rows: Arc<[(Timestamp, LatestRow)]>,
@@ -111,7 +111,7 @@ struct Stretch {
 
 /// A key range that a merge moved into this shard.
 #[derive(Clone)]
-struct Taken {
+struct MergedRange {
     keys: KeyRange,
     /// The source shard's last position.
     from: Timestamp,
@@ -119,39 +119,42 @@ struct Taken {
     at: Timestamp,
 }
 
-struct Kept {
-    space: Arc<TailSpace>,
+struct BufferState {
+    space: Arc<ChangeBufferBudget>,
     /// The buffer holds all changes after this position.
     since: Timestamp,
-    stretches: VecDeque<Stretch>,
+    chunks: VecDeque<BufferedChunk>,
     bytes: usize,
     reached: Timestamp,
     range: KeyRange,
-    taken: Vec<Taken>,
+    taken: Vec<MergedRange>,
     /// When the last watcher left.
     left: Option<Instant>,
 }
 
-impl Kept {
-    fn new(space: &Arc<TailSpace>, progress: &Progress) -> Self {
-        space.tails.fetch_add(1, Ordering::Relaxed);
-        let (since, range) = (progress.last_commit, progress.range.clone());
-        let (stretches, taken, left) = (VecDeque::new(), Vec::new(), None);
-        Self { space: Arc::clone(space), since, stretches, bytes: 0, reached: since, range, taken, left }
+impl BufferState {
+    fn new(space: &Arc<ChangeBufferBudget>, progress: &Progress) -> Self {
+        space.buffers.fetch_add(1, Ordering::Relaxed);
+        let since = progress.last_commit;
+        let range = progress.range.clone();
+        let chunks = VecDeque::new();
+        let taken = Vec::new();
+        let left = None;
+        Self { space: Arc::clone(space), since, chunks, bytes: 0, reached: since, range, taken, left }
     }
 
-    fn push(&mut self, stretch: Stretch) {
-        self.bytes += stretch.bytes;
-        self.space.used.fetch_add(stretch.bytes, Ordering::Relaxed);
-        self.stretches.push_back(stretch);
+    fn push(&mut self, chunk: BufferedChunk) {
+        self.bytes += chunk.bytes;
+        self.space.used.fetch_add(chunk.bytes, Ordering::Relaxed);
+        self.chunks.push_back(chunk);
         // Keep the newest chunk, or no watcher could ever read it.
-        while self.stretches.len() > 1 && self.space.is_over(self.bytes) {
+        while self.chunks.len() > 1 && self.space.is_over(self.bytes) {
             self.forget_oldest();
         }
     }
 
     fn forget_oldest(&mut self) {
-        let Some(oldest) = self.stretches.pop_front() else { return };
+        let Some(oldest) = self.chunks.pop_front() else { return };
         self.since = oldest.last;
         self.bytes -= oldest.bytes;
         self.space.used.fetch_sub(oldest.bytes, Ordering::Relaxed);
@@ -160,9 +163,10 @@ impl Kept {
 
     /// Fails if changes to the range after the position may be missing.
     fn check(&self, range: Option<&KeyRange>, place: Timestamp) -> Result<(), Gap> {
-        let concerns =
-            |taken: &&Taken| taken.at > place && range.is_none_or(|range| taken.keys.intersection(range).is_some());
-        let taken: Vec<&Taken> = self.taken.iter().filter(concerns).collect();
+        let concerns = |taken: &&MergedRange| {
+            taken.at > place && range.is_none_or(|range| taken.keys.intersection(range).is_some())
+        };
+        let taken: Vec<&MergedRange> = self.taken.iter().filter(concerns).collect();
         if let Some(from) = taken.iter().map(|taken| taken.from).filter(|from| place < *from).max() {
             return Err(Gap::Since(from));
         }
@@ -173,62 +177,69 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for BufferState {
     fn drop(&mut self) {
         self.space.used.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.space.tails.fetch_sub(1, Ordering::Relaxed);
+        self.space.buffers.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The recent changes of one replica.
-pub(crate) struct Tail {
-    is_kept: AtomicBool,
-    kept: Mutex<Option<Kept>>,
+pub(crate) struct ChangeBuffer {
+    is_active: AtomicBool,
+    state: Mutex<Option<BufferState>>,
     followers: AtomicUsize,
     /// Incremented whenever subscribers should read again.
     news: watch::Sender<u64>,
 }
 
-impl Default for Tail {
+impl Default for ChangeBuffer {
     fn default() -> Self {
-        let (is_kept, kept, followers) = (AtomicBool::new(false), Mutex::default(), AtomicUsize::new(0));
-        Self { is_kept, kept, followers, news: watch::Sender::new(0) }
+        let is_active = AtomicBool::new(false);
+        let state = Mutex::default();
+        let followers = AtomicUsize::new(0);
+        Self { is_active, state, followers, news: watch::Sender::new(0) }
     }
 }
 
-impl Tail {
+impl ChangeBuffer {
     /// Returns whether changes are being buffered.
-    pub(crate) fn is_kept(&self) -> bool {
-        self.is_kept.load(Ordering::Relaxed)
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
     }
 
     /// Starts buffering, or prolongs it. The caller holds the replica's writer lock.
-    pub(crate) fn begin(&self, space: &Arc<TailSpace>, progress: &Progress) {
-        let mut kept = self.kept.lock();
-        kept.get_or_insert_with(|| Kept::new(space, progress)).left = Some(Instant::now());
-        self.is_kept.store(true, Ordering::Relaxed);
+    pub(crate) fn begin(&self, space: &Arc<ChangeBufferBudget>, progress: &Progress) {
+        let mut state = self.state.lock();
+        state.get_or_insert_with(|| BufferState::new(space, progress)).left = Some(Instant::now());
+        self.is_active.store(true, Ordering::Relaxed);
     }
 
     /// Appends the changes of a chunk. The caller holds the writer lock and has already published the progress.
-    pub(crate) fn push(&self, rows: Noted, reached: Timestamp) {
-        if let Some(kept) = self.kept.lock().as_mut() {
-            if let Some(stretch) = rows.0 {
-                kept.push(stretch);
+    pub(crate) fn push(&self, rows: ChunkChanges, reached: Timestamp) {
+        if let Some(state) = self.state.lock().as_mut() {
+            if let Some(chunk) = rows.0 {
+                state.push(chunk);
             }
-            kept.reached = reached;
+            state.reached = reached;
         }
         self.news.send_modify(|news| *news += 1);
     }
 
     /// Records a new key range. After a merge, `taken` holds the added keys and the source shard's last position.
-    pub(crate) fn ranged(&self, space: &Arc<TailSpace>, progress: &Progress, taken: Option<(KeyRange, Timestamp)>) {
+    pub(crate) fn ranged(
+        &self,
+        space: &Arc<ChangeBufferBudget>,
+        progress: &Progress,
+        taken: Option<(KeyRange, Timestamp)>,
+    ) {
         if taken.is_some() {
             // Watchers of the source shard will resume here.
             self.begin(space, progress);
         }
-        if let Some(kept) = self.kept.lock().as_mut() {
-            (kept.range, kept.reached) = (progress.range.clone(), progress.last_commit);
-            kept.taken.extend(taken.map(|(keys, from)| Taken { keys, from, at: progress.last_commit }));
+        if let Some(state) = self.state.lock().as_mut() {
+            (state.range, state.reached) = (progress.range.clone(), progress.last_commit);
+            state.taken.extend(taken.map(|(keys, from)| MergedRange { keys, from, at: progress.last_commit }));
         }
         self.news.send_modify(|news| *news += 1);
     }
@@ -236,83 +247,85 @@ impl Tail {
     /// Returns a copy of the buffer for a split child.
     pub(crate) fn part(&self, progress: &Progress) -> Self {
         let part = Self::default();
-        if let Some(kept) = self.kept.lock().as_ref() {
-            kept.space.used.fetch_add(kept.bytes, Ordering::Relaxed);
-            kept.space.tails.fetch_add(1, Ordering::Relaxed);
-            let own = Kept {
-                space: Arc::clone(&kept.space),
-                since: kept.since,
-                stretches: kept.stretches.clone(),
-                bytes: kept.bytes,
+        if let Some(state) = self.state.lock().as_ref() {
+            state.space.used.fetch_add(state.bytes, Ordering::Relaxed);
+            state.space.buffers.fetch_add(1, Ordering::Relaxed);
+            let own = BufferState {
+                space: Arc::clone(&state.space),
+                since: state.since,
+                chunks: state.chunks.clone(),
+                bytes: state.bytes,
                 reached: progress.last_commit,
                 range: progress.range.clone(),
-                taken: kept.taken.clone(),
+                taken: state.taken.clone(),
                 left: Some(Instant::now()),
             };
-            *part.kept.lock() = Some(own);
-            part.is_kept.store(true, Ordering::Relaxed);
+            *part.state.lock() = Some(own);
+            part.is_active.store(true, Ordering::Relaxed);
         }
         part
     }
 
     /// Empties the buffer after a snapshot was installed, because the intervening changes are unknown.
     pub(crate) fn restart(&self, progress: &Progress) {
-        if let Some(kept) = self.kept.lock().as_mut() {
-            let space = Arc::clone(&kept.space);
-            let left = kept.left;
-            *kept = Kept::new(&space, progress);
-            kept.left = left;
+        if let Some(state) = self.state.lock().as_mut() {
+            let space = Arc::clone(&state.space);
+            let left = state.left;
+            *state = BufferState::new(&space, progress);
+            state.left = left;
         }
         self.news.send_modify(|news| *news += 1);
     }
 
     /// Discards the buffer of a destroyed replica.
     pub(crate) fn end(&self) {
-        self.is_kept.store(false, Ordering::Relaxed);
-        *self.kept.lock() = None;
+        self.is_active.store(false, Ordering::Relaxed);
+        *self.state.lock() = None;
         self.news.send_modify(|news| *news += 1);
     }
 
     /// Evicts old changes, and stops buffering after [`LINGER`] without subscribers.
     pub(crate) fn forget_old(&self) {
-        if !self.is_kept() {
+        if !self.is_active() {
             return;
         }
-        let mut kept = self.kept.lock();
-        while let Some(kept) = kept.as_mut()
-            && kept.stretches.front().is_some_and(|oldest| oldest.made.elapsed() >= LINGER)
+        let mut state = self.state.lock();
+        while let Some(state) = state.as_mut()
+            && state.chunks.front().is_some_and(|oldest| oldest.made.elapsed() >= LINGER)
         {
-            kept.forget_oldest();
+            state.forget_oldest();
         }
-        let is_left = |kept: &Kept| kept.left.is_some_and(|left| left.elapsed() >= LINGER);
-        if self.followers.load(Ordering::Acquire) == 0 && kept.as_ref().is_some_and(is_left) {
-            self.is_kept.store(false, Ordering::Relaxed);
-            *kept = None;
+        let is_left = |state: &BufferState| state.left.is_some_and(|left| left.elapsed() >= LINGER);
+        if self.followers.load(Ordering::Acquire) == 0 && state.as_ref().is_some_and(is_left) {
+            self.is_active.store(false, Ordering::Relaxed);
+            *state = None;
         }
     }
 
     fn after(&self, place: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
-        let (stretches, reached, range) = {
-            let kept = self.kept.lock();
-            let kept = kept.as_ref().ok_or(Gap::Ended)?;
-            kept.check(range, place)?;
-            let first = kept.stretches.partition_point(|stretch| stretch.last <= place);
+        let (chunks, reached, range) = {
+            let state = self.state.lock();
+            let state = state.as_ref().ok_or(Gap::Ended)?;
+            state.check(range, place)?;
+            let first = state.chunks.partition_point(|chunk| chunk.last <= place);
             // Applying waits for this lock, so copy only enough for one page.
-            let (mut stretches, mut bytes, mut reached) = (Vec::new(), 0, kept.reached);
-            for stretch in kept.stretches.range(first..) {
+            let mut chunks = Vec::new();
+            let mut bytes = 0;
+            let mut reached = state.reached;
+            for chunk in state.chunks.range(first..) {
                 if bytes > bytes_max {
-                    reached = stretches.last().map_or(place, |last: &Stretch| last.last);
+                    reached = chunks.last().map_or(place, |last: &BufferedChunk| last.last);
                     break;
                 }
-                bytes += stretch.bytes;
-                stretches.push(stretch.clone());
+                bytes += chunk.bytes;
+                chunks.push(chunk.clone());
             }
             // A watcher that resumes from another replica may be ahead of this one.
-            (stretches, reached.max(place), kept.range.clone())
+            (chunks, reached.max(place), state.range.clone())
         };
         let mut found = Changes { changes: Vec::new(), reached, range };
         let mut bytes = 0;
-        for (own, row) in stretches.iter().flat_map(|stretch| stretch.rows.iter()).filter(|(own, _)| *own > place) {
+        for (own, row) in chunks.iter().flat_map(|chunk| chunk.rows.iter()).filter(|(own, _)| *own > place) {
             // End the page only between commands.
             if bytes >= bytes_max
                 && let Some(last) = found.changes.last()
@@ -328,13 +341,14 @@ impl Tail {
     }
 }
 
-/// The changes of one chunk, ready for [`Tail::push`].
-pub(crate) struct Noted(Option<Stretch>);
+/// The changes of one chunk, ready for [`ChangeBuffer::push`].
+pub(crate) struct ChunkChanges(Option<BufferedChunk>);
 
-impl Noted {
+impl ChunkChanges {
     /// Collects the changes from a chunk's rows. `ends` holds each command's position and the end index of its rows.
     pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)]) -> Self {
-        let (mut noted, mut begin) = (Vec::with_capacity(rows.len()), 0);
+        let mut noted = Vec::with_capacity(rows.len());
+        let mut begin = 0;
         for (place, end) in ends {
             let own = rows.get(begin..*end).unwrap_or_default();
             begin = *end;
@@ -350,7 +364,7 @@ impl Noted {
         }
         let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).sum();
         let last = noted.last().map(|(place, _)| *place);
-        Self(last.map(|last| Stretch { last, rows: noted.into(), bytes, made: Instant::now() }))
+        Self(last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now() }))
     }
 }
 
@@ -366,7 +380,7 @@ impl LatestRow {
 pub struct Follower {
     shard: ShardId,
     /// Refers only to the buffer, so that a stalled watcher cannot keep the replica's data alive.
-    tail: Arc<Tail>,
+    change_buffer: Arc<ChangeBuffer>,
     news: watch::Receiver<u64>,
 }
 
@@ -380,18 +394,18 @@ impl Follower {
     /// Returns the position of the last applied command.
     #[must_use]
     pub fn reached(&self) -> Timestamp {
-        self.tail.kept.lock().as_ref().map_or(Timestamp(0), |kept| kept.reached)
+        self.change_buffer.state.lock().as_ref().map_or(Timestamp(0), |state| state.reached)
     }
 
     /// Returns about `bytes_max` of changes after a position. With a `range`, it fails only on gaps that affect that
     /// range.
     pub fn after(&self, place: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
-        self.tail.after(place, range, bytes_max)
+        self.change_buffer.after(place, range, bytes_max)
     }
 
     /// Fails if changes to the range after the position may be missing.
     pub fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Gap> {
-        self.tail.kept.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), place)
+        self.change_buffer.state.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), place)
     }
 
     /// Waits until the buffer has changed since the last call.
@@ -403,18 +417,18 @@ impl Follower {
 
 impl Clone for Follower {
     fn clone(&self) -> Self {
-        self.tail.followers.fetch_add(1, Ordering::AcqRel);
-        Self { shard: self.shard, tail: Arc::clone(&self.tail), news: self.news.clone() }
+        self.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
+        Self { shard: self.shard, change_buffer: Arc::clone(&self.change_buffer), news: self.news.clone() }
     }
 }
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        let tail = &self.tail;
-        if tail.followers.fetch_sub(1, Ordering::AcqRel) == 1
-            && let Some(kept) = tail.kept.lock().as_mut()
+        let change_buffer = &self.change_buffer;
+        if change_buffer.followers.fetch_sub(1, Ordering::AcqRel) == 1
+            && let Some(state) = change_buffer.state.lock().as_mut()
         {
-            kept.left = Some(Instant::now());
+            state.left = Some(Instant::now());
         }
     }
 }
@@ -422,11 +436,11 @@ impl Drop for Follower {
 impl DataEngine {
     /// Subscribes to a replica's future changes. Blocks until the current chunk is applied.
     pub fn follow(&self, shard: ShardId) -> Result<Follower, DataError> {
-        let holding = self.holding(shard)?;
-        let news = holding.tail.news.subscribe();
-        holding.tail.followers.fetch_add(1, Ordering::AcqRel);
-        let follower = Follower { shard, tail: Arc::clone(&holding.tail), news };
-        self.keep_changes(&holding)?;
+        let replica_state = self.replica_state(shard)?;
+        let news = replica_state.change_buffer.news.subscribe();
+        replica_state.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
+        let follower = Follower { shard, change_buffer: Arc::clone(&replica_state.change_buffer), news };
+        self.keep_changes(&replica_state)?;
         Ok(follower)
     }
 
@@ -435,18 +449,18 @@ impl DataEngine {
     pub fn expect_followers(&self, shards: impl IntoIterator<Item = ShardId>) {
         for shard in shards {
             // Skip shards without a local replica.
-            if let Ok(holding) = self.holding(shard) {
-                let _ = self.keep_changes(&holding);
+            if let Ok(replica_state) = self.replica_state(shard) {
+                let _ = self.keep_changes(&replica_state);
             }
         }
     }
 
-    fn keep_changes(&self, holding: &Holding) -> Result<(), DataError> {
-        let writer = holding.writer();
+    fn keep_changes(&self, replica_state: &LocalReplicaState) -> Result<(), DataError> {
+        let writer = replica_state.writer();
         if writer.destroyed {
-            return Err(DataError::NotHeld(holding.shard));
+            return Err(DataError::NotHeld(replica_state.shard));
         }
-        holding.tail.begin(self.store().tails(), &holding.progress());
+        replica_state.change_buffer.begin(self.store().change_buffer_budget(), &replica_state.progress());
         Ok(())
     }
 }

@@ -21,28 +21,31 @@ use crate::data_engine::read::ReadView;
 use crate::data_engine::rows::to_versioned;
 
 /// The maximum number of journal keys scanned for one page, in or outside the range. It bounds the page's latency.
-const LOOKED_MAX: usize = 1 << 16;
+const SCANNED_KEYS_MAX: usize = 1 << 16;
 
 impl ReadView {
     /// Returns about `bytes_max` of changes to `range` after a position. Fails with [`DataError::TooOld`] if changes
     /// may be missing. Blocking.
     pub fn changes_after(&self, place: Timestamp, range: &KeyRange, bytes_max: usize) -> Result<Changes, DataError> {
-        self.noted_since(place)?;
+        self.journal_complete_since(place)?;
         let snapshot = self.snapshot()?;
         let own = self.range().intersection(range);
-        let (mut changes, mut bytes, mut looked) = (Vec::new(), 0, 0);
-        let (mut passed, mut reached) = (place, self.last_commit().max(place));
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut scanned = 0;
+        let mut passed = place;
+        let mut reached = self.last_commit().max(place);
         let mut journal = JournalReader::new(self.store(), &snapshot, self.progress(), place, Direction::Forward)?;
         while let Some(JournalEntry { place, keys }) = journal.next_entry()? {
             // Leave changes that are newer than this view for the next page.
             if place > reached {
                 break;
             }
-            if bytes >= bytes_max || looked >= LOOKED_MAX {
+            if bytes >= bytes_max || scanned >= SCANNED_KEYS_MAX {
                 reached = passed;
                 break;
             }
-            looked += keys.len();
+            scanned += keys.len();
             for key in keys.into_iter().filter(|key| own.as_ref().is_some_and(|own| own.contains(key))) {
                 let version = self.version_at(&snapshot, &key, place)?;
                 let commit = match &version {
@@ -56,7 +59,7 @@ impl ReadView {
             passed = place;
         }
         // Check that garbage collection removed nothing during the read.
-        self.noted_since(place)?;
+        self.journal_complete_since(place)?;
         Ok(Changes { changes, reached, range: self.range().clone() })
     }
 
@@ -64,7 +67,8 @@ impl ReadView {
     /// Fails with [`DataError::TooOld`] if a version is no longer available. Blocking.
     pub fn replaced(&self, changes: &[Change], bytes_max: usize) -> Result<Vec<Option<Versioned>>, DataError> {
         let snapshot = self.snapshot()?;
-        let (mut replaced, mut bytes) = (Vec::new(), 0);
+        let mut replaced = Vec::new();
+        let mut bytes = 0;
         for change in changes {
             if bytes >= bytes_max {
                 break;
@@ -83,7 +87,7 @@ impl ReadView {
         let found = rows.key().zip(rows.value()).and_then(|(key, row)| Some((keys::history_end(key)?, row)));
         let ended = written.or_else(|| found.map(|(end, _)| end));
         // Versions that ended at or before the safepoint may have been collected.
-        let oldest = self.holding().floor();
+        let oldest = self.replica_state().floor();
         if ended.is_none_or(|ended| ended <= oldest) {
             return Err(DataError::TooOld { asked: change.place, oldest });
         }
@@ -115,11 +119,11 @@ impl ReadView {
     /// Returns whether future writes keep the versions that they replace.
     #[must_use]
     pub fn has_retention(&self) -> bool {
-        !self.holding().retention().is_zero()
+        !self.replica_state().retention().is_zero()
     }
 
     /// Fails unless the journal holds all changes after the position.
-    pub fn noted_since(&self, place: Timestamp) -> Result<(), DataError> {
+    pub fn journal_complete_since(&self, place: Timestamp) -> Result<(), DataError> {
         let oldest = self.progress().joined_at;
         if place < oldest { Err(DataError::TooOld { asked: place, oldest }) } else { self.readable(place) }
     }

@@ -14,47 +14,49 @@ use kv_proto::timestamp::Timestamp;
 
 use crate::data_engine::keys;
 use crate::data_engine::layout::extents::{Extents, Journal};
-use crate::data_engine::rows::PastRow;
+use crate::data_engine::rows::InheritedJournalRow;
 
 /// The journals that a replica inherited through splits, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Past(Arc<[Noted]>);
+pub(crate) struct InheritedChanges(Arc<[InheritedJournal]>);
 
 #[derive(Clone, Debug)]
-struct Noted {
+struct InheritedJournal {
     journal: Journal,
     /// The parent's last position before the split.
     until: Timestamp,
 }
 
-impl Past {
+impl InheritedChanges {
     /// Returns the inheritance of a split child: these journals and the parent's own, except those that end by the
     /// safepoint.
     pub(crate) fn followed_by(&self, journal: &Journal, until: Timestamp, safepoint: Timestamp) -> Self {
-        let last = Noted { journal: journal.clone(), until };
-        Self(self.0.iter().cloned().chain([last]).filter(|noted| noted.until > safepoint).collect())
+        let last = InheritedJournal { journal: journal.clone(), until };
+        Self(self.0.iter().cloned().chain([last]).filter(|entry| entry.until > safepoint).collect())
     }
 
-    pub(crate) fn load(rows: &[PastRow], extents: &Extents) -> Self {
-        let noted =
-            |row: &PastRow| Noted { journal: extents.journal(JournalId(row.journal)), until: Timestamp(row.until) };
-        Self(rows.iter().map(noted).collect())
+    pub(crate) fn load(rows: &[InheritedJournalRow], extents: &Extents) -> Self {
+        let entry = |row: &InheritedJournalRow| InheritedJournal {
+            journal: extents.journal(JournalId(row.journal)),
+            until: Timestamp(row.until),
+        };
+        Self(rows.iter().map(entry).collect())
     }
 
-    pub(crate) fn rows(&self) -> Vec<PastRow> {
-        self.0.iter().map(|noted| PastRow { journal: noted.journal.id().0, until: noted.until.0 }).collect()
+    pub(crate) fn rows(&self) -> Vec<InheritedJournalRow> {
+        self.0.iter().map(|entry| InheritedJournalRow { journal: entry.journal.id().0, until: entry.until.0 }).collect()
     }
 
     pub(crate) fn journals(&self) -> impl Iterator<Item = JournalId> {
-        self.0.iter().map(|noted| noted.journal.id())
+        self.0.iter().map(|entry| entry.journal.id())
     }
 
     /// Returns the key bounds of the inherited entries, oldest first.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        self.0.iter().scan(Timestamp(0), |from, noted| {
-            let journal = noted.journal.id();
-            let bounds = (keys::changes_from(journal, from.next()), keys::changes_from(journal, noted.until.next()));
-            *from = noted.until;
+        self.0.iter().scan(Timestamp(0), |from, entry| {
+            let journal = entry.journal.id();
+            let bounds = (keys::changes_from(journal, from.next()), keys::changes_from(journal, entry.until.next()));
+            *from = entry.until;
             Some(bounds)
         })
     }

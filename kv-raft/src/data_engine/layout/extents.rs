@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rocksdb::{ReadOptions, WriteBatch};
 
 use super::keys;
-use super::parts::Part;
+use super::parts::RowKind;
 use super::rows::damaged;
 use crate::data_engine::error::DataError;
 use crate::data_engine::options::Table;
@@ -36,7 +36,7 @@ const DELETED_AT_ONCE: usize = 4096;
 
 /// The rows that a claim protects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Covers {
+enum ClaimScope {
     /// The rows of these keys.
     Keys(KeyRange),
     /// The rows of a journal.
@@ -45,21 +45,21 @@ enum Covers {
 
 /// The live claims by id, and the ids that lost a claim since the last collection.
 #[derive(Debug, Default)]
-struct Claimed {
-    by_id: BTreeMap<u64, Vec<Covers>>,
-    let_go: BTreeSet<u64>,
+struct ClaimTable {
+    by_id: BTreeMap<u64, Vec<ClaimScope>>,
+    released: BTreeSet<u64>,
 }
 
 /// Protects rows from deletion. Every stored reference to them must be durably removed before the claim is dropped.
 #[derive(Debug)]
 struct Claim {
     id: u64,
-    covers: Covers,
-    claimed: Arc<Mutex<Claimed>>,
+    covers: ClaimScope,
+    claimed: Arc<Mutex<ClaimTable>>,
 }
 
 impl Claim {
-    fn new(id: u64, covers: Covers, claimed: &Arc<Mutex<Claimed>>) -> Self {
+    fn new(id: u64, covers: ClaimScope, claimed: &Arc<Mutex<ClaimTable>>) -> Self {
         claimed.lock().by_id.entry(id).or_default().push(covers.clone());
         Self { id, covers, claimed: Arc::clone(claimed) }
     }
@@ -76,7 +76,7 @@ impl Drop for Claim {
                 claimed.by_id.remove(&self.id);
             }
         }
-        claimed.let_go.insert(self.id);
+        claimed.released.insert(self.id);
     }
 }
 
@@ -95,7 +95,7 @@ impl Extent {
 
     /// Returns a new claim on `keys` in this extent.
     pub(crate) fn part(&self, keys: &KeyRange) -> Self {
-        Self(Arc::new(Claim::new(self.0.id, Covers::Keys(keys.clone()), &self.0.claimed)))
+        Self(Arc::new(Claim::new(self.0.id, ClaimScope::Keys(keys.clone()), &self.0.claimed)))
     }
 }
 
@@ -110,7 +110,7 @@ impl Journal {
 pub(crate) struct Extents {
     /// (next id, first id that is not reserved)
     ids: Mutex<(u64, u64)>,
-    claimed: Arc<Mutex<Claimed>>,
+    claimed: Arc<Mutex<ClaimTable>>,
 }
 
 impl Extents {
@@ -157,20 +157,20 @@ impl Extents {
 
     /// Claims `keys` in an existing extent.
     pub(crate) fn extent(&self, id: ExtentId, keys: &KeyRange) -> Extent {
-        Extent(Arc::new(Claim::new(id.0, Covers::Keys(keys.clone()), &self.claimed)))
+        Extent(Arc::new(Claim::new(id.0, ClaimScope::Keys(keys.clone()), &self.claimed)))
     }
 
     /// Claims an existing journal.
     pub(crate) fn journal(&self, id: JournalId) -> Journal {
-        Journal(Arc::new(Claim::new(id.0, Covers::Journal, &self.claimed)))
+        Journal(Arc::new(Claim::new(id.0, ClaimScope::Journal, &self.claimed)))
     }
 
     /// Deletes unclaimed rows, and returns the number of ids that had any. The next startup repeats deletions lost in a
     /// crash.
     pub(crate) fn collect(&self, store: &Store) -> Result<usize, DataError> {
-        let let_go = std::mem::take(&mut self.claimed.lock().let_go);
+        let released = std::mem::take(&mut self.claimed.lock().released);
         let mut deleted = 0;
-        for id in let_go {
+        for id in released {
             let claims = self.claimed.lock().by_id.get(&id).cloned().unwrap_or_default();
             deleted += usize::from(delete_unclaimed(store, id, &claims)?);
         }
@@ -180,14 +180,14 @@ impl Extents {
     /// Like [`Extents::collect`], but examines every id in the database. Called at startup.
     pub(crate) fn collect_all(&self, store: &Store) -> Result<usize, DataError> {
         let mut found = Vec::new();
-        for part in Part::ALL {
+        for part in RowKind::ALL {
             ids_in(store, part.table(), |key| part.id_of(key), |id| part.start(id), &mut found)?;
         }
         for letter in keys::META_SUMMARIES {
             let id = |key: &[u8]| keys::decode_meta(key).filter(|(found, _)| *found == letter).map(|(_, id)| id);
             ids_in(store, Table::Meta, id, |id| keys::meta_summary(letter, ExtentId(id)), &mut found)?;
         }
-        self.claimed.lock().let_go.extend(found);
+        self.claimed.lock().released.extend(found);
         self.collect(store)
     }
 }
@@ -219,26 +219,30 @@ fn ids_in(
 }
 
 /// Deletes the unclaimed rows under `id`. Returns whether there were any.
-fn delete_unclaimed(store: &Store, id: u64, claims: &[Covers]) -> Result<bool, DataError> {
+fn delete_unclaimed(store: &Store, id: u64, claims: &[ClaimScope]) -> Result<bool, DataError> {
     let mut batch = WriteBatch::default();
     let ranges = claims.iter().filter_map(|covers| match covers {
-        Covers::Keys(keys) => Some(keys.clone()),
-        Covers::Journal => None,
+        ClaimScope::Keys(keys) => Some(keys.clone()),
+        ClaimScope::Journal => None,
     });
     let gaps = gaps(ranges.collect());
-    let (is_whole, extent) = (gaps == [KeyRange::all()], ExtentId(id));
-    for part in Part::ALL.into_iter().filter(|part| part.is_of_journal()) {
-        if !claims.contains(&Covers::Journal) {
+    let is_whole = gaps == [KeyRange::all()];
+    let extent = ExtentId(id);
+    for part in RowKind::ALL.into_iter().filter(|part| part.is_of_journal()) {
+        if !claims.contains(&ClaimScope::Journal) {
             delete_range(store, part.table(), &part.start(id), &part.end(id), &mut batch)?;
         }
     }
-    let (mut has_gap_rows, mut is_any) = (false, false);
+    let mut has_gap_rows = false;
+    let mut is_any = false;
     for gap in &gaps {
-        let (latest, history) = (keys::latest_range(extent, gap), keys::history_range(extent, gap));
+        let latest = keys::latest_range(extent, gap);
+        let history = keys::history_range(extent, gap);
         has_gap_rows |= delete_range(store, Table::Latest, &latest.0, &latest.1, &mut batch)?;
         has_gap_rows |= delete_range(store, Table::History, &history.0, &history.1, &mut batch)?;
     }
-    let (start, end) = (Part::Expiries.start(id), Part::Expiries.end(id));
+    let start = RowKind::Expiries.start(id);
+    let end = RowKind::Expiries.end(id);
     if is_whole {
         delete_range(store, Table::Meta, &start, &end, &mut batch)?;
         // Delete the summary of a snapshot that was never installed.

@@ -77,7 +77,7 @@ impl From<&RecordRow> for rows::RecordRow {
             range_epoch: 0,
             frozen: false,
             birth: None,
-            past: Vec::new(),
+            inherited: Vec::new(),
             retention_epoch: 0,
         }
     }
@@ -103,7 +103,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             safepoint: row.safepoint.0,
             session_time: row.session_clock.now().0,
             session_stamp: row.session_clock.last_stamp(),
-            cuts: Vec::new(),
+            pins: Vec::new(),
             joined_at: None,
             merges: Vec::new(),
         }

@@ -122,28 +122,28 @@ pub(crate) fn decode_history(bytes: &[u8]) -> Option<(Vec<u8>, Timestamp)> {
 
 /// Returns a command's journal key. It includes the log position, because a transaction can share its commit timestamp
 /// with another command.
-pub(crate) fn change(journal: JournalId, commit: Timestamp, index: u64, place: u32) -> Vec<u8> {
+pub(crate) fn change(journal: JournalId, commit: Timestamp, index: u64, command_index: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(CHANGE_BYTES_1 + 8 + 4);
     out.extend_from_slice(&journal.0.to_be_bytes());
     out.extend_from_slice(&commit.0.to_be_bytes());
     out.extend_from_slice(&index.to_be_bytes());
-    out.extend_from_slice(&place.to_be_bytes());
+    out.extend_from_slice(&command_index.to_be_bytes());
     out
 }
 
-/// The key of a journal entry that a merge carried over from another shard, where it had the timestamp `place`.
-pub(crate) fn carried_change(journal: JournalId, merge: Timestamp, place: Timestamp) -> Vec<u8> {
-    [journal.0.to_be_bytes(), merge.0.to_be_bytes(), place.0.to_be_bytes()].concat()
+/// The key of a journal entry that a merge carried over from another shard, where it had the timestamp `position`.
+pub(crate) fn carried_change(journal: JournalId, merge: Timestamp, position: Timestamp) -> Vec<u8> {
+    [journal.0.to_be_bytes(), merge.0.to_be_bytes(), position.0.to_be_bytes()].concat()
 }
 
 /// The original timestamp of a journal entry that a merge carried over. None for other entries, whose keys have other lengths.
-pub(crate) fn carried_place(key: &[u8]) -> Option<Timestamp> {
+pub(crate) fn carried_position(key: &[u8]) -> Option<Timestamp> {
     key.get(CHANGE_BYTES_1..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
 /// Returns the lower bound of the changes after a position, in the journal of `start` and not before `start`.
-pub(crate) fn after_place(start: &[u8], place: Timestamp) -> Vec<u8> {
-    changes_from(JournalId(id_of(start).unwrap_or_default()), place.next()).max(start.to_vec())
+pub(crate) fn after_position(start: &[u8], position: Timestamp) -> Vec<u8> {
+    changes_from(JournalId(id_of(start).unwrap_or_default()), position.next()).max(start.to_vec())
 }
 
 /// Returns the lower bound of the changes at or after `commit`, in either key form.

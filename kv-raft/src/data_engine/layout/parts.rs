@@ -13,7 +13,7 @@ use crate::data_engine::replica_state::Progress;
 
 /// A kind of row in a replica's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum RowKind {
     Latest,
     History,
     Changes,
@@ -24,7 +24,7 @@ pub(crate) enum Part {
     Transactions,
 }
 
-impl Part {
+impl RowKind {
     /// All kinds, in the order that snapshots and checksums use.
     pub(crate) const ALL: [Self; 6] =
         [Self::Latest, Self::History, Self::Changes, Self::Sessions, Self::Expiries, Self::Transactions];
@@ -84,7 +84,7 @@ impl Part {
         match self {
             Self::Latest => stretches.map(|(extent, keys)| keys::latest_range(extent, &keys)).collect(),
             Self::History => stretches.map(|(extent, keys)| keys::history_range(extent, &keys)).collect(),
-            Self::Changes => progress.past.changes().chain([self.in_journal(progress)]).collect(),
+            Self::Changes => progress.inherited.changes().chain([self.in_journal(progress)]).collect(),
             Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
             Self::Expiries => {
                 progress.areas.extents().map(|extent| (self.start(extent.0), self.end(extent.0))).collect()
@@ -124,14 +124,14 @@ impl Part {
         self.under(to.0, self.content(key))
     }
 
-    /// The inverse of [`Part::content`].
+    /// The inverse of [`RowKind::content`].
     pub(crate) fn under(self, id: u64, content: &[u8]) -> Vec<u8> {
         [&self.start(id), content].concat()
     }
 
     /// The part of a key that checksums cover. A journal entry that a merge carried over is never stored in a shorter form.
     pub(crate) fn checksummed(self, key: &[u8]) -> &[u8] {
-        if self == Self::Changes && keys::carried_place(key).is_some() { key } else { self.at_first_level(key) }
+        if self == Self::Changes && keys::carried_position(key).is_some() { key } else { self.at_first_level(key) }
     }
 
     /// Returns the key in the form that feature level 1 uses.

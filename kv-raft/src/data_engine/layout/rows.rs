@@ -49,12 +49,12 @@ const OWNER_BYTES: usize = 8;
 
 /// A version's commit timestamp and expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct VersionHeader {
     pub(crate) commit: Timestamp,
     pub(crate) ends: Ends,
 }
 
-impl Stamp {
+impl VersionHeader {
     /// Returns whether the version is unexpired at the commit timestamp `at`.
     pub(crate) fn is_alive(self, at: Timestamp) -> bool {
         self.ends.is_alive(at)
@@ -62,13 +62,13 @@ impl Stamp {
 }
 
 /// Encodes a version.
-pub(crate) fn version(stamp: Stamp, value: &[u8]) -> Vec<u8> {
+pub(crate) fn version(stamp: VersionHeader, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(version_bytes(stamp, value));
     write_version(&mut out, stamp, value);
     out
 }
 
-pub(crate) fn version_bytes(stamp: Stamp, value: &[u8]) -> usize {
+pub(crate) fn version_bytes(stamp: VersionHeader, value: &[u8]) -> usize {
     let attributes = match stamp.ends {
         Ends::Never => 0,
         Ends::At(_) | Ends::Lease { owner: NO_OWNER, .. } | Ends::With(_) => ATTRIBUTES_BYTES,
@@ -77,7 +77,7 @@ pub(crate) fn version_bytes(stamp: Stamp, value: &[u8]) -> usize {
     VERSION_BYTES + attributes + value.len()
 }
 
-pub(crate) fn write_version(out: &mut Vec<u8>, Stamp { commit, ends }: Stamp, value: &[u8]) {
+pub(crate) fn write_version(out: &mut Vec<u8>, VersionHeader { commit, ends }: VersionHeader, value: &[u8]) {
     out.extend_from_slice(&commit.0.to_be_bytes());
     match ends {
         Ends::Never => out.push(0),
@@ -99,13 +99,13 @@ fn write_attributes(out: &mut Vec<u8>, flags: u8, attributes: &[u64]) {
 }
 
 /// Decodes a version into its header and value.
-pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
+pub(crate) fn read_version(bytes: &[u8]) -> Result<(VersionHeader, &[u8]), DataError> {
     let version = || damaged("version");
     let (commit, rest) = bytes.split_first_chunk::<8>().ok_or_else(version)?;
     let (flags, rest) = rest.split_first().ok_or_else(version)?;
     let commit = Timestamp(u64::from_be_bytes(*commit));
     if *flags == 0 {
-        return Ok((Stamp { commit, ends: Ends::Never }, rest));
+        return Ok((VersionHeader { commit, ends: Ends::Never }, rest));
     }
     let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
     let attribute = attributes.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(version)?;
@@ -119,17 +119,17 @@ pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
         WITH => (Ends::With(LeaseId(attribute)), value),
         _ => return Err(damaged("version's flags")),
     };
-    Ok((Stamp { commit, ends }, value))
+    Ok((VersionHeader { commit, ends }, value))
 }
 
 pub(crate) fn to_versioned(bytes: &[u8]) -> Result<Versioned, DataError> {
-    let (Stamp { commit, ends }, value) = read_version(bytes)?;
+    let (VersionHeader { commit, ends }, value) = read_version(bytes)?;
     Ok(Versioned { commit, value: Bytes::copy_from_slice(value), ends })
 }
 
 /// As [`to_versioned`], without a copy of the value.
 pub(crate) fn to_shared(row: Bytes) -> Result<Versioned, DataError> {
-    let (Stamp { commit, ends }, value) = read_version(&row)?;
+    let (VersionHeader { commit, ends }, value) = read_version(&row)?;
     let value = row.slice_ref(value);
     Ok(Versioned { commit, value, ends })
 }
@@ -191,7 +191,7 @@ pub(crate) struct RecordRow {
     pub(crate) frozen: bool,
     /// The journals inherited through splits. Used from feature level 7 on.
     #[prost(message, repeated, tag = "10")]
-    pub(crate) past: Vec<PastRow>,
+    pub(crate) inherited: Vec<InheritedJournalRow>,
     /// The keyspace epoch of the last retention change.
     #[prost(uint64, tag = "11")]
     pub(crate) retention_epoch: u64,
@@ -199,7 +199,7 @@ pub(crate) struct RecordRow {
 
 /// An ancestor shard's journal, inherited up to a position.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct PastRow {
+pub(crate) struct InheritedJournalRow {
     #[prost(uint64, tag = "1")]
     pub(crate) journal: u64,
     #[prost(uint64, tag = "2")]
@@ -283,7 +283,7 @@ pub(crate) struct AppliedRow {
     #[prost(uint64, tag = "5")]
     pub(crate) session_stamp: u64,
     #[prost(message, repeated, tag = "6")]
-    pub(crate) cuts: Vec<CutRow>,
+    pub(crate) pins: Vec<PinnedSnapshotRow>,
     /// The journal may lack changes up to this timestamp, because a merge did not carry them over. Older builds omit
     /// the field, and their whole journal counts as incomplete.
     #[prost(uint64, optional, tag = "7")]
@@ -295,7 +295,7 @@ pub(crate) struct AppliedRow {
 
 /// A pinned snapshot: `at` stays readable until `until`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct CutRow {
+pub(crate) struct PinnedSnapshotRow {
     #[prost(uint64, tag = "1")]
     pub(crate) at: u64,
     #[prost(uint64, tag = "2")]
@@ -304,7 +304,7 @@ pub(crate) struct CutRow {
 
 impl AppliedRow {
     /// Returns the timestamp after which the journal is complete, subject to the safepoint.
-    pub(crate) fn noted_since(&self) -> Timestamp {
+    pub(crate) fn journal_complete_since(&self) -> Timestamp {
         Timestamp(self.joined_at.unwrap_or(self.last_commit))
     }
 
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn only_a_lease_with_an_owner_is_stored_in_a_new_form() {
-        let stamp = |owner| Stamp { commit: Timestamp(1), ends: Ends::Lease { until: 5, owner } };
+        let stamp = |owner| VersionHeader { commit: Timestamp(1), ends: Ends::Lease { until: 5, owner } };
         assert_eq!(version(stamp(NO_OWNER), b"v"), b"\0\0\0\0\0\0\0\x01\x02\0\x08\0\0\0\0\0\0\0\x05v");
         for owner in [NO_OWNER, 7, u64::MAX] {
             let row = version(stamp(owner), b"v");

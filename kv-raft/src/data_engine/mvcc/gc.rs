@@ -16,20 +16,20 @@ use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
 use crate::data_engine::keys;
-use crate::pins::{Held, Holds};
+use crate::pins::{PinGuard, PinSet};
 
 /// Safepoints by extent or journal id.
 type ById = BTreeMap<u64, Timestamp>;
 
 /// The guard that [`Safepoints::hold`] returns.
-pub(crate) type HeldSafepoint = Vec<Held<(u64, Timestamp)>>;
+pub(crate) type SafepointGuard = Vec<PinGuard<(u64, Timestamp)>>;
 
 /// The timestamp up to which each extent and journal may be garbage-collected.
 #[derive(Debug, Default)]
 pub(crate) struct Safepoints {
     durable: ArcSwap<ById>,
     /// The safepoints of snapshots that are being sent.
-    held: Holds<(u64, Timestamp)>,
+    held: PinSet<(u64, Timestamp)>,
 }
 
 impl Safepoints {
@@ -46,7 +46,7 @@ impl Safepoints {
     }
 
     /// Protects the versions that are readable at `safepoint` until the guard is dropped.
-    pub(crate) fn hold(&self, ids: Vec<u64>, safepoint: Timestamp) -> HeldSafepoint {
+    pub(crate) fn hold(&self, ids: Vec<u64>, safepoint: Timestamp) -> SafepointGuard {
         ids.into_iter().map(|id| self.held.hold((id, safepoint))).collect()
     }
 
@@ -62,14 +62,14 @@ impl Safepoints {
 /// Creates a filter for each compaction, with the safepoints as of its start.
 pub(crate) struct CollectorFactory {
     safepoints: Arc<Safepoints>,
-    ended: Ended,
+    ended: EndTimestampFn,
 }
 
 /// Extracts a row's end timestamp from its key, whose layout depends on the table.
-pub(crate) type Ended = fn(&[u8]) -> Option<Timestamp>;
+pub(crate) type EndTimestampFn = fn(&[u8]) -> Option<Timestamp>;
 
 impl CollectorFactory {
-    pub(crate) fn new(safepoints: Arc<Safepoints>, ended: Ended) -> Self {
+    pub(crate) fn new(safepoints: Arc<Safepoints>, ended: EndTimestampFn) -> Self {
         Self { safepoints, ended }
     }
 }
@@ -89,7 +89,7 @@ impl CompactionFilterFactory for CollectorFactory {
 /// Drops rows that ended at or before the safepoint of their extent or journal.
 pub(crate) struct Collector {
     permitted: ById,
-    ended: Ended,
+    ended: EndTimestampFn,
 }
 
 impl CompactionFilter for Collector {
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_what_ended_by_the_safepoint_is_dropped_and_nothing_of_unknown_ids() {
-        let drops = |ended: Ended, key: &[u8]| {
+        let drops = |ended: EndTimestampFn, key: &[u8]| {
             let mut collector = Collector { permitted: [(1, Timestamp(5))].into(), ended };
             matches!(collector.filter(0, key, b""), Decision::Remove)
         };

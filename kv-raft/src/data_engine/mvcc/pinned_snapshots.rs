@@ -1,31 +1,31 @@
 //! Pinned snapshots: timestamps that a shard keeps readable for a limited time, regardless of its retention setting.
 //!
-//! Invariants: the pins depend only on the log; there are at most [`CUTS_MAX`], because each enlarges the applied-state
+//! Invariants: the pins depend only on the log; there are at most [`PINS_MAX`], because each enlarges the applied-state
 //! row.
 //!
 //! Not here: pinning the same timestamp in all shards, which is a cross-shard transaction (`crate::transaction`).
 
 use kv_proto::timestamp::Timestamp;
 
-use crate::data_engine::rows::CutRow;
+use crate::data_engine::rows::PinnedSnapshotRow;
 
 /// The maximum number of pins. Further pins are merged into the last, which then retains slightly more than requested.
-const CUTS_MAX: usize = 64;
+const PINS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cut {
+struct PinnedSnapshot {
     at: Timestamp,
     until: Timestamp,
 }
 
 /// A shard's pinned snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cuts(Vec<Cut>);
+pub(crate) struct PinnedSnapshots(Vec<PinnedSnapshot>);
 
-impl Cuts {
+impl PinnedSnapshots {
     /// Returns the oldest timestamp that is still pinned at `commit`.
     pub(crate) fn first(&self, commit: Timestamp) -> Option<Timestamp> {
-        self.0.iter().filter(|cut| cut.until > commit).map(|cut| cut.at).min()
+        self.0.iter().filter(|pin| pin.until > commit).map(|pin| pin.at).min()
     }
 
     /// Pins the commit timestamp `at` for `keep_ms`, and drops expired pins.
@@ -33,17 +33,17 @@ impl Cuts {
         self.keep_since(None, at, keep_ms);
     }
 
-    /// Like [`Cuts::keep`], but extends the pin back to `since` if that is still pinned.
+    /// Like [`PinnedSnapshots::keep`], but extends the pin back to `since` if that is still pinned.
     pub(crate) fn keep_since(&mut self, since: Option<Timestamp>, commit: Timestamp, keep_ms: u64) {
         let until = Timestamp::from_millis(commit.millis().saturating_add(keep_ms));
-        self.0.retain(|cut| cut.until > commit);
-        let since = since.filter(|since| self.0.iter().any(|cut| cut.at <= *since));
+        self.0.retain(|pin| pin.until > commit);
+        let since = since.filter(|since| self.0.iter().any(|pin| pin.at <= *since));
         let at = since.map_or(commit, |since| since.min(commit));
         // A renewal replaces the pin that it extends.
-        self.0.retain(|cut| since != Some(cut.at) || cut.until > until);
-        let shared = if self.0.len() < CUTS_MAX { None } else { self.0.pop() };
+        self.0.retain(|pin| since != Some(pin.at) || pin.until > until);
+        let shared = if self.0.len() < PINS_MAX { None } else { self.0.pop() };
         let (at, until) = shared.map_or((at, until), |last| (last.at.min(at), last.until.max(until)));
-        self.0.push(Cut { at, until });
+        self.0.push(PinnedSnapshot { at, until });
     }
 
     /// Returns these pins combined with those of another shard that are unexpired at `commit`.
@@ -55,12 +55,12 @@ impl Cuts {
         all
     }
 
-    pub(crate) fn rows(&self) -> Vec<CutRow> {
-        self.0.iter().map(|cut| CutRow { at: cut.at.0, until: cut.until.0 }).collect()
+    pub(crate) fn rows(&self) -> Vec<PinnedSnapshotRow> {
+        self.0.iter().map(|pin| PinnedSnapshotRow { at: pin.at.0, until: pin.until.0 }).collect()
     }
 
-    pub(crate) fn load(rows: &[CutRow]) -> Self {
-        Self(rows.iter().map(|row| Cut { at: Timestamp(row.at), until: Timestamp(row.until) }).collect())
+    pub(crate) fn load(rows: &[PinnedSnapshotRow]) -> Self {
+        Self(rows.iter().map(|row| PinnedSnapshot { at: Timestamp(row.at), until: Timestamp(row.until) }).collect())
     }
 }
 
@@ -71,25 +71,25 @@ mod tests {
     #[test]
     fn a_moment_is_kept_for_its_time_and_many_share_a_place() {
         let at = |second: u64| Timestamp::from_millis(second * 1000);
-        let mut cuts = Cuts::default();
-        cuts.keep(at(10), 5_000);
-        cuts.keep(at(12), 60_000);
-        assert_eq!([at(12), at(15), at(72)].map(|commit| cuts.first(commit)), [Some(at(10)), Some(at(12)), None]);
-        assert_eq!(Cuts::load(&cuts.rows()), cuts);
+        let mut pins = PinnedSnapshots::default();
+        pins.keep(at(10), 5_000);
+        pins.keep(at(12), 60_000);
+        assert_eq!([at(12), at(15), at(72)].map(|commit| pins.first(commit)), [Some(at(10)), Some(at(12)), None]);
+        assert_eq!(PinnedSnapshots::load(&pins.rows()), pins);
         for second in 20..200 {
-            cuts.keep(at(second), 1_000_000);
+            pins.keep(at(second), 1_000_000);
         }
-        assert_eq!((cuts.0.len(), cuts.first(at(1_100))), (CUTS_MAX, Some(at(83))));
+        assert_eq!((pins.0.len(), pins.first(at(1_100))), (PINS_MAX, Some(at(83))));
     }
 
     #[test]
     fn what_is_prolonged_lasts_and_what_is_gone_does_not_come_back() {
         let at = |second: u64| Timestamp::from_millis(second * 1000);
-        let mut cuts = Cuts::default();
-        cuts.keep(at(12), 60_000);
-        cuts.keep_since(Some(at(12)), at(70), 10_000);
-        assert_eq!((cuts.0.len(), cuts.first(at(79)), cuts.first(at(80))), (1, Some(at(12)), None));
-        cuts.keep_since(Some(at(12)), at(90), 10_000);
-        assert_eq!(cuts.first(at(90)), Some(at(90)));
+        let mut pins = PinnedSnapshots::default();
+        pins.keep(at(12), 60_000);
+        pins.keep_since(Some(at(12)), at(70), 10_000);
+        assert_eq!((pins.0.len(), pins.first(at(79)), pins.first(at(80))), (1, Some(at(12)), None));
+        pins.keep_since(Some(at(12)), at(90), 10_000);
+        assert_eq!(pins.first(at(90)), Some(at(90)));
     }
 }

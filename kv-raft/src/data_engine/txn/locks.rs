@@ -180,9 +180,9 @@ impl Locks {
             return None;
         }
         let table = self.table.read();
-        let holding =
+        let prepared =
             table.transactions.values().map(|locked| &locked.transaction).filter(|one| one.committed.is_none());
-        holding.min_by_key(|transaction| transaction.began).cloned()
+        prepared.min_by_key(|transaction| transaction.began).cloned()
     }
 
     /// Returns whether a transaction selected by `counts` holds a lock that conflicts with this access.

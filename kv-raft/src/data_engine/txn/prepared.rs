@@ -16,7 +16,7 @@ use crate::transaction::{Commit, Prepared, Step, TransactionId, Unfinished, deco
 
 /// A shard's record of one cross-shard transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Held {
+pub(crate) enum TransactionRecord {
     /// The shard's part is prepared but not yet applied.
     Prepared {
         /// The encoded prepare command.
@@ -30,9 +30,9 @@ pub(crate) enum Held {
     Committed { participants: Vec<ShardId>, began: Timestamp, commit: Commit, deleted: u32 },
 }
 
-/// [`Held`] as it is stored.
+/// [`TransactionRecord`] as it is stored.
 #[derive(Clone, PartialEq, Eq, Message)]
-struct HeldRow {
+struct TransactionRow {
     /// Empty after the commit.
     #[prost(bytes = "bytes", tag = "1")]
     command: Bytes,
@@ -53,32 +53,34 @@ struct HeldRow {
     deleted_otherwise: u32,
 }
 
-impl Held {
+impl TransactionRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         rows::encode(&match self {
-            Self::Prepared { command, prepared, expiring } => HeldRow {
+            Self::Prepared { command, prepared, expiring } => TransactionRow {
                 command: command.clone(),
                 commit: prepared.commit.0,
                 otherwise: prepared.otherwise,
                 deleted: prepared.deleted,
                 deleted_otherwise: prepared.deleted_otherwise,
                 expiring: expiring.clone(),
-                ..HeldRow::default()
+                ..TransactionRow::default()
             },
-            Self::Committed { participants, began, commit, deleted } => HeldRow {
+            Self::Committed { participants, began, commit, deleted } => TransactionRow {
                 commit: commit.at.0,
                 otherwise: commit.otherwise,
                 deleted: *deleted,
                 participants: encode_participants(participants),
                 began: began.0,
-                ..HeldRow::default()
+                ..TransactionRow::default()
             },
         })
     }
 
     pub(crate) fn decode(row: &[u8]) -> Result<Self, DataError> {
-        let row: HeldRow = rows::decode(row, "transaction")?;
-        let (at, otherwise, deleted) = (Timestamp(row.commit), row.otherwise, row.deleted);
+        let row: TransactionRow = rows::decode(row, "transaction")?;
+        let at = Timestamp(row.commit);
+        let otherwise = row.otherwise;
+        let deleted = row.deleted;
         Ok(if row.command.is_empty() {
             let participants = decode_participants(&row.participants);
             Self::Committed { participants, began: Timestamp(row.began), commit: Commit { at, otherwise }, deleted }
@@ -91,7 +93,9 @@ impl Held {
     pub(crate) fn locked(&self, id: TransactionId) -> Result<Locked, DataError> {
         match self {
             Self::Committed { participants, began, commit, .. } => {
-                let (participants, began, committed) = (participants.clone(), *began, Some(*commit));
+                let participants = participants.clone();
+                let began = *began;
+                let committed = Some(*commit);
                 let transaction = Unfinished { id, participants, began, committed, is_snapshot: false };
                 Ok(Locked { transaction, commit: commit.at, keys: Vec::new(), ranges: Vec::new(), bytes: 0 })
             }
@@ -112,7 +116,7 @@ impl Held {
                 }
                 let ranges = ranges(&command).collect();
                 let transaction =
-                    Unfinished { id, participants, began, committed: None, is_snapshot: is_cut(&command) };
+                    Unfinished { id, participants, began, committed: None, is_snapshot: pins_snapshot(&command) };
                 Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes })
             }
         }
@@ -149,9 +153,9 @@ pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
         | Expected::Exists(_)
         | Expected::OwnedBy { .. } => None,
     });
-    asked.chain(is_cut(command).then(KeyRange::all))
+    asked.chain(pins_snapshot(command).then(KeyRange::all))
 }
 
-fn is_cut(command: &Command<'_>) -> bool {
+fn pins_snapshot(command: &Command<'_>) -> bool {
     command.operations.iter().any(|operation| matches!(operation, Operation::Cut { .. }))
 }

@@ -137,7 +137,7 @@ async fn the_end_of_the_log_cut_after_it_was_acknowledged_refuses_and_names_the_
 
 #[tokio::test]
 async fn a_last_record_without_the_zeros_that_fill_its_block_is_whole_and_the_log_goes_on_after_it() {
-    let dir = disk_folder();
+    let dir = disk_dir();
     let engine = open(dir.path());
     append(&mut store(&engine, 1), entries(1, 0..4)).await;
     engine.close().await;

@@ -153,7 +153,7 @@ async fn what_a_file_held_before_it_was_used_again_is_not_taken_for_records() {
 
 #[tokio::test]
 async fn an_entry_larger_than_a_segment_is_kept() {
-    let dir = disk_folder();
+    let dir = disk_dir();
     let engine = open_small(dir.path());
     let large = vec![entry(1, 0, 200_000), entry(1, 1, 10), entry(1, 2, 300_000)];
     for entry in &large {

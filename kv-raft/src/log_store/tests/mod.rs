@@ -25,7 +25,7 @@ use super::options::Sizes;
 use super::record::{BLOCK_BYTES, FirstBlock, Record};
 use super::{LogEngine, LogMetrics, LogOptions, LogStore, OpenError};
 use crate::command::{Command, CommandBatch, EncodedCommand, Operation};
-use crate::direct::tests::disk_folder;
+use crate::direct::tests::disk_dir;
 use crate::types::{Entry, LeaderId, LogId, ShardRaft, Vote};
 
 /// Holds up or fails the writer.

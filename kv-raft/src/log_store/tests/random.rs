@@ -59,7 +59,7 @@ async fn found(engine: &LogEngine, shard: u64) -> Model {
 }
 
 async fn run(steps: Vec<(u64, Step)>) {
-    let dir = disk_folder();
+    let dir = disk_dir();
     let mut engine = open_small(dir.path());
     let mut models: BTreeMap<u64, Model> = [(1, Model::default()), (2, Model::default())].into();
     for (term, (shard, step)) in (1..).zip(steps) {

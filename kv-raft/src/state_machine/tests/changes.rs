@@ -9,7 +9,7 @@ use super::merge::{halves, join};
 use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, cut, order};
 use super::*;
-use crate::admin_command::{Order, Split};
+use crate::admin_command::{AdminCommand, Split};
 use crate::command::Ends;
 use crate::data_engine::{Changes, DataError};
 use crate::state_machine::SnapshotData;
@@ -39,7 +39,7 @@ pub(super) fn noted(engine: &DataEngine, shard: ShardId, mut place: Timestamp) -
 pub(super) fn cut_with_past(seed: u64, count: u64) -> Vec<Entry> {
     let mut entries = cut(seed, count);
     let split = Split { key: KEY.to_vec(), child: CHILD.0, range_epoch: 0, leader: 1 };
-    *entries.last_mut().unwrap() = order(count + 1, &Order::SplitWithPast(split));
+    *entries.last_mut().unwrap() = order(count + 1, &AdminCommand::SplitWithJournal(split));
     entries
 }
 
@@ -83,7 +83,7 @@ async fn the_disk_tells_what_memory_told_also_after_a_split_and_to_another_node(
         let view = receive(&receiver, &meta, view).await;
         received.install_snapshot(&meta, SnapshotData::Received(view)).await.unwrap();
         assert_eq!(noted(&receiver, SHARD, middle), all);
-        assert_eq!(receiver.holding(SHARD).unwrap().retention(), HOUR, "as where it came from");
+        assert_eq!(receiver.replica_state(SHARD).unwrap().retention(), HOUR, "as where it came from");
         assert_eq!(receiver.checksum(SHARD).unwrap(), engine.checksum(CHILD).unwrap());
 
         // The old half goes, and with it nothing that the new one knows.
@@ -123,7 +123,7 @@ async fn the_retention_changes_at_one_entry_for_all_replicas() {
     let entries = recorded(89, 120);
     let retain = |index, before: Duration, retention: Duration| {
         let (before_ms, retention_ms) = (before.as_millis() as u64, retention.as_millis() as u64);
-        order(index, &Order::Retain { before_ms, retention_ms, epoch: index })
+        order(index, &AdminCommand::Retain { before_ms, retention_ms, epoch: index })
     };
     let changed = [&entries[..50], &[retain(51, Duration::ZERO, HOUR)], &entries[51..99]].concat();
     apply(&mut one, &changed).await;
@@ -132,9 +132,9 @@ async fn the_retention_changes_at_one_entry_for_all_replicas() {
     let kept = first.view(SHARD).unwrap();
     assert!(kept.safepoint() < kept.last_commit());
     assert!(!noted(&first, SHARD, kept.safepoint()).is_empty());
-    let late = Order::Retain { before_ms: 1, retention_ms: 0, epoch: 51 };
+    let late = AdminCommand::Retain { before_ms: 1, retention_ms: 0, epoch: 51 };
     apply(&mut one, &[order(100, &late)]).await;
-    assert_eq!(first.holding(SHARD).unwrap().retention(), HOUR, "of an older catalog");
+    assert_eq!(first.replica_state(SHARD).unwrap().retention(), HOUR, "of an older catalog");
     apply(&mut one, &[retain(101, HOUR, Duration::ZERO), entries[101].clone()]).await;
     let gone = first.view(SHARD).unwrap();
     assert_eq!(gone.safepoint(), gone.last_commit());
@@ -167,7 +167,7 @@ async fn what_was_there_before_is_told_or_that_nobody_knows() {
 async fn what_is_deleted_or_written_again_is_no_more_kept_for_a_lease() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
-    let (leased, lease) = (Arc::clone(&engine.holding(SHARD).unwrap().leased), kv_proto::ids::LeaseId(7));
+    let (leased, lease) = (Arc::clone(&engine.replica_state(SHARD).unwrap().leased), kv_proto::ids::LeaseId(7));
     let with =
         |key, expiry| Command { operations: vec![Operation::PutUntil { key, value: b"v", expiry }], ..put(key, b"") };
     leased.begin();

@@ -54,9 +54,9 @@ async fn crash_anywhere(retention: Duration, seed: u64) {
         apply(&mut machine, &entries[applied..next]).await;
         applied = next;
         // As of itself RocksDB flushes when it likes, which is what was written out by then.
-        let holding = engine.holding(SHARD).unwrap();
+        let replica_state = engine.replica_state(SHARD).unwrap();
         match dice.roll(4) {
-            0 => holding.write_out(engine.store()).unwrap(),
+            0 => replica_state.write_out(engine.store()).unwrap(),
             1 => engine.store().flush().unwrap(),
             _ => {}
         }
@@ -111,7 +111,7 @@ async fn where_chunks_are_cut_changes_nothing() {
 
 #[tokio::test]
 async fn a_clean_close_keeps_everything() {
-    let dir = crate::direct::tests::disk_folder();
+    let dir = crate::direct::tests::disk_dir();
     let entries = recorded(3, 50);
     let (engine, mut machine) = replica(dir.path(), HOUR);
     apply(&mut machine, &entries).await;

@@ -85,7 +85,7 @@ fn rocksdbs_threads_work_in_the_background() {
 
 #[test]
 fn tables_are_written_past_the_page_cache_where_the_folder_takes_that() {
-    let dir = crate::direct::tests::disk_folder();
+    let dir = crate::direct::tests::disk_dir();
     let _engine = open(dir.path());
     let written = files(dir.path(), "OPTIONS-").pop().unwrap();
     let direct = std::fs::read_to_string(written).unwrap().contains("use_direct_io_for_flush_and_compaction=true");
@@ -269,11 +269,11 @@ async fn what_is_not_written_stays_within_its_budget() {
         let key = index.to_be_bytes();
         let entry = batch(index, Timestamp::from_millis(index), &[put(&key, &value)]);
         machine.decide_and_write(&[(entry, None)], 0).unwrap();
-        let unwritten = engine.store().unwritten().bytes();
-        assert!((10_000..budget + 20_000).contains(&unwritten), "{unwritten} bytes after entry {index}");
+        let write_buffer = engine.store().write_buffer().bytes();
+        assert!((10_000..budget + 20_000).contains(&write_buffer), "{write_buffer} bytes after entry {index}");
     }
     let expected = engine.checksum(SHARD).unwrap();
-    assert_eq!(engine.store().unwritten().bytes(), 0, "a checksum reads what is written");
+    assert_eq!(engine.store().write_buffer().bytes(), 0, "a checksum reads what is written");
     drop((machine, engine));
     assert_eq!(open(dir.path()).checksum(SHARD).unwrap(), expected);
 }
@@ -300,7 +300,7 @@ fn what_is_overwritten_before_it_is_written_takes_no_memory() {
     let mut sizes = Vec::new();
     for (index, length) in [(1, 100), (2, 5000), (3, 100)] {
         reply_to(&machine, &batch(index, Timestamp::from_millis(index), &[put(b"k", &vec![b'v'; length])]));
-        sizes.push(engine.store().unwritten().bytes());
+        sizes.push(engine.store().write_buffer().bytes());
     }
     assert_eq!((sizes[0], sizes[1]), (sizes[2], sizes[0] + 4900));
 }
@@ -315,7 +315,7 @@ async fn what_gathers_is_written_out_in_the_background() {
         apply(&mut machine, &[batch(index, Timestamp::from_millis(index), &[put(&index.to_be_bytes(), &value)])]).await;
     }
     tokio::time::timeout(kv_tier::HANG_TIMEOUT, async {
-        while engine.store().unwritten().is_due() {
+        while engine.store().write_buffer().is_due() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -350,14 +350,14 @@ fn what_cannot_be_written_stays_readable_and_is_not_durable() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     reply_to(&machine, &batch(1, Timestamp(1), &[put(b"k", b"v")]));
-    let holding = engine.holding(SHARD).unwrap();
+    let replica_state = engine.replica_state(SHARD).unwrap();
     let _ = engine.store().fail("no space left on device".to_owned());
     for _ in 0..2 {
-        assert!(holding.write_out(engine.store()).is_err());
+        assert!(replica_state.write_out(engine.store()).is_err());
         assert_eq!(engine.view(SHARD).unwrap().get(b"k").unwrap().unwrap().value, "v");
         assert!(engine.flush_now().is_err());
     }
-    assert_eq!(holding.durable().applied, None);
+    assert_eq!(replica_state.durable().applied, None);
 }
 
 /// A replica that is stopped and started again in one process knows the writes it applied.

@@ -116,7 +116,7 @@ async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_key
     let stamp = Timestamp::from_millis(9_000_000);
     reply_to(&halves[0], &batch(102, stamp, &[put(b"a", b"busy")]));
     // Nobody follows the busy one yet.
-    engine.holding(SHARD).unwrap().tail.end();
+    engine.replica_state(SHARD).unwrap().change_buffer.end();
     join(&engine, &mut halves, [103, 1], [1, 1]).await;
     reply_to(&halves[0], &batch(104, stamp, &[put(b"k7", b"after"), put(b"b", b"other")]));
     let busy = engine.follow(SHARD).unwrap();
@@ -134,7 +134,7 @@ async fn nothing_is_kept_for_nobody_and_what_is_not_known_is_said() {
     let (engine, mut machine) = replica(to.path(), Duration::ZERO);
     let entries = recorded(73, 200);
     // As if it had begun long ago.
-    engine.holding(SHARD).unwrap().tail.end();
+    engine.replica_state(SHARD).unwrap().change_buffer.end();
     apply(&mut machine, &entries[..50]).await;
     let begun = engine.view(SHARD).unwrap().last_commit();
     let mut follower = engine.follow(SHARD).unwrap();

@@ -3,17 +3,22 @@
 use super::crash::copy_folder;
 use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
-use crate::admin_command::{Order, Piece};
+use crate::admin_command::{AdminCommand, MergePiece};
 use crate::command::{Ends, Expiry, Reply};
 use crate::data_engine::DataError;
 
 /// Has the second half cede to the first, which is at this range epoch; whatever of it is left is thawed.
-pub(super) async fn join(engine: &DataEngine, halves: &mut [StateMachine; 2], at: [u64; 2], epochs: [u64; 2]) -> Piece {
+pub(super) async fn join(
+    engine: &DataEngine,
+    halves: &mut [StateMachine; 2],
+    at: [u64; 2],
+    epochs: [u64; 2],
+) -> MergePiece {
     let [whole, half] = halves;
-    apply(half, &[order(at[1], &Order::Freeze { range_epoch: epochs[1] })]).await;
+    apply(half, &[order(at[1], &AdminCommand::Freeze { range_epoch: epochs[1] })]).await;
     let piece = engine.piece(CHILD, epochs[0], 0).unwrap().unwrap();
-    assert_eq!(Order::absorbing(&piece.to_bytes()), Some(Order::Absorb(piece.clone())));
-    apply(whole, &[order(at[0], &Order::Absorb(piece.clone()))]).await;
+    assert_eq!(AdminCommand::absorbing(&piece.to_bytes()), Some(AdminCommand::Absorb(piece.clone())));
+    apply(whole, &[order(at[0], &AdminCommand::Absorb(piece.clone()))]).await;
     piece
 }
 
@@ -82,7 +87,7 @@ async fn a_replica_that_crashed_takes_the_same_over_again() {
     let engine = open(crashed.path());
     let mut whole = machine(&engine, SHARD);
     assert_eq!(whole.applied_state().await.unwrap().0, Some(log_id(81)));
-    apply(&mut whole, &[order(82, &Order::Absorb(piece)), after]).await;
+    apply(&mut whole, &[order(82, &AdminCommand::Absorb(piece)), after]).await;
     assert_eq!(engine.checksum(SHARD).unwrap(), sum);
 }
 
@@ -92,12 +97,12 @@ async fn a_piece_that_comes_too_late_is_not_taken_and_the_frozen_half_goes_on() 
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(53, 60)).await;
     let mut halves = halves(&engine, whole);
-    apply(&mut halves[0], &[order(62, &Order::Fence { range_epoch: 1 })]).await;
+    apply(&mut halves[0], &[order(62, &AdminCommand::Fence { range_epoch: 1 })]).await;
     let sums = [SHARD, CHILD].map(|shard| keys_of(&engine, shard));
     join(&engine, &mut halves, [63, 1], [1, 1]).await;
-    let thaw = |range_epoch| Order::Thaw { range_epoch, start: KEY.to_vec() };
+    let thaw = |range_epoch| AdminCommand::Thaw { range_epoch, start: KEY.to_vec() };
     apply(&mut halves[1], &[order(2, &thaw(1))]).await;
-    assert!(engine.holding(CHILD).unwrap().progress().frozen, "of another time");
+    assert!(engine.replica_state(CHILD).unwrap().progress().frozen, "of another time");
     apply(&mut halves[1], &[order(3, &thaw(2))]).await;
     assert_eq!([SHARD, CHILD].map(|shard| keys_of(&engine, shard)), sums);
     let stamp = Timestamp::from_millis(3_000_000);
@@ -124,7 +129,11 @@ async fn many_keys_go_over_piece_by_piece_and_none_is_parted() {
         if piece.end.is_empty() {
             break;
         }
-        apply(&mut halves[1], &[order(at[1] - 1, &Order::Thaw { range_epoch: epochs[1] - 1, start: piece.end })]).await;
+        apply(
+            &mut halves[1],
+            &[order(at[1] - 1, &AdminCommand::Thaw { range_epoch: epochs[1] - 1, start: piece.end })],
+        )
+        .await;
         assert_eq!([keys_of(&engine, SHARD), keys_of(&engine, CHILD)].concat(), before);
     }
     assert!(pieces > 2, "{pieces}");

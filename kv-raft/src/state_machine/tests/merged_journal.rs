@@ -6,7 +6,7 @@ use super::changes::{Versions, cut_with_past, noted};
 use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, order};
 use super::*;
-use crate::admin_command::{Order, Piece, PieceJournal, Split};
+use crate::admin_command::{AdminCommand, MergePiece, PieceJournal, Split};
 use crate::data_engine::DataError;
 use crate::state_machine::SnapshotData;
 use crate::state_machine::merge::CARRIED_PIECES_MAX;
@@ -23,7 +23,7 @@ impl Shard {
         Self { id, machine: machine(engine, id), index: 0 }
     }
 
-    async fn order(&mut self, next: &Order) {
+    async fn order(&mut self, next: &AdminCommand) {
         self.index += 1;
         apply(&mut self.machine, &[order(self.index, next)]).await;
     }
@@ -42,19 +42,19 @@ impl Shard {
 
     async fn split(&mut self, engine: &DataEngine, key: &[u8], child: ShardId) -> Self {
         let split = Split { key: key.to_vec(), child: child.0, range_epoch: self.range_epoch(engine), leader: 1 };
-        self.order(&Order::SplitWithPast(split)).await;
+        self.order(&AdminCommand::SplitWithJournal(split)).await;
         Self::new(engine, child)
     }
 
     async fn absorb(&mut self, engine: &DataEngine, giver: &mut Self, journal_bytes_max: usize) {
-        giver.order(&Order::Freeze { range_epoch: giver.range_epoch(engine) }).await;
+        giver.order(&AdminCommand::Freeze { range_epoch: giver.range_epoch(engine) }).await;
         let piece = engine.piece(giver.id, self.range_epoch(engine), 0).unwrap().unwrap();
         let journal = engine.piece_journal(giver.id, &piece, journal_bytes_max).unwrap();
         let bytes = [piece.to_bytes(), journal.to_bytes()].concat();
-        assert_eq!(Order::absorbing(&[&bytes[..], &[0]].concat()), None);
-        self.order(&Order::absorbing(&bytes).unwrap()).await;
+        assert_eq!(AdminCommand::absorbing(&[&bytes[..], &[0]].concat()), None);
+        self.order(&AdminCommand::absorbing(&bytes).unwrap()).await;
         if piece.end[..] != engine.view(giver.id).unwrap().range().end()[..] {
-            giver.order(&Order::Thaw { range_epoch: giver.range_epoch(engine), start: piece.end }).await;
+            giver.order(&AdminCommand::Thaw { range_epoch: giver.range_epoch(engine), start: piece.end }).await;
         }
     }
 
@@ -64,7 +64,7 @@ impl Shard {
     }
 
     fn range_epoch(&self, engine: &DataEngine) -> u64 {
-        engine.holding(self.id).unwrap().progress().range_epoch
+        engine.replica_state(self.id).unwrap().progress().range_epoch
     }
 }
 
@@ -165,9 +165,11 @@ async fn a_journal_that_does_not_fit_keeps_its_newest_changes_and_reports_the_ga
     let newest = *changes_of(&engine, &[&right]).keys().last().map(|(place, _)| place).unwrap();
     left.absorb(&engine, &mut right, 100).await;
     let view = engine.view(SHARD).unwrap();
-    let Err(DataError::TooOld { oldest, .. }) = view.noted_since(Timestamp(0)) else { panic!("there is no gap") };
+    let Err(DataError::TooOld { oldest, .. }) = view.journal_complete_since(Timestamp(0)) else {
+        panic!("there is no gap")
+    };
     assert!(oldest < newest);
-    assert!(view.noted_since(Timestamp(oldest.0 - 1)).is_err());
+    assert!(view.journal_complete_since(Timestamp(oldest.0 - 1)).is_err());
     assert_continues(&engine, SHARD, &all, oldest);
 }
 
@@ -204,7 +206,7 @@ async fn a_piece_reads_a_bounded_part_of_a_long_journal() {
         right.commit(3_100_000 + round, Command { operations, ..put(b"", b"") });
     }
     let last_commit = engine.view(CHILD).unwrap().last_commit().0;
-    let piece = Piece { start: KEY.to_vec(), last_commit, ..Piece::default() };
+    let piece = MergePiece { start: KEY.to_vec(), last_commit, ..MergePiece::default() };
     let journal = engine.piece_journal(CHILD, &piece, usize::MAX).unwrap();
     assert_eq!((journal.entries.len(), journal.complete_after), (10, Timestamp::from_millis(3_100_000).0));
 }
@@ -217,17 +219,18 @@ async fn the_entries_of_the_oldest_pieces_are_given_up_and_reported_as_a_gap() {
     let mut start = KEY.to_vec();
     let mut merges = Vec::new();
     for number in 0..=CARRIED_PIECES_MAX {
-        assert_eq!(engine.view(SHARD).unwrap().noted_since(Timestamp(0)), Ok(()));
+        assert_eq!(engine.view(SHARD).unwrap().journal_complete_since(Timestamp(0)), Ok(()));
         let end = format!("l{number:04}").into_bytes();
         let mut row = Vec::new();
         crate::data_engine::rows::write_changed_key(&mut row, &start);
         let journal = PieceJournal { complete_after: 0, entries: vec![(1, row)] };
-        let piece = Piece { range_epoch: left.range_epoch(&engine), start, end: end.clone(), ..Piece::default() };
-        left.order(&Order::AbsorbWithJournal(piece, journal)).await;
+        let piece =
+            MergePiece { range_epoch: left.range_epoch(&engine), start, end: end.clone(), ..MergePiece::default() };
+        left.order(&AdminCommand::AbsorbWithJournal(piece, journal)).await;
         merges.push(engine.view(SHARD).unwrap().last_commit());
         start = end;
     }
-    assert_eq!(engine.holding(SHARD).unwrap().progress().merges[..], merges[1..]);
+    assert_eq!(engine.replica_state(SHARD).unwrap().progress().merges[..], merges[1..]);
     let gap = DataError::TooOld { asked: Timestamp(0), oldest: merges[0] };
-    assert_eq!(engine.view(SHARD).unwrap().noted_since(Timestamp(0)), Err(gap));
+    assert_eq!(engine.view(SHARD).unwrap().journal_complete_since(Timestamp(0)), Err(gap));
 }

@@ -30,10 +30,10 @@ pub(super) async fn replay(engine: &DataEngine, machine: &mut StateMachine, entr
         apply(machine, std::slice::from_ref(entry)).await;
         let view = engine.view(SHARD).unwrap();
         let keys: Vec<&[u8]> = known.iter().map(Vec::as_slice).collect();
-        let unwritten: Vec<_> = keys.iter().map(|key| view.get(key).unwrap()).collect();
-        assert_eq!(view.get_many(&keys, None, usize::MAX).unwrap(), unwritten);
+        let write_buffer: Vec<_> = keys.iter().map(|key| view.get(key).unwrap()).collect();
+        assert_eq!(view.get_many(&keys, None, usize::MAX).unwrap(), write_buffer);
         let state = contents(&view.scan(&spec(None, false)).unwrap());
-        for (key, row) in keys.iter().zip(&unwritten) {
+        for (key, row) in keys.iter().zip(&write_buffer) {
             assert_eq!(row.as_ref(), state.get(*key), "before it is written");
             assert_eq!(view.get(key).unwrap().as_ref(), state.get(*key));
         }
@@ -272,9 +272,9 @@ fn point_reads_beside_a_writer_never_go_back() {
         }
     };
     let write_out = || {
-        let holding = engine.holding(SHARD).unwrap();
+        let replica_state = engine.replica_state(SHARD).unwrap();
         while !ended.load(Ordering::Relaxed) {
-            holding.write_out(engine.store()).unwrap();
+            replica_state.write_out(engine.store()).unwrap();
         }
     };
     std::thread::scope(|scope| {

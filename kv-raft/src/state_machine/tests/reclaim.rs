@@ -53,8 +53,9 @@ async fn an_idle_shard_needs_one_commit_to_drop_the_old_versions_of_an_ended_sna
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     let at = |second: u64| Timestamp::from_millis(second * 1000);
     let command = |operations| Command { session: None, conditions: Vec::new(), operations };
-    let is_due =
-        |second, idle_ms| engine.holding(SHARD).unwrap().progress().is_idle_with_old_versions(at(second), idle_ms);
+    let is_due = |second, idle_ms| {
+        engine.replica_state(SHARD).unwrap().progress().is_idle_with_old_versions(at(second), idle_ms)
+    };
     let value = incompressible(&mut Dice(1));
     let keys: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
     apply(&mut machine, &[batch(1, at(1), &keys.map(|key| put(key, &value)))]).await;

@@ -73,9 +73,9 @@ async fn an_installed_snapshot_is_the_state_it_names_and_the_old_extent_is_gone(
 }
 
 pub(super) fn rows_under(engine: &DataEngine, extent: kv_proto::ids::ExtentId) -> usize {
-    use crate::data_engine::{Part, Table, keys};
+    use crate::data_engine::{RowKind, Table, keys};
     let store = engine.store();
-    let count = |part: Part| {
+    let count = |part: RowKind| {
         let (start, end) = (part.start(extent.0), part.end(extent.0));
         let from = rocksdb::IteratorMode::From(&start, rocksdb::Direction::Forward);
         let rows = store.db().iterator_cf(store.table(part.table()), from);
@@ -83,7 +83,7 @@ pub(super) fn rows_under(engine: &DataEngine, extent: kv_proto::ids::ExtentId) -
     };
     let summary = |letter| store.db().get_cf(store.table(Table::Meta), keys::meta_summary(letter, extent)).unwrap();
     let summaries = keys::META_SUMMARIES.into_iter().filter_map(summary);
-    Part::ALL.into_iter().map(count).sum::<usize>() + summaries.count()
+    RowKind::ALL.into_iter().map(count).sum::<usize>() + summaries.count()
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn a_node_that_dies_before_the_switch_keeps_its_old_state_and_nothing_of_t
 
     let (meta, view) = current(&mut leading).await;
     let received = receive(&follower, &meta, view).await;
-    let extent = received.places().0.id();
+    let extent = received.claims().0.id();
     super::super::snapshot::ingest(follower.store(), &received).unwrap();
     assert!(rows_under(&follower, extent) > 0);
     // The process ends here.

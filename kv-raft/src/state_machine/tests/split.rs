@@ -7,7 +7,7 @@ use super::super::SnapshotData;
 use super::crash::copy_folder;
 use super::snapshots::{current, receive, rows_under};
 use super::*;
-use crate::admin_command::{Order, Split};
+use crate::admin_command::{AdminCommand, Split};
 use crate::command::{Expiry, Reply};
 use crate::data_engine::{DataError, ScanSpec, Table};
 use crate::types::BIRTH;
@@ -15,13 +15,13 @@ use crate::types::BIRTH;
 pub(super) const CHILD: ShardId = ShardId(8);
 pub(super) const KEY: &[u8] = b"k5";
 
-pub(super) fn order(index: u64, order: &Order) -> Entry {
-    let batch = CommandBatch::order(Timestamp::from_millis(2_000_000), order);
+pub(super) fn order(index: u64, order: &AdminCommand) -> Entry {
+    let batch = CommandBatch::admin(Timestamp::from_millis(2_000_000), order);
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(batch) }
 }
 
 fn split(index: u64, key: &[u8], range_epoch: u64) -> Entry {
-    order(index, &Order::Split(Split { key: key.to_vec(), child: CHILD.0, range_epoch, leader: 1 }))
+    order(index, &AdminCommand::Split(Split { key: key.to_vec(), child: CHILD.0, range_epoch, leader: 1 }))
 }
 
 pub(super) fn keys_of(engine: &DataEngine, shard: ShardId) -> Vec<(Bytes, Bytes)> {
@@ -63,7 +63,7 @@ async fn both_halves_hold_together_what_the_whole_held_and_remember_its_clients(
 
         let mut half = machine(&engine, CHILD);
         assert_eq!(half.applied_state().await.unwrap().0, Some(BIRTH));
-        let members = [&half, &whole].map(|machine| machine.core.lock().holding().progress().membership.clone());
+        let members = [&half, &whole].map(|machine| machine.core.lock().replica_state().progress().membership.clone());
         assert_eq!(members[0].membership(), members[1].membership());
         let reply = |machine: &StateMachine, index, command: Command<'_>| {
             reply_to(machine, &batch(index, stamp, &[command])).0.pop().unwrap()
@@ -94,7 +94,7 @@ async fn a_view_from_before_a_cut_shows_no_mixture_and_spoils_no_memory() {
     let mut half = machine(&engine, CHILD);
     apply(&mut half, &[batch(1, stamp, &[put(b"k7", b"2")])]).await;
     assert_eq!(engine.view(CHILD).unwrap().get(b"k7").unwrap().unwrap().value, "2");
-    engine.holding(CHILD).unwrap().write_out(engine.store()).unwrap();
+    engine.replica_state(CHILD).unwrap().write_out(engine.store()).unwrap();
     assert_eq!(engine.view(CHILD).unwrap().get(b"k7").unwrap().unwrap().value, "2");
     let keys: [&[u8]; 2] = [b"a", b"k7"];
     assert_eq!(before.get_many(&keys, None, 1 << 20), Err(DataError::RangeChanged));
@@ -127,7 +127,7 @@ async fn after_a_crash_both_halves_are_there_or_neither_and_the_rest_is_applied_
         let crashed = tempfile::tempdir().unwrap();
         copy_folder(&engine, crashed.path());
         let engine = open(crashed.path());
-        assert_eq!(engine.holding(CHILD).is_ok(), flushes == 2, "{flushes}");
+        assert_eq!(engine.replica_state(CHILD).is_ok(), flushes == 2, "{flushes}");
         let mut whole = machine(&engine, SHARD);
         let applied = whole.applied_state().await.unwrap().0.map_or(0, |applied| applied.index);
         apply(&mut whole, &entries[usize::try_from(applied).unwrap()..]).await;
@@ -175,7 +175,7 @@ async fn a_follower_that_missed_the_cut_gets_each_half_by_its_own_snapshot() {
     let received = receive(&follower, &meta, view).await;
     following.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
     assert_eq!(follower.checksum(SHARD).unwrap(), leader.checksum(SHARD).unwrap());
-    assert!(follower.holding(CHILD).is_err(), "it comes by its own way");
+    assert!(follower.replica_state(CHILD).is_err(), "it comes by its own way");
 
     let (meta, view) = current(&mut machine(&leader, CHILD)).await;
     assert_eq!(meta.last_log_id, Some(BIRTH));
@@ -204,10 +204,13 @@ async fn what_was_planned_from_another_range_or_amid_a_change_of_voters_is_not_c
     let nodes: std::collections::BTreeMap<_, _> = (1..=4).map(|id| (id, Member { node: id })).collect();
     let joint = Membership::new(vec![[1, 2].into(), [2, 3].into()], nodes).unwrap();
     let joint = Entry { log_id: log_id(1), payload: EntryPayload::Membership(joint) };
-    apply(&mut whole, &[joint, split(2, KEY, 0), membership(3, &[1]), order(4, &Order::Fence { range_epoch: 0 })])
-        .await;
+    apply(
+        &mut whole,
+        &[joint, split(2, KEY, 0), membership(3, &[1]), order(4, &AdminCommand::Fence { range_epoch: 0 })],
+    )
+    .await;
     assert_eq!(engine.replicas()[0].range_epoch, 1);
-    apply(&mut whole, &[split(5, KEY, 0), split(6, b"", 1), order(7, &Order::Fence { range_epoch: 0 })]).await;
+    apply(&mut whole, &[split(5, KEY, 0), split(6, b"", 1), order(7, &AdminCommand::Fence { range_epoch: 0 })]).await;
     assert_eq!((engine.replicas().len(), engine.replicas()[0].range_epoch), (1, 1));
     apply(&mut whole, &[split(8, KEY, 1), split(9, b"a", 1)]).await;
     assert_eq!((engine.replicas().len(), engine.replicas()[0].range_epoch), (2, 2));

@@ -16,7 +16,7 @@ const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
 /// Held until something else has it sent.
 const LONG: Duration = Duration::from_secs(3600);
 
-type Sends = Arc<Mutex<VecDeque<(Request, oneshot::Sender<Answer>)>>>;
+type Sends = Arc<Mutex<VecDeque<(Request, oneshot::Sender<AppendResult>)>>>;
 type Send = Box<dyn Fn(&Request) -> Append + std::marker::Send>;
 
 fn log_id(index: u64) -> LogId {
@@ -59,7 +59,7 @@ struct Steps {
 impl Steps {
     fn new() -> Self {
         let sends = Sends::default();
-        let appends = Appends::new(stream::pending(), recorded(&sends), Holding::until(Arc::default()));
+        let appends = Appends::new(stream::pending(), recorded(&sends), DelayLimits::until(Arc::default()));
         Self { appends, sends, last: None, committed: None }
     }
 
@@ -113,13 +113,13 @@ fn entries_are_sent_at_once_and_what_only_tells_a_commit_goes_with_the_next() {
     steps.ask(1, 100);
     steps.commit();
     assert_eq!((steps.sent(), steps.sent()), (Some((vec![0], None)), None));
-    let until = steps.appends.held.as_ref().unwrap().until;
+    let until = steps.appends.delayed.as_ref().unwrap().until;
     steps.commit();
-    assert_eq!(steps.appends.held.as_ref().unwrap().until, until, "it waits no longer for being told twice");
+    assert_eq!(steps.appends.delayed.as_ref().unwrap().until, until, "it waits no longer for being told twice");
     steps.ask(1, 100);
     assert_eq!((steps.sent(), steps.sent()), (Some((vec![1], Some(0))), None));
     steps.commit();
-    steps.appends.send_held(true);
+    steps.appends.send_delayed(true);
     assert_eq!(steps.sent(), Some((vec![], Some(1))));
     assert_eq!([(); 4].map(|()| steps.answers()), [None, Some(0), Some(1), Some(1)]);
 }
@@ -132,7 +132,7 @@ fn a_follower_that_comes_late_gets_a_lone_callers_entries_together() {
         steps.commit();
     }
     assert_eq!(steps.sent(), None);
-    steps.appends.send_held(true);
+    steps.appends.send_delayed(true);
     assert_eq!((steps.sent(), steps.sent()), (Some((vec![3, 4, 5], Some(5))), None));
     assert_eq!(steps.answers(), Some(5));
     assert!(steps.appends.deferral.is_deferred(), "a majority did without it");
@@ -142,16 +142,16 @@ fn a_follower_that_comes_late_gets_a_lone_callers_entries_together() {
 fn what_waits_goes_before_what_does_not_and_is_bounded() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
-    steps.ask(LONE_COMMANDS + 1, 100);
+    steps.ask(SMALL_COMMANDS_MAX + 1, 100);
     assert_eq!((steps.sent(), steps.sent()), (Some((vec![3], Some(2))), Some((vec![4], Some(2)))));
-    steps.ask(1, LONE_BYTES);
+    steps.ask(1, SMALL_BYTES_MAX);
     assert_eq!(steps.sent(), Some((vec![5], Some(2))), "too large");
     for index in 6..15 {
-        steps.ask(1, LONE_BYTES - 100);
+        steps.ask(1, SMALL_BYTES_MAX - 100);
         assert_eq!(steps.sent().is_some(), index == 14, "eight of them fill it");
     }
     steps.ask(1, 100);
-    steps.appends.send_held(false);
+    steps.appends.send_delayed(false);
     assert_eq!(steps.sent(), Some((vec![14, 15], Some(2))));
 }
 
@@ -159,7 +159,7 @@ fn what_waits_goes_before_what_does_not_and_is_bounded() {
 fn a_follower_without_which_nothing_is_committed_is_spared_no_more() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
-    steps.appends.send_held(true);
+    steps.appends.send_delayed(true);
     assert_eq!(steps.sent(), Some((vec![3], Some(2))));
     steps.ask(1, 100);
     assert_eq!(steps.sent(), Some((vec![4], Some(2))));
@@ -178,7 +178,7 @@ fn a_follower_without_which_nothing_is_committed_is_spared_no_more() {
 fn only_a_lone_callers_entries_sent_at_once_show_who_is_late() {
     let mut steps = Steps::new();
     for _ in 0..10 {
-        steps.ask(LONE_COMMANDS + 1, 100);
+        steps.ask(SMALL_COMMANDS_MAX + 1, 100);
         steps.commit();
         steps.answers();
     }
@@ -189,7 +189,7 @@ fn only_a_lone_callers_entries_sent_at_once_show_who_is_late() {
 fn a_hurry_sends_what_is_held_and_the_follower_is_still_spared() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
-    steps.appends.send_held(false);
+    steps.appends.send_delayed(false);
     assert_eq!(steps.sent(), Some((vec![3], Some(2))));
     assert!(steps.appends.deferral.is_deferred());
 }
@@ -198,8 +198,8 @@ fn a_hurry_sends_what_is_held_and_the_follower_is_still_spared() {
 async fn the_stream_ends_with_what_was_held_or_with_an_error_and_hurries_when_told() {
     let begin = |sends: &Sends, hurry: &Arc<Notify>| {
         let (requests, input) = mpsc::channel(16);
-        let holding = Holding { hurry: Arc::clone(hurry), notice: LONG, deferred: LONG };
-        let appends = Appends::new(ReceiverStream::new(input), recorded(sends), holding);
+        let delays = DelayLimits { hurry: Arc::clone(hurry), notice: LONG, deferred: LONG };
+        let appends = Appends::new(ReceiverStream::new(input), recorded(sends), delays);
         (requests, stream::unfold(appends, Appends::next).boxed())
     };
     let (sends, hurry) = (Sends::default(), Arc::<Notify>::default());

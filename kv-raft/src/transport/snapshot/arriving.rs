@@ -20,10 +20,10 @@ const STREAMS_WAITING: usize = 1;
 
 /// Each shard's newest snapshot transfer, while it is active, interrupted or being installed.
 #[derive(Default)]
-pub(super) struct Arriving(Mutex<Begun>);
+pub(super) struct IncomingTransfers(Mutex<TransferTable>);
 
 #[derive(Default)]
-struct Begun {
+struct TransferTable {
     count: u64,
     newest: HashMap<ShardId, Entry>,
 }
@@ -35,15 +35,15 @@ struct Entry {
 }
 
 /// Registers a transfer until it is dropped.
-pub(super) struct Arrival<'a> {
-    all: &'a Arriving,
+pub(super) struct IncomingTransfer<'a> {
+    all: &'a IncomingTransfers,
     shard: ShardId,
     number: u64,
     /// The streams that resume this transfer. Closed when a newer transfer of the shard starts.
     pub(super) streams: mpsc::Receiver<Incoming>,
 }
 
-impl Arriving {
+impl IncomingTransfers {
     /// Returns the channel for resuming the transfer with this header, if there is one.
     pub(super) fn find(&self, header: &SnapshotHeader) -> Option<mpsc::Sender<Incoming>> {
         let begun = self.0.lock();
@@ -52,14 +52,14 @@ impl Arriving {
     }
 
     /// Registers a transfer, which supersedes the shard's earlier ones.
-    pub(super) fn begin(&self, header: SnapshotHeader) -> Arrival<'_> {
+    pub(super) fn begin(&self, header: SnapshotHeader) -> IncomingTransfer<'_> {
         let (streams, waiting) = mpsc::channel(STREAMS_WAITING);
         let shard = ShardId(header.shard_id);
         let mut begun = self.0.lock();
         begun.count += 1;
         let number = begun.count;
         begun.newest.insert(shard, Entry { number, header, streams });
-        Arrival { all: self, shard, number, streams: waiting }
+        IncomingTransfer { all: self, shard, number, streams: waiting }
     }
 }
 
@@ -68,7 +68,7 @@ fn is_resumable(header: &SnapshotHeader) -> bool {
     header.sending != 0
 }
 
-impl Arrival<'_> {
+impl IncomingTransfer<'_> {
     /// Returns whether the transfer can still be resumed.
     pub(super) fn may_go_on(&self) -> bool {
         let begun = self.all.0.lock();
@@ -77,7 +77,7 @@ impl Arrival<'_> {
     }
 }
 
-impl Drop for Arrival<'_> {
+impl Drop for IncomingTransfer<'_> {
     fn drop(&mut self) {
         let mut begun = self.all.0.lock();
         if begun.newest.get(&self.shard).is_some_and(|entry| entry.number == self.number) {

@@ -34,10 +34,10 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::raft::v1::SnapshotProgress;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use self::arriving::Arriving;
+use self::arriving::IncomingTransfers;
 use self::rate::Rate;
 pub(super) use self::receive::serve;
-pub(super) use self::send::{Sending, send};
+pub(super) use self::send::{TransferSpec, send};
 use crate::timing::Timing;
 
 /// The version of the snapshot protocol. A receiver rejects versions that it does not support.
@@ -64,7 +64,7 @@ const SENT_AT_ONCE: usize = 4;
 const INTERRUPTED_AT_ONCE: usize = 4;
 
 /// Either side aborts a transfer after this long without progress. It includes building one file.
-const STALL_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a sender tries to resume without progress. It outlasts a reconnect or rerouting, and after that the log's
 /// growth soon outweighs the saving.
@@ -75,7 +75,7 @@ const KEEP_FOR: Duration = Duration::from_secs(60);
 const _: () = assert!(KEEP_FOR.as_secs() >= 2 * RESUME_WITHIN.as_secs());
 
 /// The timeout for installation, before which Raft finishes its current work.
-const INSTALL_MAX: Duration = Duration::from_secs(300);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A transfer's progress: all files before `file`, and `offset` bytes of that file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +97,7 @@ impl From<Position> for SnapshotProgress {
 }
 
 /// A permit to send one snapshot.
-pub(super) type Place = OwnedSemaphorePermit;
+pub(super) type SendPermit = OwnedSemaphorePermit;
 
 /// The state and limits of a node's snapshot transfers.
 pub(super) struct Transfers {
@@ -108,7 +108,7 @@ pub(super) struct Transfers {
     interrupted: Semaphore,
     receiving: Arc<Semaphore>,
     kept: Semaphore,
-    arriving: Arriving,
+    arriving: IncomingTransfers,
     resume_within: Duration,
     keep_for: Duration,
 }
@@ -126,19 +126,19 @@ impl Transfers {
             interrupted: Semaphore::new(INTERRUPTED_AT_ONCE),
             receiving: Arc::new(Semaphore::new(RECEIVED_AT_ONCE)),
             kept: Semaphore::new(KEPT_AT_ONCE),
-            arriving: Arriving::default(),
+            arriving: IncomingTransfers::default(),
             resume_within: RESUME_WITHIN,
             keep_for: KEEP_FOR,
         }
     }
 
     /// Returns a send permit if one is free.
-    pub(super) fn free_place(&self) -> Option<Place> {
+    pub(super) fn try_send_permit(&self) -> Option<SendPermit> {
         Arc::clone(&self.sending).try_acquire_owned().ok()
     }
 
     /// Waits for a send permit.
-    pub(super) async fn place(&self) -> Option<Place> {
+    pub(super) async fn permit(&self) -> Option<SendPermit> {
         Arc::clone(&self.sending).acquire_owned().await.ok()
     }
 }

@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use kv_proto::ids::{ExtentId, NodeId, ReplicaId, ShardId};
 use kv_proto::pb::admin::v1::EventKind;
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
-use kv_proto::pb::raft::v1::send_snapshot_response::Part as Answer;
+use kv_proto::pb::raft::v1::send_snapshot_response::Part as ResponsePart;
 use kv_proto::pb::raft::v1::{
     SendSnapshotRequest, SendSnapshotResponse, SnapshotChunk, SnapshotHeader, SnapshotProgress, SnapshotReady,
 };
@@ -21,8 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::arriving::Arrival;
-use super::{CHUNKS_AHEAD, Position, SNAPSHOT_FORMAT, STALL_MAX};
+use super::arriving::IncomingTransfer;
+use super::{CHUNKS_AHEAD, Position, SNAPSHOT_FORMAT, STALL_TIMEOUT};
 use crate::blocking::spawn_blocking;
 use crate::codec;
 use crate::data_engine::DataError;
@@ -42,14 +42,14 @@ pub(super) struct Incoming {
 }
 
 /// The reason why a stream ended early.
-enum Ended {
+enum StreamEnd {
     /// The connection broke, and the transfer may be resumed.
     Broken(Status),
     /// The transfer was rejected, or the sender aborted it.
     Refused(Status),
 }
 
-impl From<Status> for Ended {
+impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
         Self::Refused(status)
     }
@@ -60,7 +60,8 @@ pub(in crate::transport) async fn serve(
     inner: Arc<Inner>,
     mut parts: Parts,
 ) -> Result<ReceiverStream<Result<SendSnapshotResponse, Status>>, Status> {
-    let first = next_part(&mut parts).await.map_err(|(Ended::Broken(status) | Ended::Refused(status))| status)?;
+    let first =
+        next_part(&mut parts).await.map_err(|(StreamEnd::Broken(status) | StreamEnd::Refused(status))| status)?;
     let Part::Header(header) = first else {
         return Err(Status::invalid_argument("a snapshot must begin with its header"));
     };
@@ -70,7 +71,7 @@ pub(in crate::transport) async fn serve(
     let incoming = Incoming { parts, responses };
     let Some(incoming) = hand_over(&inner, &header, incoming)? else { return Ok(ReceiverStream::new(stream)) };
     let announced = Announced::read(header).map_err(Status::invalid_argument)?;
-    let permit = place(&inner)?;
+    let permit = receive_permit(&inner)?;
     inner.clone().tasks.spawn(async move {
         let cancel = inner.cancel.child_token();
         let begun = begin(&inner, replica, announced, incoming, permit);
@@ -109,43 +110,43 @@ fn hand_over(inner: &Inner, header: &SnapshotHeader, incoming: Incoming) -> Resu
     }
 }
 
-fn place(inner: &Inner) -> Result<OwnedSemaphorePermit, Status> {
-    let place = Arc::clone(&inner.snapshots.receiving).try_acquire_owned();
-    place.map_err(|_| Status::resource_exhausted("too many incoming snapshots"))
+fn receive_permit(inner: &Inner) -> Result<OwnedSemaphorePermit, Status> {
+    let receive_permit = Arc::clone(&inner.snapshots.receiving).try_acquire_owned();
+    receive_permit.map_err(|_| Status::resource_exhausted("too many incoming snapshots"))
 }
 
-async fn next_part(parts: &mut Parts) -> Result<Part, Ended> {
-    let next = tokio::time::timeout(STALL_MAX, parts.next()).await;
+async fn next_part(parts: &mut Parts) -> Result<Part, StreamEnd> {
+    let next = tokio::time::timeout(STALL_TIMEOUT, parts.next()).await;
     match next.map_err(|_| Status::deadline_exceeded("the sender stalled"))? {
         None => Err(Status::cancelled("the sender ended the stream").into()),
-        Some(Err(status)) => Err(Ended::Broken(status)),
+        Some(Err(status)) => Err(StreamEnd::Broken(status)),
         Some(Ok(SendSnapshotRequest { part: None })) => Err(Status::invalid_argument("an empty message").into()),
         Some(Ok(SendSnapshotRequest { part: Some(part) })) => Ok(part),
     }
 }
 
-async fn respond(responses: &Responses, part: Answer) -> Result<(), Ended> {
-    let sent = tokio::time::timeout(STALL_MAX, responses.send(Ok(SendSnapshotResponse { part: Some(part) })));
+async fn respond(responses: &Responses, part: ResponsePart) -> Result<(), StreamEnd> {
+    let sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(Ok(SendSnapshotResponse { part: Some(part) })));
     let sent = sent.await.map_err(|_| Status::deadline_exceeded("the sender is not reading responses"))?;
-    sent.map_err(|_| Ended::Broken(Status::cancelled("the sender disconnected")))
+    sent.map_err(|_| StreamEnd::Broken(Status::cancelled("the sender disconnected")))
 }
 
 /// Builds a stream's first response: the extent to use and the position to resume from.
-fn ready(inner: &Inner, extent: ExtentId, have: Option<Position>) -> Answer {
+fn ready(inner: &Inner, extent: ExtentId, have: Option<Position>) -> ResponsePart {
     if have.is_some() {
         inner.metrics.snapshots_resumed.inc();
     }
-    Answer::Ready(SnapshotReady { extent_id: extent.0, have: have.map(Into::into) })
+    ResponsePart::Ready(SnapshotReady { extent_id: extent.0, have: have.map(Into::into) })
 }
 
-fn failed(error: DataError) -> Ended {
-    Ended::Refused(Status::data_loss(error.to_string()))
+fn failed(error: DataError) -> StreamEnd {
+    StreamEnd::Refused(Status::data_loss(error.to_string()))
 }
 
 /// Sends an error to the sender, if it is still connected.
-async fn tell(responses: &Responses, status: Status) -> Status {
-    let told = tokio::time::timeout(STALL_MAX, responses.send(Err(status.clone())));
-    drop(told.await);
+async fn send_error(responses: &Responses, status: Status) -> Status {
+    let response = tokio::time::timeout(STALL_TIMEOUT, responses.send(Err(status.clone())));
+    drop(response.await);
     status
 }
 
@@ -174,14 +175,16 @@ async fn begin(
     permit: OwnedSemaphorePermit,
 ) {
     let Announced { header, vote, meta } = announced;
-    let (shard, from) = (header.shard_id, header.from_node_id);
+    let shard = header.shard_id;
+    let from = header.from_node_id;
     // This releases the shard's previous partial snapshot, though possibly only after the new one is allocated.
     let arrival = inner.snapshots.arriving.begin(header);
-    let (beginning, its_meta) = (Arc::clone(&replica), meta.clone());
+    let beginning = Arc::clone(&replica);
+    let its_meta = meta.clone();
     let begun = spawn_blocking(move || beginning.begin_snapshot(its_meta)).await;
     let received = match begun.map_err(|e| e.to_string()).and_then(|begun| begun) {
-        Ok(sink) => Receiving { inner, replica, arrival, sink }.run(stream, permit, (vote, meta)).await,
-        Err(reason) => Err(tell(&stream.responses, Status::unavailable(reason)).await),
+        Ok(sink) => SnapshotReceiver { inner, replica, arrival, sink }.run(stream, permit, (vote, meta)).await,
+        Err(reason) => Err(send_error(&stream.responses, Status::unavailable(reason)).await),
     };
     if let Err(status) = received {
         tracing::info!(shard, from, %status, "cannot receive snapshot");
@@ -189,14 +192,14 @@ async fn begin(
 }
 
 /// An incoming snapshot transfer.
-struct Receiving<'a> {
+struct SnapshotReceiver<'a> {
     inner: &'a Inner,
     replica: Arc<dyn Inbound>,
-    arrival: Arrival<'a>,
+    arrival: IncomingTransfer<'a>,
     sink: SnapshotSink,
 }
 
-impl Receiving<'_> {
+impl SnapshotReceiver<'_> {
     /// Receives and installs the snapshot. Errors are also sent to the sender.
     async fn run(
         mut self,
@@ -207,8 +210,8 @@ impl Receiving<'_> {
         let files = loop {
             match self.take(&mut stream).await {
                 Ok(files) => break files,
-                Err(Ended::Refused(status)) => return Err(tell(&stream.responses, status).await),
-                Err(Ended::Broken(status)) => {
+                Err(StreamEnd::Refused(status)) => return Err(send_error(&stream.responses, status).await),
+                Err(StreamEnd::Broken(status)) => {
                     drop(stream.responses.try_send(Err(status.clone())));
                     drop((stream, permit));
                     (stream, permit) = self.wait(&status).await.ok_or(status)?;
@@ -218,21 +221,21 @@ impl Receiving<'_> {
         match self.install(files, announced, &mut stream).await {
             Ok(vote) => {
                 failpoint!("snapshot.answer");
-                let told = Answer::Installed(messages::encode_vote_alone(&vote));
-                respond(&stream.responses, told)
+                let response = ResponsePart::Installed(messages::encode_vote_alone(&vote));
+                respond(&stream.responses, response)
                     .await
-                    .map_err(|(Ended::Broken(status) | Ended::Refused(status))| status)
+                    .map_err(|(StreamEnd::Broken(status) | StreamEnd::Refused(status))| status)
             }
-            Err(status) => Err(tell(&stream.responses, status).await),
+            Err(status) => Err(send_error(&stream.responses, status).await),
         }
     }
 
     /// Receives the files from `stream` or a stream that replaces it. Returns the number of files.
-    async fn take(&mut self, stream: &mut Incoming) -> Result<u32, Ended> {
+    async fn take(&mut self, stream: &mut Incoming) -> Result<u32, StreamEnd> {
         let stopping = self.replica.stopping();
         let mut answer = Some(self.ready());
         loop {
-            let turn = async {
+            let exchange = async {
                 if let Some(answer) = answer.take() {
                     respond(&stream.responses, answer).await?;
                 }
@@ -247,20 +250,20 @@ impl Receiving<'_> {
                     answer = Some(self.ready());
                     continue;
                 }
-                part = turn => part?,
+                part = exchange => part?,
             };
             match part {
                 Part::File(file) => {
                     self.sink.begin_file(file.file, &file.table, file.bytes, file.checksum).await.map_err(failed)?;
                 }
-                Part::Chunk(chunk) => answer = Some(Answer::Progress(self.write(chunk).await?)),
+                Part::Chunk(chunk) => answer = Some(ResponsePart::Progress(self.write(chunk).await?)),
                 Part::End(end) => return Ok(end.files),
                 Part::Header(_) => return Err(Status::invalid_argument("a second header").into()),
             }
         }
     }
 
-    async fn write(&mut self, chunk: SnapshotChunk) -> Result<SnapshotProgress, Ended> {
+    async fn write(&mut self, chunk: SnapshotChunk) -> Result<SnapshotProgress, StreamEnd> {
         let length = u64::try_from(chunk.data.len()).unwrap_or(0);
         let progress = SnapshotProgress { file: chunk.file, offset: chunk.offset.saturating_add(length) };
         self.sink.write_chunk(chunk.file, chunk.offset, chunk.data, chunk.checksum).await.map_err(failed)?;
@@ -268,7 +271,7 @@ impl Receiving<'_> {
         Ok(progress)
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ResponsePart {
         ready(self.inner, self.sink.extent(), self.have())
     }
 
@@ -285,11 +288,12 @@ impl Receiving<'_> {
         let snapshots = &self.inner.snapshots;
         let _kept = snapshots.kept.try_acquire().ok()?;
         tracing::info!(?have, status = %broken, "snapshot was interrupted; keeping the received data");
-        let (inner, streams) = (self.inner, &mut self.arrival.streams);
+        let inner = self.inner;
+        let streams = &mut self.arrival.streams;
         let next = async {
             loop {
                 let next = streams.recv().await?;
-                match place(inner) {
+                match receive_permit(inner) {
                     Ok(permit) => return Some((next, permit)),
                     // The sender retries within the timeout.
                     Err(status) => drop(next.responses.try_send(Err(status))),
@@ -308,7 +312,8 @@ impl Receiving<'_> {
         (vote, meta): (Vote, SnapshotMeta),
         stream: &mut Incoming,
     ) -> Result<Vote, Status> {
-        let (extent, have) = (self.sink.extent(), self.have());
+        let extent = self.sink.extent();
+        let have = self.have();
         let Self { inner, replica, mut arrival, sink } = self;
         let data = sink.finish(files).await.map_err(|error| Status::data_loss(error.to_string()))?;
         let began = std::time::Instant::now();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kv_proto::ids::{ExtentId, NodeId, ReplicaId};
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
-use kv_proto::pb::raft::v1::send_snapshot_response::Part as Answer;
+use kv_proto::pb::raft::v1::send_snapshot_response::Part as ResponsePart;
 use kv_proto::pb::raft::v1::transport_service_client::TransportServiceClient;
 use kv_proto::pb::raft::v1::{
     SendSnapshotRequest, SendSnapshotResponse, SnapshotChunk, SnapshotEnd, SnapshotFile, SnapshotHeader, SnapshotReady,
@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::{CHUNK_BYTES, CHUNKS_AHEAD, INSTALL_MAX, Place, Position, SNAPSHOT_FORMAT, STALL_MAX};
+use super::{CHUNK_BYTES, CHUNKS_AHEAD, INSTALL_TIMEOUT, Position, SNAPSHOT_FORMAT, STALL_TIMEOUT, SendPermit};
 use crate::blocking::spawn_blocking;
 use crate::codec;
 use crate::data_engine::DataError;
@@ -37,12 +37,12 @@ use crate::transport::{Inner, link, messages};
 use crate::types::{SnapshotMeta, Vote};
 
 /// The delay between attempts to reconnect to the receiver.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 
 type Client = TransportServiceClient<Channel>;
 
 /// The endpoints and metadata of a transfer.
-pub(in crate::transport) struct Sending {
+pub(in crate::transport) struct TransferSpec {
     pub(in crate::transport) from: ReplicaAddress,
     pub(in crate::transport) to: ReplicaId,
     pub(in crate::transport) node: NodeId,
@@ -51,14 +51,14 @@ pub(in crate::transport) struct Sending {
 }
 
 /// Why a stream ended before the snapshot was installed.
-enum Ended {
+enum StreamEnd {
     /// The connection broke or the receiver is busy. It may still have the confirmed data.
     Broken(String),
     /// The transfer has failed permanently.
     Refused(String),
 }
 
-impl From<Status> for Ended {
+impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
         let reason = format!("{:?}: {}", status.code(), status.message());
         let lost = [Code::Unavailable, Code::Unknown, Code::Internal, Code::Cancelled, Code::ResourceExhausted];
@@ -66,7 +66,7 @@ impl From<Status> for Ended {
     }
 }
 
-impl From<DataError> for Ended {
+impl From<DataError> for StreamEnd {
     fn from(error: DataError) -> Self {
         Self::Refused(error.to_string())
     }
@@ -75,42 +75,44 @@ impl From<DataError> for Ended {
 /// Sends a snapshot and returns the receiver's vote once it is installed.
 pub(in crate::transport) async fn send(
     inner: &Arc<Inner>,
-    mut place: Place,
-    sending: Sending,
+    mut permit: SendPermit,
+    sending: TransferSpec,
     data: SnapshotData,
 ) -> Result<Vote, String> {
     let SnapshotData::View(view) = data else { return Err("there is no state to send yet".to_owned()) };
     failpoint!("snapshot.send");
-    let (shard, to, node) = (sending.from.shard, sending.to, sending.node);
+    let shard = sending.from.shard;
+    let to = sending.to;
+    let node = sending.node;
     let mut client = link::connect(inner, node).await?;
     tracing::info!(%shard, %to, %node, "sending snapshot");
     let begun = Instant::now();
     let mut outgoing = Outgoing::new(inner, &sending, view);
-    let mut patience = Patience::new(inner.snapshots.resume_within);
+    let mut resume_deadline = ResumeDeadline::new(inner.snapshots.resume_within);
     loop {
         let reason = match outgoing.stream(&mut client).await {
             Ok(vote) => {
                 tracing::info!(%shard, %to, bytes = outgoing.bytes, taken = ?begun.elapsed(), "snapshot sent and installed");
                 return Ok(vote);
             }
-            Err(Ended::Refused(reason)) => return Err(reason),
-            Err(Ended::Broken(reason)) => reason,
+            Err(StreamEnd::Refused(reason)) => return Err(reason),
+            Err(StreamEnd::Broken(reason)) => reason,
         };
-        drop((place, client));
-        let Some(until) = patience.until(outgoing.confirmed, Instant::now()) else { return Err(reason) };
+        drop((permit, client));
+        let Some(until) = resume_deadline.until(outgoing.confirmed, Instant::now()) else { return Err(reason) };
         tracing::info!(%shard, %to, confirmed = ?outgoing.confirmed, %reason, "snapshot was interrupted");
-        (client, place) = reconnect(inner, node, until).await.ok_or(reason)?;
+        (client, permit) = reconnect(inner, node, until).await.ok_or(reason)?;
     }
 }
 
 /// Returns a new connection and a send permit, or `None` if they are not available by `until`.
-async fn reconnect(inner: &Inner, node: NodeId, until: Instant) -> Option<(Client, Place)> {
+async fn reconnect(inner: &Inner, node: NodeId, until: Instant) -> Option<(Client, SendPermit)> {
     let _interrupted = inner.snapshots.interrupted.try_acquire().ok()?;
     let connected = async {
         loop {
-            tokio::time::sleep(RECONNECT_PAUSE).await;
+            tokio::time::sleep(RECONNECT_BACKOFF).await;
             if let Ok(client) = link::connect(inner, node).await {
-                return Some((client, inner.snapshots.place().await?));
+                return Some((client, inner.snapshots.permit().await?));
             }
         }
     };
@@ -118,13 +120,13 @@ async fn reconnect(inner: &Inner, node: NodeId, until: Instant) -> Option<(Clien
 }
 
 /// The deadline for resuming a transfer, which progress extends.
-struct Patience {
+struct ResumeDeadline {
     within: Duration,
     confirmed: Position,
     until: Option<Instant>,
 }
 
-impl Patience {
+impl ResumeDeadline {
     fn new(within: Duration) -> Self {
         Self { within, confirmed: Position::default(), until: None }
     }
@@ -163,25 +165,25 @@ struct Outgoing<'a> {
 }
 
 impl<'a> Outgoing<'a> {
-    fn new(inner: &'a Inner, sending: &Sending, view: Box<SnapshotView>) -> Self {
+    fn new(inner: &'a Inner, sending: &TransferSpec, view: Box<SnapshotView>) -> Self {
         let files = Files::Of(view);
         let header = header(inner, sending);
         Self { inner, header, files, current: None, confirmed: Position::default(), made: 0, bytes: 0 }
     }
 
     /// Sends the remaining data over one stream, and returns the receiver's vote after installation.
-    async fn stream(&mut self, client: &mut Client) -> Result<Vote, Ended> {
+    async fn stream(&mut self, client: &mut Client) -> Result<Vote, StreamEnd> {
         let (parts, requests) = mpsc::channel(CHUNKS_AHEAD);
         put(&parts, Part::Header(self.header.clone())).await?;
-        let opened = tokio::time::timeout(STALL_MAX, client.send_snapshot(ReceiverStream::new(requests)));
-        let mut answers = Answers { stream: opened.await.map_err(stalled)??.into_inner() };
+        let opened = tokio::time::timeout(STALL_TIMEOUT, client.send_snapshot(ReceiverStream::new(requests)));
+        let mut answers = ResponseReader { stream: opened.await.map_err(stalled)??.into_inner() };
         let ready = answers.ready().await?;
         self.go_on(ready)?;
         while let Some(file) = self.unconfirmed().await? {
             let from = Some(self.confirmed).filter(|at| at.file == file.file).map_or(0, |at| at.offset);
             let sending = async {
                 let sent = send_file(self.inner, &file, from, &parts).await;
-                if let Err(Ended::Refused(reason)) = sent {
+                if let Err(StreamEnd::Refused(reason)) = sent {
                     return reason;
                 }
                 // The response stream reports why a connection closed, and detects stalls.
@@ -190,20 +192,20 @@ impl<'a> Outgoing<'a> {
             tokio::select! {
                 biased;
                 confirmed = answers.confirm(&mut self.confirmed, end_of(&file)) => confirmed?,
-                reason = sending => return Err(Ended::Refused(reason)),
+                reason = sending => return Err(StreamEnd::Refused(reason)),
             }
         }
         failpoint!("snapshot.send_end");
         match put(&parts, Part::End(SnapshotEnd { files: self.made })).await {
             // Read the responses even if the stream broke, because the snapshot may already be installed.
-            Ok(()) | Err(Ended::Broken(_)) => {}
-            Err(refused @ Ended::Refused(_)) => return Err(refused),
+            Ok(()) | Err(StreamEnd::Broken(_)) => {}
+            Err(refused @ StreamEnd::Refused(_)) => return Err(refused),
         }
-        tokio::time::timeout(INSTALL_MAX, answers.installed()).await.map_err(stalled)?
+        tokio::time::timeout(INSTALL_TIMEOUT, answers.installed()).await.map_err(stalled)?
     }
 
     /// Adopts the receiver's position. Fails if its extent or position does not match this transfer.
-    fn go_on(&mut self, ready: SnapshotReady) -> Result<(), Ended> {
+    fn go_on(&mut self, ready: SnapshotReady) -> Result<(), StreamEnd> {
         let extent = ExtentId(ready.extent_id);
         let have = ready.have.map_or_else(Position::default, Position::from);
         match std::mem::replace(&mut self.files, Files::Nowhere) {
@@ -220,7 +222,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the file to send, building it if necessary, or `None` after the last.
-    async fn unconfirmed(&mut self) -> Result<Option<MadeFile>, Ended> {
+    async fn unconfirmed(&mut self) -> Result<Option<MadeFile>, StreamEnd> {
         if self.current.as_ref().is_none_or(|file| self.confirmed >= end_of(file)) {
             let Files::From(source) = &mut self.files else { return refuse("no receiver has answered") };
             self.current = source.next_file().await?;
@@ -231,7 +233,7 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-fn header(inner: &Inner, sending: &Sending) -> SnapshotHeader {
+fn header(inner: &Inner, sending: &TransferSpec) -> SnapshotHeader {
     let mut meta = BytesMut::new();
     codec::encode_optional_log_id(sending.meta.last_log_id.as_ref(), &mut meta);
     codec::encode_stored_membership(&sending.meta.last_membership, &mut meta);
@@ -260,13 +262,13 @@ async fn send_file(
     file: &MadeFile,
     from: u64,
     parts: &mpsc::Sender<SendSnapshotRequest>,
-) -> Result<(), Ended> {
+) -> Result<(), StreamEnd> {
     let number = file.file;
     let announced =
         SnapshotFile { file: number, table: file.table.to_owned(), bytes: file.bytes, checksum: file.checksum };
     put(parts, Part::File(announced)).await?;
-    let failed = |e: std::io::Error| Ended::Refused(format!("{}: {e}", file.path.display()));
-    let stopped = |e: tokio::task::JoinError| Ended::Refused(e.to_string());
+    let failed = |e: std::io::Error| StreamEnd::Refused(format!("{}: {e}", file.path.display()));
+    let stopped = |e: tokio::task::JoinError| StreamEnd::Refused(e.to_string());
     let opened = file.path.clone();
     let source = spawn_blocking(move || File::open(opened)).await.map_err(stopped)?;
     let source = Arc::new(source.map_err(failed)?);
@@ -278,7 +280,7 @@ async fn send_file(
         if data.is_empty() {
             return Ok(());
         }
-        failpoint!("snapshot.send_chunk", Ended::Refused("a failpoint".to_owned()));
+        failpoint!("snapshot.send_chunk", StreamEnd::Refused("a failpoint".to_owned()));
         let length = data.len();
         inner.snapshots.rate.pass(length).await;
         let checksum = crc32c::crc32c(&data);
@@ -303,62 +305,62 @@ fn read_chunk(source: &File, offset: u64) -> std::io::Result<Bytes> {
     Ok(data.into())
 }
 
-async fn put(parts: &mpsc::Sender<SendSnapshotRequest>, part: Part) -> Result<(), Ended> {
+async fn put(parts: &mpsc::Sender<SendSnapshotRequest>, part: Part) -> Result<(), StreamEnd> {
     let sent = parts.send(SendSnapshotRequest { part: Some(part) });
-    let closed = |_| Ended::Broken("the connection was closed".to_owned());
-    tokio::time::timeout(STALL_MAX, sent).await.map_err(stalled)?.map_err(closed)
+    let closed = |_| StreamEnd::Broken("the connection was closed".to_owned());
+    tokio::time::timeout(STALL_TIMEOUT, sent).await.map_err(stalled)?.map_err(closed)
 }
 
-fn stalled(_: tokio::time::error::Elapsed) -> Ended {
-    Ended::Refused("timed out without progress".to_owned())
+fn stalled(_: tokio::time::error::Elapsed) -> StreamEnd {
+    StreamEnd::Refused("timed out without progress".to_owned())
 }
 
-fn refuse<T>(reason: &str) -> Result<T, Ended> {
-    Err(Ended::Refused(reason.to_owned()))
+fn refuse<T>(reason: &str) -> Result<T, StreamEnd> {
+    Err(StreamEnd::Refused(reason.to_owned()))
 }
 
 /// Reads the receiver's responses and checks their order.
-struct Answers {
+struct ResponseReader {
     stream: Streaming<SendSnapshotResponse>,
 }
 
-impl Answers {
-    async fn next(&mut self) -> Result<Answer, Ended> {
+impl ResponseReader {
+    async fn next(&mut self) -> Result<ResponsePart, StreamEnd> {
         let answer = self.stream.message().await?.and_then(|answer| answer.part);
-        answer.ok_or_else(|| Ended::Broken("the receiver ended the stream".to_owned()))
+        answer.ok_or_else(|| StreamEnd::Broken("the receiver ended the stream".to_owned()))
     }
 
-    async fn ready(&mut self) -> Result<SnapshotReady, Ended> {
-        match tokio::time::timeout(STALL_MAX, self.next()).await.map_err(stalled)?? {
-            Answer::Ready(ready) => Ok(ready),
-            Answer::Progress(_) | Answer::Installed(_) => refuse("the receiver did not name its extent"),
+    async fn ready(&mut self) -> Result<SnapshotReady, StreamEnd> {
+        match tokio::time::timeout(STALL_TIMEOUT, self.next()).await.map_err(stalled)?? {
+            ResponsePart::Ready(ready) => Ok(ready),
+            ResponsePart::Progress(_) | ResponsePart::Installed(_) => refuse("the receiver did not name its extent"),
         }
     }
 
     /// Reads progress reports until `end` is confirmed.
-    async fn confirm(&mut self, confirmed: &mut Position, end: Position) -> Result<(), Ended> {
+    async fn confirm(&mut self, confirmed: &mut Position, end: Position) -> Result<(), StreamEnd> {
         while *confirmed < end {
-            match tokio::time::timeout(STALL_MAX, self.next()).await.map_err(stalled)?? {
-                Answer::Progress(progress) if Position::from(progress) <= end => {
+            match tokio::time::timeout(STALL_TIMEOUT, self.next()).await.map_err(stalled)?? {
+                ResponsePart::Progress(progress) if Position::from(progress) <= end => {
                     *confirmed = Position::from(progress).max(*confirmed);
                 }
-                Answer::Progress(progress) => return refuse(&format!("{progress:?} is beyond the data sent")),
-                Answer::Installed(_) => return refuse("the receiver installed an incomplete snapshot"),
-                Answer::Ready(_) => return refuse("the receiver named its extent twice"),
+                ResponsePart::Progress(progress) => return refuse(&format!("{progress:?} is beyond the data sent")),
+                ResponsePart::Installed(_) => return refuse("the receiver installed an incomplete snapshot"),
+                ResponsePart::Ready(_) => return refuse("the receiver named its extent twice"),
             }
         }
         Ok(())
     }
 
-    async fn installed(&mut self) -> Result<Vote, Ended> {
+    async fn installed(&mut self) -> Result<Vote, StreamEnd> {
         loop {
             match self.next().await? {
                 // All was confirmed before.
-                Answer::Progress(_) => {}
-                Answer::Installed(vote) => {
-                    return messages::decode_vote_alone(&vote).map_err(|error| Ended::Refused(error.to_string()));
+                ResponsePart::Progress(_) => {}
+                ResponsePart::Installed(vote) => {
+                    return messages::decode_vote_alone(&vote).map_err(|error| StreamEnd::Refused(error.to_string()));
                 }
-                Answer::Ready(_) => return refuse("the receiver named its extent twice"),
+                ResponsePart::Ready(_) => return refuse("the receiver named its extent twice"),
             }
         }
     }
@@ -372,11 +374,15 @@ mod tests {
     fn a_sender_is_patient_only_while_there_is_something_to_save_and_it_goes_forward() {
         let (begun, second) = (Instant::now(), Duration::from_secs(1));
         let at = |file, offset| Position { file, offset };
-        let mut patience = Patience::new(10 * second);
-        assert_eq!(patience.until(at(0, 0), begun), None);
-        assert_eq!(patience.until(at(0, 5), begun), Some(begun + 10 * second));
-        assert_eq!(patience.until(at(0, 5), begun + 9 * second), Some(begun + 10 * second), "nothing new came over");
-        assert_eq!(patience.until(at(0, 5), begun + 10 * second), None);
-        assert_eq!(patience.until(at(1, 0), begun + 11 * second), Some(begun + 21 * second));
+        let mut resume_deadline = ResumeDeadline::new(10 * second);
+        assert_eq!(resume_deadline.until(at(0, 0), begun), None);
+        assert_eq!(resume_deadline.until(at(0, 5), begun), Some(begun + 10 * second));
+        assert_eq!(
+            resume_deadline.until(at(0, 5), begun + 9 * second),
+            Some(begun + 10 * second),
+            "nothing new came over"
+        );
+        assert_eq!(resume_deadline.until(at(0, 5), begun + 10 * second), None);
+        assert_eq!(resume_deadline.until(at(1, 0), begun + 11 * second), Some(begun + 21 * second));
     }
 }

@@ -37,7 +37,7 @@ use crate::data_engine::{DataEngine, DataOptions, NewReplica};
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 use crate::state_machine::{LogWait, SnapshotData, SnapshotSink, StateMachine};
-use crate::transport::handshake::RefusedLately;
+use crate::transport::handshake::RecentRefusals;
 use crate::transport::network::ReplicaAddress;
 use crate::transport::peers::Peers;
 use crate::transport::registry::{Inbound, Origin};
@@ -191,7 +191,7 @@ impl Node {
             metrics,
             peers: Peers::new(),
             starts: Starts::new(Past::default()),
-            refused: RefusedLately::default(),
+            refused: RecentRefusals::default(),
             keep_now: tokio::sync::Notify::new(),
             outcast: Failure::default(),
             links: Mutex::default(),
@@ -228,9 +228,9 @@ impl Node {
     async fn send(&self) -> Result<Vote, String> {
         let snapshot = self.held[&SHARD].machine.lock().await.get_current_snapshot().await.unwrap().unwrap();
         let from = ReplicaAddress { shard: SHARD, replica: ReplicaId(1) };
-        let sending = Sending { from, to: ReplicaId(2), node: NodeId(2), vote: vote(3), meta: snapshot.meta };
-        let place = self.inner.snapshots.place().await.unwrap();
-        send(&self.inner, place, sending, snapshot.snapshot).await
+        let sending = TransferSpec { from, to: ReplicaId(2), node: NodeId(2), vote: vote(3), meta: snapshot.meta };
+        let permit = self.inner.snapshots.permit().await.unwrap();
+        send(&self.inner, permit, sending, snapshot.snapshot).await
     }
 
     /// Snapshots that lie here whole or in part.

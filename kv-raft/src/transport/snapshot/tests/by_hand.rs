@@ -2,7 +2,7 @@
 
 use futures::StreamExt as _;
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
-use kv_proto::pb::raft::v1::send_snapshot_response::Part as Answer;
+use kv_proto::pb::raft::v1::send_snapshot_response::Part as ResponsePart;
 use kv_proto::pb::raft::v1::{
     SendSnapshotRequest, SendSnapshotResponse, SnapshotChunk, SnapshotFile, SnapshotHeader, SnapshotProgress,
     SnapshotReady,
@@ -59,14 +59,14 @@ impl Hand {
         self.parts.send(Ok(SendSnapshotRequest { part: Some(part) })).await.unwrap();
     }
 
-    async fn answer(&mut self) -> Result<Answer, Status> {
+    async fn answer(&mut self) -> Result<ResponsePart, Status> {
         let answer = tokio::time::timeout(HANG_TIMEOUT, self.answers.next()).await.unwrap();
         answer.expect("an answer").map(|answer| answer.part.expect("a part"))
     }
 
     pub(super) async fn ready(&mut self) -> SnapshotReady {
         match self.answer().await {
-            Ok(Answer::Ready(ready)) => ready,
+            Ok(ResponsePart::Ready(ready)) => ready,
             other => panic!("{other:?}"),
         }
     }
@@ -88,7 +88,7 @@ impl Hand {
         assert_eq!(ready.have, None);
         self.file().await;
         self.chunk(0..300).await;
-        assert_eq!(self.answer().await.unwrap(), Answer::Progress(came(300)));
+        assert_eq!(self.answer().await.unwrap(), ResponsePart::Progress(came(300)));
         ready
     }
 
@@ -122,7 +122,7 @@ async fn the_same_header_goes_on_where_its_last_stream_broke_and_any_other_begin
     assert_eq!(again.ready().await, SnapshotReady { have: Some(came(300)), ..first });
     again.file().await;
     again.chunk(300..1000).await;
-    assert_eq!(again.answer().await.unwrap(), Answer::Progress(came(1000)));
+    assert_eq!(again.answer().await.unwrap(), ResponsePart::Progress(came(1000)));
     again.break_off().await;
     eventually("it is kept again", || kept(&to) == 1).await;
 
@@ -254,7 +254,7 @@ async fn a_later_stream_takes_the_place_of_one_that_only_seems_to_live() {
     assert!(first.parts.send(Ok(SendSnapshotRequest { part: None })).await.is_err(), "nothing of it is read any more");
     again.file().await;
     again.chunk(300..1000).await;
-    assert_eq!(again.answer().await.unwrap(), Answer::Progress(came(1000)));
+    assert_eq!(again.answer().await.unwrap(), ResponsePart::Progress(came(1000)));
     to.stop().await;
 }
 

@@ -209,7 +209,7 @@ async fn whoever_waits_for_a_place_holds_no_view_and_has_its_place_when_it_comes
     let address = ReplicaAddress { shard: SHARD, replica: ReplicaId(1) };
     let mut network = Network::new(Arc::clone(&from.inner), address, Arc::default());
     let mut connection = network.new_client(2, &Member { node: 2 }).await;
-    let taken: Vec<_> = std::iter::from_fn(|| from.inner.snapshots.free_place()).collect();
+    let taken: Vec<_> = std::iter::from_fn(|| from.inner.snapshots.try_send_permit()).collect();
     let option = || RPCOption::new(HANG_TIMEOUT);
 
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
@@ -220,7 +220,7 @@ async fn whoever_waits_for_a_place_holds_no_view_and_has_its_place_when_it_comes
     drop(taken);
     // After this error openraft comes again at once, with what is newest then.
     assert!(matches!(waiting.await, Err(StreamingError::Timeout(_))));
-    let others: Vec<_> = std::iter::from_fn(|| from.inner.snapshots.free_place()).collect();
+    let others: Vec<_> = std::iter::from_fn(|| from.inner.snapshots.try_send_permit()).collect();
     assert_eq!(others.len(), SENT_AT_ONCE - 1);
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
     let sent = connection.full_snapshot(vote(3), snapshot, std::future::pending(), option()).await;
