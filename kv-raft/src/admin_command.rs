@@ -51,8 +51,8 @@ pub enum AdminCommand {
     },
     /// Extends the shard with keys from the shard that follows it, as one step of a merge.
     Absorb(MergePiece),
-    /// Like [`AdminCommand::Split`], but the child inherits the parent's change journal. This variant and the next require
-    /// feature level [`kv_proto::levels::LEASES`].
+    /// Like [`AdminCommand::Split`], but the child inherits the parent's change journal. This variant and the next
+    /// require feature level [`kv_proto::levels::LEASES`].
     SplitWithJournal(Split),
     /// Changes how long old versions stay readable.
     Retain {

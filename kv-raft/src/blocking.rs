@@ -5,8 +5,8 @@
 
 use tokio::task::JoinHandle;
 
-/// As [`tokio::task::spawn_blocking`]. The work inherits the caller's [panic scope](crate::panics), and a contained panic is the error
-/// of the handle. Work that this crate starts is storage work, which inherits no scope.
+/// As [`tokio::task::spawn_blocking`]. The work inherits the caller's [panic scope](crate::panics), and a contained
+/// panic is the error of the handle. Work that this crate starts is storage work, which inherits no scope.
 #[cfg(not(kv_sim))]
 #[track_caller]
 pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {

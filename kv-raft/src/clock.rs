@@ -1,15 +1,16 @@
 //! The node's time, and the hybrid logical clock that stamps commands with it (Kulkarni et al., 2014).
 //!
-//! The node's time is the monotonic clock plus an *origin*: the Unix time at which the monotonic clock showed 0. Stepping the
-//! wall clock does not change the origin. Only [`Clock::set_basis`] does, which the node calls after comparing clocks with its peers.
+//! The node's time is the monotonic clock plus an *origin*: the Unix time at which the monotonic clock showed 0.
+//! Stepping the wall clock does not change the origin. Only [`Clock::set_basis`] does, which the node calls after
+//! comparing clocks with its peers.
 //!
 //! Invariants:
 //! - a clock whose basis is [`TimeBasis::Unknown`] gives no time and no stamp;
-//! - in a cluster of several nodes, the node's time is within the maximum offset of origin plus monotonic clock, whatever the wall
-//!   clock does;
+//! - in a cluster of several nodes, the node's time is within the maximum offset of origin plus monotonic clock,
+//!   whatever the wall clock does;
 //! - an observed timestamp moves the hybrid clock at most twice the maximum offset ahead of the node's time;
-//! - timestamps ascend, unless a new basis shows that they were far ahead. Commits ascend even then, because the state machine
-//!   takes the maximum of the stamp and the last commit + 1.
+//! - timestamps ascend, unless a new basis shows that they were far ahead. Commits ascend even then, because the state
+//!   machine takes the maximum of the stamp and the last commit + 1.
 //!
 //! Not here: choosing the basis (kv-node, `host/clocks`); measuring the peers' clocks (transport).
 
@@ -72,7 +73,8 @@ pub struct TooFarAhead {
     pub max_ms: u64,
 }
 
-/// Where a node's time comes from. Each origin is the Unix time, in milliseconds, at which the monotonic clock showed 0.
+/// Where a node's time comes from. Each origin is the Unix time, in milliseconds, at which the monotonic clock showed
+/// 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeBasis {
     /// The node has no time that it may use.
@@ -141,8 +143,8 @@ impl SharedBasis {
     }
 }
 
-/// A node's wall clock and its confirmed time, each as an origin relative to *this* node's monotonic clock. Origins stay
-/// comparable as time passes, and a step of this node's wall clock does not change those of its peers.
+/// A node's wall clock and its confirmed time, each as an origin relative to *this* node's monotonic clock. Origins
+/// stay comparable as time passes, and a step of this node's wall clock does not change those of its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockSample {
     /// The origin of the wall clock, in milliseconds.
@@ -198,8 +200,8 @@ impl Clock {
         self.basis.load()
     }
 
-    /// Changes where the node's time comes from. If the hybrid clock is far ahead of the new time, it is set back, so that it
-    /// does not carry the error into further shards.
+    /// Changes where the node's time comes from. If the hybrid clock is far ahead of the new time, it is set back, so
+    /// that it does not carry the error into further shards.
     pub fn set_basis(&self, basis: TimeBasis) {
         self.basis.store(basis);
         let steady_ms = self.steady_ms();
@@ -249,7 +251,8 @@ impl Clock {
         self.stamp().unwrap_or_else(|| Timestamp(self.last.load(Ordering::Acquire)))
     }
 
-    /// Moves the clock past a timestamp of another node; refuses one beyond twice the maximum offset and stays as it is.
+    /// Moves the clock past a timestamp of another node; refuses one beyond twice the maximum offset and stays as it
+    /// is.
     pub fn observe(&self, other: Timestamp) -> Result<(), TooFarAhead> {
         if other.0 <= self.last.load(Ordering::Acquire) {
             return Ok(());
@@ -269,8 +272,8 @@ impl Clock {
         Ok(())
     }
 
-    /// How far a timestamp is ahead of the confirmed time. None if permitted clock offsets explain the difference, or if the node
-    /// has no confirmed time.
+    /// How far a timestamp is ahead of the confirmed time. None if permitted clock offsets explain the difference, or
+    /// if the node has no confirmed time.
     #[must_use]
     pub fn excess(&self, timestamp: Timestamp) -> Option<Duration> {
         let now_ms = self.confirmed_origin().and(self.millis())?;
@@ -332,7 +335,8 @@ impl Clock {
         self.source.elapsed_millis().saturating_add_signed(self.basis.origin_ms.load(Ordering::Acquire))
     }
 
-    /// The wall clock as it is, in milliseconds since the Unix epoch. It may be wrong by any amount: use [`Clock::millis`].
+    /// The wall clock as it is, in milliseconds since the Unix epoch. It may be wrong by any amount: use
+    /// [`Clock::millis`].
     #[must_use]
     pub fn wall_millis(&self) -> u64 {
         self.source.wall_millis()

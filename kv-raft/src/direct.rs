@@ -28,8 +28,8 @@ pub(crate) fn takes_direct_writes(dir: &Path) -> bool {
 pub(crate) mod tests {
     use super::*;
 
-    /// A temporary directory on the disk that holds the build. The default one may be on tmpfs, which either refuses direct writes
-    /// or accepts them without checking their alignment.
+    /// A temporary directory on the disk that holds the build. The default one may be on tmpfs, which either refuses
+    /// direct writes or accepts them without checking their alignment.
     pub(crate) fn disk_dir() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }

@@ -33,8 +33,8 @@ macro_rules! failpoint {
     };
 }
 
-/// A failpoint that simulates a bug: with the action `return(TEXT)` it panics if the `Debug` form of `$subject` contains TEXT.
-/// The node treats that panic like any other in the same place.
+/// A failpoint that simulates a bug: with the action `return(TEXT)` it panics if the `Debug` form of `$subject`
+/// contains TEXT. The node treats that panic like any other in the same place.
 #[macro_export]
 macro_rules! panic_failpoint {
     ($name:literal, $subject:expr) => {

@@ -1,10 +1,11 @@
 //! Panic containment: the scopes in which a panic fails one request or job instead of ending the process.
 //!
-//! A panic is fatal by default. [`contain`] and [`contain_future`] mark the current thread while they run their work, and the
-//! node's panic hook asks [`containing_scope`] whether to let the panic unwind to them or to abort.
+//! A panic is fatal by default. [`contain`] and [`contain_future`] mark the current thread while they run their work,
+//! and the node's panic hook asks [`containing_scope`] whether to let the panic unwind to them or to abort.
 //!
-//! Invariants: a spawned task does not inherit a scope, so the tasks of consensus and storage have none; a panic that a source
-//! file of consensus or storage reports is fatal in any scope; the simulation contains nothing, so that every panic fails its run.
+//! Invariants: a spawned task does not inherit a scope, so the tasks of consensus and storage have none; a panic that a
+//! source file of consensus or storage reports is fatal in any scope; the simulation contains nothing, so that every
+//! panic fails its run.
 //!
 //! Not here: the hook, the metric, and the error that a client gets (kv-node, panics).
 

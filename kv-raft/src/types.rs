@@ -175,7 +175,8 @@ pub struct ReplicaState {
     pub checked: u64,
     /// Its content differs from that of the majority: it serves nothing until it is replaced.
     pub quarantined: bool,
-    /// How far its last commit is ahead of the node's confirmed time; None if permitted clock offsets explain the difference.
+    /// How far its last commit is ahead of the node's confirmed time; None if permitted clock offsets explain the
+    /// difference.
     pub timestamps_ahead: Option<Duration>,
     /// Bytes of data, estimated.
     pub data_bytes: u64,

@@ -1,7 +1,8 @@
 //! Reads a replica's journal of changed keys in timestamp order.
 //!
-//! A merge stores the journal entries that it carries over under its own timestamp, so that it rewrites no part of the journal that
-//! a split shares with another shard. The journal is therefore a series of sorted runs, which this reader merges:
+//! A merge stores the journal entries that it carries over under its own timestamp, so that it rewrites no part of the
+//! journal that a split shares with another shard. The journal is therefore a series of sorted runs, which this reader
+//! merges:
 //!
 //! ```text
 //! stored:  10  30  | 50/20  50/40  60      the merge at 50 carried the entries 20 and 40
@@ -80,7 +81,8 @@ impl<'s> JournalReader<'s> {
             }
             self.queue_head(index)?;
         }
-        // A command may write a key twice, and two shards that came from one split both hold the entries from before it.
+        // A command may write a key twice, and two shards that came from one split both hold the entries from before
+        // it.
         keys.sort_unstable();
         keys.dedup();
         Ok(Some(JournalEntry { place, keys }))

@@ -1,7 +1,7 @@
 //! Hints that leases have ended, collected from all replicas of a node as they apply their logs.
 //!
-//! With a hint, the node deletes a lease's keys without first polling all leases. Hints may be wrong or missing: the receiver
-//! confirms each with the lease's shard, and its periodic poll finds the rest.
+//! With a hint, the node deletes a lease's keys without first polling all leases. Hints may be wrong or missing: the
+//! receiver confirms each with the lease's shard, and its periodic poll finds the rest.
 //!
 //! Not here: which keys are attached to a lease (leased).
 

@@ -29,7 +29,8 @@ const LATEST_BYTES: usize = 2 << 20;
 /// The limit on old versions in a piece. Together with all sessions (at most 3 MiB), a piece fits in one message.
 const HISTORY_BYTES: usize = 1 << 20;
 
-/// The most changed keys that are read from the journal for one piece. The shard is frozen meanwhile, and every piece reads them again.
+/// The most changed keys that are read from the journal for one piece. The shard is frozen meanwhile, and every piece
+/// reads them again.
 const JOURNAL_KEYS_MAX: usize = 100_000;
 
 /// An upper bound on the bytes that encoding adds to a journal entry: its timestamp and its length.

@@ -32,8 +32,8 @@ impl DataEngine {
         })
     }
 
-    /// Flushes a replica and compacts its keys, old versions and changes. Returns the counters up to which its garbage is gone.
-    /// Blocking, for a time proportional to the replica's size.
+    /// Flushes a replica and compacts its keys, old versions and changes. Returns the counters up to which its garbage
+    /// is gone. Blocking, for a time proportional to the replica's size.
     pub fn compact(&self, shard: ShardId) -> Result<Churn, DataError> {
         let _guard = self.0.compacting.lock();
         if self.0.writing_out.is_closed() {

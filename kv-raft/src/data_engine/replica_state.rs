@@ -1,8 +1,8 @@
 //! The data engine's in-memory state for one replica: its key range, storage location, applied progress, buffers and
 //! locks.
 //!
-//! Invariants: a [`Progress`] is published only after its data is readable, except that [`LocalReplicaState::floor`] rises to the
-//! new safepoint beforehand; every change to a replica happens under its writer lock.
+//! Invariants: a [`Progress`] is published only after its data is readable, except that [`LocalReplicaState::floor`]
+//! rises to the new safepoint beforehand; every change to a replica happens under its writer lock.
 //!
 //! Not here: applying entries (`state_machine::apply`).
 
@@ -111,8 +111,8 @@ impl Progress {
         self.birth.is_some() && self.applied == Some(BIRTH)
     }
 
-    /// Whether the shard has had no entry for `idle_ms`, and keeps old versions that no snapshot needs at `now`. A snapshot keeps
-    /// old versions even without retention, until the first commit after its end.
+    /// Whether the shard has had no entry for `idle_ms`, and keeps old versions that no snapshot needs at `now`. A
+    /// snapshot keeps old versions even without retention, until the first commit after its end.
     pub(crate) fn is_idle_with_old_versions(&self, now: Timestamp, idle_ms: u64) -> bool {
         let is_idle = now.millis().saturating_sub(self.session_clock.last_stamp()) > idle_ms;
         is_idle && self.safepoint < self.last_commit && self.pins.first(now).is_none()

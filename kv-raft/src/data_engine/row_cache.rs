@@ -1,7 +1,7 @@
 //! A cache of recently read latest versions. A hit saves a point read the search of RocksDB's memtables and blocks.
 //!
-//! A writer closes the replica's [`CacheGate`], invalidates the rows that it will change, writes to RocksDB and reopens the
-//! gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
+//! A writer closes the replica's [`CacheGate`], invalidates the rows that it will change, writes to RocksDB and reopens
+//! the gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
 //!
 //! Invariants: a cached row always equals the row in RocksDB; the total weight stays within the capacity.
 //!

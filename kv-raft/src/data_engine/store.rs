@@ -2,8 +2,8 @@
 //! failure.
 //!
 //! Invariants: every write goes through [`Store::write`]; a replica's latest versions change only under a
-//! [`CacheWriteGuard`](super::row_cache::CacheWriteGuard), or the row cache would become stale; the first failure wakes all waiters,
-//! and every later write fails.
+//! [`CacheWriteGuard`](super::row_cache::CacheWriteGuard), or the row cache would become stale; the first failure wakes
+//! all waiters, and every later write fails.
 //!
 //! Not here: the contents of writes (`write_buffer`, `state_machine`).
 

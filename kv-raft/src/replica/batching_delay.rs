@@ -31,8 +31,8 @@ pub(super) struct BatchingDelay {
 }
 
 impl BatchingDelay {
-    /// Waits until three quarters of the `answered` callers have joined the `waiting` ones, or for [`DELAY_MAX`]. `reading`
-    /// is the number of current readers. Calls must not overlap.
+    /// Waits until three quarters of the `answered` callers have joined the `waiting` ones, or for [`DELAY_MAX`].
+    /// `reading` is the number of current readers. Calls must not overlap.
     pub(super) async fn gather(&self, waiting: usize, answered: usize, reading: usize) {
         if answered < ANSWERED_MIN || answered + reading < CALLERS_MIN {
             return;

@@ -60,8 +60,8 @@ impl Replica {
         self.write_batch(CommandBatch::new(self.stamp()?, commands)).await
     }
 
-    /// The stamp of a new entry. A node without a time proposes nothing. It lacks one only while too few peers answer, so the
-    /// caller gets the same retryable error as without a quorum.
+    /// The stamp of a new entry. A node without a time proposes nothing. It lacks one only while too few peers answer,
+    /// so the caller gets the same retryable error as without a quorum.
     pub(super) fn stamp(&self) -> Result<Timestamp, ProposeError> {
         self.context.clock.stamp().ok_or(ProposeError::NoQuorum)
     }

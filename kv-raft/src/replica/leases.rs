@@ -34,7 +34,8 @@ const COMMAND_KEYS_MAX: usize = 2048;
 /// The most bytes of keys in one command.
 const COMMAND_BYTES_MAX: usize = 512 << 10;
 
-/// Ended leases whose keys in this shard are still to be deleted. They wait while a command is in flight, and share the next one.
+/// Ended leases whose keys in this shard are still to be deleted. They wait while a command is in flight, and share the
+/// next one.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseQueue {
     ended: BTreeSet<LeaseId>,

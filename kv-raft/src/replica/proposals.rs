@@ -70,7 +70,8 @@ struct Queue {
     in_flight: usize,
     /// The total size of the entries in flight.
     in_flight_bytes: usize,
-    /// When to scan the deadlines next: at most [`DEADLINE_POLL_INTERVAL`] after the earliest. `None` if no queued command has one.
+    /// When to scan the deadlines next: at most [`DEADLINE_POLL_INTERVAL`] after the earliest. `None` if no queued
+    /// command has one.
     next_deadline_scan: Option<Deadline>,
     /// Whether the entries in flight cannot reach a quorum.
     silent: bool,

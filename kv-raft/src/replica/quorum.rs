@@ -9,9 +9,9 @@
 //! and for an election. openraft's `quorum_loss_probe_interval` does the same, but counts hibernation as time without a
 //! response, so half of all woken shards would start suspended.
 //!
-//! Invariants: quorum loss is never reported while a majority responds, and is reported within [`Replica::quorum_timeout`],
-//! even during hibernation; a leader never suspends heartbeats right after waking or being elected, or because
-//! responses are merely slow.
+//! Invariants: quorum loss is never reported while a majority responds, and is reported within
+//! [`Replica::quorum_timeout`], even during hibernation; a leader never suspends heartbeats right after waking or being
+//! elected, or because responses are merely slow.
 //!
 //! Not here: failing writes without a quorum (`proposals`); tracking the leader (`replica`).
 

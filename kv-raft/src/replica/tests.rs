@@ -1,4 +1,4 @@
-//! What only shows from the inside: votes of a process that just began, and logs that do not fit the data.
+//! Tests that need a replica's internals: voting after a restart, and logs that do not match the data.
 
 use std::collections::BTreeMap;
 use std::path::Path;

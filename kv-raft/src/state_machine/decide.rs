@@ -143,8 +143,8 @@ pub(super) fn snapshot_pin<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
     })
 }
 
-/// Returns the reply to a command that names a lease which its user does not own. No other condition may be evaluated before,
-/// because a refusal shows the key.
+/// Returns the reply to a command that names a lease which its user does not own. No other condition may be evaluated
+/// before, because a refusal shows the key.
 pub(super) fn denial<V: View>(
     view: &V,
     at: Timestamp,

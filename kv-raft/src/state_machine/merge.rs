@@ -22,7 +22,8 @@ use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, v
 use crate::data_engine::session_clock::SessionTime;
 use crate::data_engine::{DataError, PinnedSnapshots, Progress, RowKind, Table, keys};
 
-/// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied row a timestamp.
+/// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied
+/// row a timestamp.
 pub(super) const CARRIED_PIECES_MAX: usize = 512;
 
 impl Core {
@@ -106,7 +107,8 @@ impl Core {
         Ok(())
     }
 
-    /// Stores the carried entries under a new timestamp: earlier parts of the journal may be shared with a shard that was split off.
+    /// Stores the carried entries under a new timestamp: earlier parts of the journal may be shared with a shard that
+    /// was split off.
     fn absorb_journal(&self, progress: &mut Progress, journal: &PieceJournal, batch: &mut WriteBatch) {
         progress.joined_at = progress.joined_at.max(Timestamp(journal.complete_after));
         if journal.entries.is_empty() {

@@ -121,7 +121,7 @@ impl Link {
         self.node
     }
 
-    /// Queues the frame now, so that calls made in order are sent in order; the future waits for the answer.
+    /// Queues the frame now, so that calls made in order are sent in order; the future waits for the response.
     pub(crate) fn call(
         self: &Arc<Self>,
         mut frame: Frame,

@@ -86,11 +86,11 @@ fn decode_whole<T: Decode<()>>(message: &'static str, bytes: &[u8]) -> Result<T,
 
 /// Drops a commit index that a later leader than the sender of this vote established.
 ///
-/// openraft 0.10.0-alpha.37 checks that a replication task's leader is still current and then reads the commit index from a
-/// channel that all terms share (`next_request` in `replication/stream_state.rs`; upstream issue 2245). A task that stalls between
-/// the two sends its old vote with the commit index of a later term. A follower that still accepts the old vote would then
-/// commit its whole log, including entries that the later leader replaced. A leader commits only entries of its own term, so
-/// the log id reveals the mismatch.
+/// openraft 0.10.0-alpha.37 checks that a replication task's leader is still current and then reads the commit index
+/// from a channel that all terms share (`next_request` in `replication/stream_state.rs`; upstream issue 2245). A task
+/// that stalls between the two sends its old vote with the commit index of a later term. A follower that still accepts
+/// the old vote would then commit its whole log, including entries that the later leader replaced. A leader commits
+/// only entries of its own term, so the log id reveals the mismatch.
 ///
 /// Both sides check, because either may run an older build.
 fn commit_within_term(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {

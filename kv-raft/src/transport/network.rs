@@ -178,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// The call is queued now; the future waits for the answer.
+    /// The call is queued now; the future waits for the response.
     fn append(&self, request: &Request, within: Duration) -> Append {
         let error = self.error(RPCTypes::AppendEntries);
         if self.outbound.is_too_late(request) {

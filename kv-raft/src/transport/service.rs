@@ -130,7 +130,7 @@ struct InFlightFrames {
     work: FuturesUnordered<Work>,
     /// The total payload size of the frames in flight.
     bytes: usize,
-    /// Answers to be sent.
+    /// The responses to send.
     done: Vec<Frame>,
 }
 

@@ -211,7 +211,8 @@ mod tests {
         Hello { starts: starts.to_vec(), known_feature_level: 2, ..Hello::default() }
     }
 
-    /// It cannot be the node's own folder, which it would not open: the first release lists no starts and knows no levels.
+    /// It cannot be the node's own folder, which it would not open: the first release lists no starts and knows no
+    /// levels.
     #[tokio::test]
     async fn a_build_that_keeps_no_list_is_the_node_only_until_a_newer_one_was() {
         let known = Starts::new(Past::default());

@@ -136,7 +136,8 @@ pub(crate) fn carried_change(journal: JournalId, merge: Timestamp, position: Tim
     [journal.0.to_be_bytes(), merge.0.to_be_bytes(), position.0.to_be_bytes()].concat()
 }
 
-/// The original timestamp of a journal entry that a merge carried over. None for other entries, whose keys have other lengths.
+/// The original timestamp of a journal entry that a merge carried over. None for other entries, whose keys have other
+/// lengths.
 pub(crate) fn carried_position(key: &[u8]) -> Option<Timestamp> {
     key.get(CHANGE_BYTES_1..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }

@@ -129,7 +129,8 @@ impl RowKind {
         [&self.start(id), content].concat()
     }
 
-    /// The part of a key that checksums cover. A journal entry that a merge carried over is never stored in a shorter form.
+    /// The part of a key that checksums cover. A journal entry that a merge carried over is never stored in a shorter
+    /// form.
     pub(crate) fn checksummed(self, key: &[u8]) -> &[u8] {
         if self == Self::Changes && keys::carried_position(key).is_some() { key } else { self.at_first_level(key) }
     }

@@ -1,4 +1,4 @@
-//! Crashes: the folder copied while writes go on, and writes that were cut short.
+//! Crash recovery, tested with torn writes and with copies of the directory taken during writes.
 
 use std::sync::Arc;
 

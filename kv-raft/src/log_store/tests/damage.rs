@@ -1,4 +1,4 @@
-//! Damaged, missing and foreign files: exactly what was acknowledged, or a refusal that names the file.
+//! With corrupt, missing or foreign files, the log opens with every acknowledged write or fails and names the file.
 
 use super::*;
 

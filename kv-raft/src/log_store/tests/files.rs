@@ -1,4 +1,4 @@
-//! Segments: when they are begun, given up, used again and cleaned, and what is read from them.
+//! Rotating, recycling, rewriting and reading segment files.
 
 use super::*;
 

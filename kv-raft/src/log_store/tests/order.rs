@@ -1,4 +1,4 @@
-//! When a write is acknowledged, in what order writes reach the disk, and what a failed one does.
+//! The order of writes and acknowledgements, and the handling of failed writes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What was changed is told from the disk as it was from memory, also by those who got it from another shard or another node.
+//! Changes read from disk match those from the change buffer, also after a split, merge or snapshot.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! After a crash the state is exactly that of some applied entry, and applying the rest gives what never crashed.
+//! After a crash, the state is that of some applied entry, and replaying the rest restores the full state.
 
 use std::path::Path;
 

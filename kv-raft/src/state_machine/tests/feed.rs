@@ -1,4 +1,4 @@
-//! Whoever takes in the changes of a replica, from any place on, has what the replica has.
+//! A watcher that applies a replica's changes from any position arrives at the replica's state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Damage to every file of a data folder: the state is exactly what was flushed, or the folder is refused by name.
+//! Corrupts each file of a data directory. It must open with exactly the flushed state, or fail and name the file.
 
 use std::path::{Path, PathBuf};
 

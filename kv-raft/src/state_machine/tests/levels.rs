@@ -1,4 +1,4 @@
-//! Folders and snapshots of builds that know fewer feature levels.
+//! Data directories and snapshots of builds that support fewer feature levels.
 
 use kv_proto::ids::ExtentId;
 use kv_proto::levels::{FIRST, NEWEST, SNAPSHOT_FIELDS};

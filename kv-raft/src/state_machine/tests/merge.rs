@@ -1,4 +1,4 @@
-//! A shard that takes over the keys of the next one holds what both held, and serves as if it always had.
+//! After a merge, the target shard holds and serves the data of both shards.
 
 use super::crash::copy_folder;
 use super::split::{CHILD, KEY, cut, keys_of, order};

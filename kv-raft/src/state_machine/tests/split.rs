@@ -1,4 +1,4 @@
-//! A replica that is cut in two loses nothing, moves nothing, and neither half disturbs the other.
+//! A split loses and moves no data, and the two shards do not affect each other.
 
 use bytes::Bytes;
 use openraft::storage::RaftStateMachine as _;

@@ -1,4 +1,4 @@
-//! What is sent when. All but the last test take the stream's steps by hand, so that no time passes.
+//! The timing of append requests. All but the last test step the stream manually, so that no time passes.
 
 use futures::FutureExt as _;
 use futures::stream::{self, Pending};
