@@ -13,7 +13,7 @@ use kv_net::listen::TcpListener;
 use kv_redis::{Frontend, Port as Clients};
 use tokio::io::AsyncWriteExt as _;
 use tonic::service::Routes;
-use tonic::transport::server::ConnectionCaller as _;
+use tonic::transport::server::Connected as _;
 
 use self::caller::ConnectionCaller;
 use super::Listener;

@@ -43,7 +43,7 @@ fn totals(summary: &Summary) -> Markup {
         |some: usize, all: usize| html! { (human::grouped(some as u64)) small { " of " (human::grouped(all as u64)) } };
     let fullest = answering().min_by_key(|status| status.disk_free_bytes);
     html! { section.card.totals { (facts(&[
-        ("Reachable nodes", of(answering().count(), summary.members().count())),
+        ("Nodes that answer", of(answering().count(), summary.members().count())),
         ("Available shards", of(serving, all.len())),
         ("Data on disk, one copy", html! { (human::size(data)) }),
         ("Lowest free disk space", known(fullest.map(|node| html! { (human::size(node.disk_free_bytes)) small { " on node " (node.node_id) } }))),
