@@ -78,7 +78,7 @@ impl From<CallFailure> for CallError {
 /// The reason why a node did not respond.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionError {
-    /// The node failed recently, and its circuit breaker is open.
+    /// The node failed recently, and its circuit breaker is open. `kvctl doctor` recognises this message by its text.
     #[error("node {address} failed recently; retrying it in {} ms", retry_after.as_millis())]
     CircuitOpen {
         /// The node's address.
