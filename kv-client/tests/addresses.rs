@@ -171,7 +171,7 @@ async fn an_address_that_none_is_is_refused_before_anything_is_sent() {
     for (endpoint, expected) in [
         ("db1", "endpoint \"db1\" has no port: write db1:7001"),
         ("::1:7001", "endpoint \"::1:7001\" needs brackets around its IPv6 address: write [::1]:7001"),
-        ("https://db1:7001", "nodes speak without TLS, write db1:7001"),
+        ("https://db1:7001", "the scheme does not enable TLS, write db1:7001"),
     ] {
         let Err(Error::Usage { why }) = client_of(&[endpoint]).build_lazy() else { panic!("{endpoint} is taken") };
         assert!(why.contains(expected), "{why}");

@@ -5,7 +5,7 @@
 //!
 //! Not here: HTTP/2, its keepalive and its limits (tonic); connection limits (`limits`).
 
-pub mod places;
+pub mod limits;
 pub mod port;
 
 use std::io;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use kv_net::listen::TcpStream;
 use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
-use kv_net::tls::authority::Proven;
+use kv_net::tls::authority::PeerIdentity;
 use kv_raft::panics::{Scope, contain_future};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
@@ -28,7 +28,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
 use crate::config::Config;
-use crate::connections::places::{ConnectionLimiter, ConnectionPermit, Peer};
+use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::port::{Port, Serving};
 use crate::observe::metrics::EdgeMetrics;
 use crate::open_files::OpenFiles;
@@ -54,7 +54,7 @@ pub struct Connection {
 /// it.
 struct TrustCheck {
     tls: Arc<Acceptor>,
-    proven: Option<Proven>,
+    proven: Option<PeerIdentity>,
     is_secured: bool,
     /// The acceptor's version at the last check.
     version: u64,
@@ -66,7 +66,7 @@ impl TrustCheck {
         let version = self.tls.version();
         if version != self.version {
             self.version = version;
-            self.goes_on &= self.tls.goes_on(self.is_secured, self.proven.as_ref());
+            self.goes_on &= self.tls.still_allows(self.is_secured, self.proven.as_ref());
         }
         self.goes_on
     }
@@ -74,7 +74,7 @@ impl TrustCheck {
 
 /// The resources that a connection holds for its lifetime.
 struct ConnectionGuard {
-    place: Arc<ConnectionPermit>,
+    permit: Arc<ConnectionPermit>,
     /// Completes when an overflow connection is evicted. `None` for connections within the limit.
     evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     /// Whether the peer has sent any data.
@@ -85,7 +85,7 @@ struct ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.metrics.connections.dec();
-        if !self.began || self.place.is_late() {
+        if !self.began || self.permit.is_overflow() {
             self.metrics.connections_refused.inc();
         }
     }
@@ -99,26 +99,26 @@ pub fn incoming(
     serving: &Serving,
 ) -> (ReceiverStream<io::Result<Connection>>, Arc<ConnectionLimiter>) {
     let files = OpenFiles::of_process();
-    let places = Arc::new(ConnectionLimiter::new(config.connections_max.min(files.clients), files.nodes));
-    (accept(port, &places, (config.handshake_timeout, config), serving), places)
+    let limits = Arc::new(ConnectionLimiter::new(config.connections_max.min(files.clients), files.nodes));
+    (accept(port, &limits, (config.handshake_timeout, config), serving), limits)
 }
 
 /// Accepts connections under an existing limiter. A client must send its first bytes within `first_byte_timeout`.
 pub fn accept(
     Port { listener, metrics, tls, .. }: Port,
-    places: &Arc<ConnectionLimiter>,
+    limits: &Arc<ConnectionLimiter>,
     (first_byte_timeout, config): (Duration, &Config),
     serving: &Serving,
 ) -> ReceiverStream<io::Result<Connection>> {
     let (begun, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
-    let places = Arc::clone(places);
+    let limits = Arc::clone(limits);
     let handshake_timeout = config.handshake_timeout;
     let owner = serving.tasks().clone();
     let stop = serving.stop_accepting().clone();
     serving.tasks().spawn(async move {
         let mut has_warned = false;
         let next = || async {
-            places.await_capacity().await;
+            limits.await_capacity().await;
             listener.accept().await
         };
         while let Some(accepted) = stop.run_until_cancelled(next()).await {
@@ -133,11 +133,11 @@ pub fn accept(
                 }
             };
             has_warned = false;
-            let place = places.take();
+            let permit = limits.take();
             let begun = begun.clone();
             let stop = stop.clone();
-            let overflow = place.is_late().then(|| Arc::downgrade(&place));
-            let opened = ConnectionGuard::new(place, Arc::clone(&metrics));
+            let overflow = permit.is_overflow().then(|| Arc::downgrade(&permit));
+            let opened = ConnectionGuard::new(permit, Arc::clone(&metrics));
             let tls = Arc::clone(&tls);
             owner.spawn(stop.run_until_cancelled_owned(async move {
                 let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, first_byte_timeout));
@@ -145,9 +145,9 @@ pub fn accept(
                     // The server is gone only when the node stops.
                     let _ = begun.send(Ok(connection)).await;
                 }
-                if let Some(place) = overflow {
+                if let Some(permit) = overflow {
                     tokio::time::sleep(handshake_timeout).await;
-                    place.upgrade().iter().for_each(|place| place.evict_if_overflow());
+                    permit.upgrade().iter().for_each(|permit| permit.evict_if_overflow());
                 }
             }));
         }
@@ -156,10 +156,10 @@ pub fn accept(
 }
 
 impl ConnectionGuard {
-    fn new(place: Arc<ConnectionPermit>, metrics: Arc<EdgeMetrics>) -> Self {
+    fn new(permit: Arc<ConnectionPermit>, metrics: Arc<EdgeMetrics>) -> Self {
         metrics.connections.inc();
-        let evicted = place.is_late().then(|| Box::pin(place.evicted().clone().cancelled_owned()));
-        Self { place, evicted, began: false, metrics }
+        let evicted = permit.is_overflow().then(|| Box::pin(permit.evicted().clone().cancelled_owned()));
+        Self { permit, evicted, began: false, metrics }
     }
 
     /// Waits for the peer's first bytes. Returns `None` on a timeout, an eviction or a failed TLS handshake.
@@ -170,15 +170,20 @@ impl ConnectionGuard {
         tls: &Arc<Acceptor>,
         within: Duration,
     ) -> Option<Connection> {
-        let evicted = self.place.evicted().clone();
+        let evicted = self.permit.evicted().clone();
         let version = tls.version();
         let begins = evicted.run_until_cancelled(tokio::time::timeout(within, begins(stream, tls)));
         let (stream, proven) = begins.await?.ok()??;
         self.began = true;
         let is_secured = matches!(stream, Either::Right(_));
         let holder = proven.as_ref().map(|proven| proven.holder.clone());
-        let peer =
-            Peer { place: Arc::clone(&self.place), address, is_secured, proven: holder, is_asked: tls.is_closed() };
+        let peer = Peer {
+            permit: Arc::clone(&self.permit),
+            address,
+            is_secured,
+            proven: holder,
+            is_asked: tls.is_tls_required(),
+        };
         let admitted = TrustCheck { tls: Arc::clone(tls), proven, is_secured, version, goes_on: true };
         Some(Connection { stream, peer, opened: self, admitted })
     }
@@ -187,7 +192,7 @@ impl ConnectionGuard {
 /// Waits for the first byte and performs the TLS handshake if it starts one. Returns the stream and the identity in the
 /// peer's certificate.
 #[cfg_attr(not(kv_sim), expect(unused_mut, reason = "the simulated stream is borrowed mutably to peek"))]
-pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<Proven>)> {
+pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<PeerIdentity>)> {
     // Disable Nagle's algorithm, which delays small responses. A failure only costs latency.
     let _ = stream.set_nodelay(true);
     let mut first = [0];
@@ -316,7 +321,7 @@ mod tests {
         peer.write_all(b"P").await.unwrap();
         let mut overflow = within(connections.next()).await.unwrap().unwrap();
 
-        overflow.peer.place.evict_if_overflow();
+        overflow.peer.permit.evict_if_overflow();
         let error = within(tokio::io::copy(&mut tokio::io::repeat(0), &mut overflow)).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         drop(overflow);

@@ -18,7 +18,7 @@ use kv_raft::data_engine::DataError;
 use kv_raft::replica::{ProposeError, ReadError};
 
 use crate::catalog::ShardInfo;
-use crate::router::{NO_LEADER_RETRY, Situation, no_leader};
+use crate::router::{NO_LEADER_RETRY, RoutingState, no_leader};
 
 /// A full queue empties within tens of milliseconds, or stays full.
 const OVERLOADED_RETRY: Duration = Duration::from_millis(50);
@@ -31,9 +31,9 @@ const STOPPED_RETRY: Duration = Duration::from_millis(100);
 
 /// Converts the error of a failed Raft proposal.
 #[must_use]
-pub fn propose(error: ProposeError, situation: &Situation<'_>, shard: &ShardInfo) -> ServiceError {
+pub fn propose(error: ProposeError, routing: &RoutingState<'_>, shard: &ShardInfo) -> ServiceError {
     match error {
-        ProposeError::NotLeader { leader: Some(leader) } => situation.not_leader(shard, Some(leader.node)),
+        ProposeError::NotLeader { leader: Some(leader) } => routing.not_leader(shard, Some(leader.node)),
         ProposeError::NotLeader { leader: None } | ProposeError::NoQuorum => no_leader(shard),
         ProposeError::OutcomeUnknown => outcome_unknown(shard.id()),
         ProposeError::TimedOut { proposed: true } => deadline("propose", Outcome::Unknown),
@@ -47,9 +47,9 @@ pub fn propose(error: ProposeError, situation: &Situation<'_>, shard: &ShardInfo
 
 /// Converts a failure to obtain a read view. `asked` is the requested snapshot timestamp.
 #[must_use]
-pub fn read(error: ReadError, situation: &Situation<'_>, shard: &ShardInfo, asked: u64) -> ServiceError {
+pub fn read(error: ReadError, routing: &RoutingState<'_>, shard: &ShardInfo, asked: u64) -> ServiceError {
     match error {
-        ReadError::NotLeader { leader: Some(leader) } => situation.not_leader(shard, Some(leader.node)),
+        ReadError::NotLeader { leader: Some(leader) } => routing.not_leader(shard, Some(leader.node)),
         ReadError::NotLeader { leader: None } | ReadError::NoQuorum => no_leader(shard),
         ReadError::TooFarAhead(error) => ServiceError::SnapshotUnavailable { asked, why: error.to_string() },
         ReadError::Overloaded { queue } => overloaded(queue),
@@ -173,10 +173,10 @@ mod tests {
     use super::*;
     use crate::catalog::{CatalogView, Leaders};
 
-    fn with<T>(look: impl FnOnce(&Situation<'_>, &ShardInfo) -> T) -> T {
+    fn with<T>(look: impl FnOnce(&RoutingState<'_>, &ShardInfo) -> T) -> T {
         let (view, leaders) = (CatalogView::default(), Leaders::default());
         let shard = ShardInfo { descriptor: Shard { shard_id: 7, ..Default::default() }, range: KeyRange::all() };
-        look(&Situation { view: &view, leaders: &leaders, node: NodeId(1) }, &shard)
+        look(&RoutingState { view: &view, leaders: &leaders, node: NodeId(1) }, &shard)
     }
 
     /// Reason, outcome, and whether sending again may help.
@@ -206,13 +206,13 @@ mod tests {
             (ProposeError::Stopped, ("NOT_READY", not_applied, true)),
             (ProposeError::Fatal("disk".to_owned()), ("INTERNAL", unknown, false)),
         ];
-        with(|situation, shard| {
+        with(|routing, shard| {
             for (error, expected) in table {
                 let shown = format!("{error:?}");
-                let told_error = propose(error, situation, shard);
+                let told_error = propose(error, routing, shard);
                 assert_eq!(told(&told_error), expected, "{shown}");
             }
-            let error = propose(ProposeError::NotLeader { leader: Some(leader) }, situation, shard);
+            let error = propose(ProposeError::NotLeader { leader: Some(leader) }, routing, shard);
             assert_eq!(error.route_hint().unwrap().shard.as_ref().unwrap().leader_node_id, 2);
         });
     }

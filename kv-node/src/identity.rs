@@ -113,7 +113,7 @@ pub enum IdentityError {
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDirectory {
     path: PathBuf,
     /// Locked until it is dropped.
     _lock: File,
@@ -157,7 +157,7 @@ pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-impl DataFolder {
+impl DataDirectory {
     /// Creates the directory if necessary, and locks it.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         fs::create_dir_all(path).map_err(fail(path, "create"))?;
@@ -324,7 +324,7 @@ mod tests {
     #[test]
     fn what_was_written_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         assert_eq!(folder.read_identity().unwrap(), None);
         let joining = Identity::create(Stage::Joining, String::new(), NodeId(0));
         folder.write_identity(&joining).unwrap();
@@ -337,22 +337,22 @@ mod tests {
     #[test]
     fn looking_for_a_folder_that_is_none_makes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(DataFolder::open_existing(&dir.path().join("typo")).unwrap().is_none());
-        assert!(DataFolder::open_existing(dir.path()).unwrap().is_none());
+        assert!(DataDirectory::open_existing(&dir.path().join("typo")).unwrap().is_none());
+        assert!(DataDirectory::open_existing(dir.path()).unwrap().is_none());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         folder.write_identity(&Identity::create(Stage::Joining, String::new(), NodeId(0))).unwrap();
         drop(folder);
         // A copy may have left the lock behind.
         fs::remove_file(dir.path().join(LOCK)).unwrap();
-        assert!(DataFolder::open_existing(dir.path()).unwrap().is_some());
+        assert!(DataDirectory::open_existing(dir.path()).unwrap().is_some());
     }
 
     #[test]
     fn a_folder_in_use_is_refused_with_the_name_of_the_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let _held = DataFolder::open(dir.path()).unwrap();
-        let error = DataFolder::open(dir.path()).unwrap_err();
+        let _held = DataDirectory::open(dir.path()).unwrap();
+        let error = DataDirectory::open(dir.path()).unwrap_err();
         assert!(matches!(&error, IdentityError::InUse { path } if path.ends_with(LOCK)), "{error}");
     }
 
@@ -365,7 +365,7 @@ mod tests {
             "{\"format\":1,\"stage\":\"member\",\"instance_id\":\"\",\"cluster_id\":\"\",\"node_id\":0}",
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let folder = DataFolder::open(dir.path()).unwrap();
+            let folder = DataDirectory::open(dir.path()).unwrap();
             fs::write(folder.identity_file(), damage).unwrap();
             let error = folder.read_identity().unwrap_err().to_string();
             assert!(error.contains(IDENTITY), "{error}");
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn an_engine_of_another_node_is_refused_and_a_claim_may_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         let [ours, theirs] = [1, 2].map(|node| Identity::create(Stage::Member, random_id(), NodeId(node)));
         let engine = folder.log_dir();
         folder.claim(&engine, &ours).unwrap();
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn a_flipped_cut_or_missing_owner_is_refused_by_name_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         let ours = Identity::create(Stage::Member, random_id(), NodeId(1));
         let engines = [folder.log_dir(), folder.data_dir()];
         engines.iter().for_each(|engine| folder.claim(engine, &ours).unwrap());
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn an_engine_that_vanished_beside_the_other_is_not_begun_anew() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         let ours = Identity::create(Stage::Member, random_id(), NodeId(1));
         let engines = [folder.log_dir(), folder.data_dir()];
         engines.iter().for_each(|engine| folder.claim(engine, &ours).unwrap());
@@ -439,7 +439,7 @@ mod tests {
     #[test]
     fn data_without_an_identity_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
+        let folder = DataDirectory::open(dir.path()).unwrap();
         fs::create_dir(folder.log_dir()).unwrap();
         assert!(matches!(folder.read_identity(), Err(IdentityError::Missing { .. })));
     }

@@ -27,14 +27,15 @@ const EXIT_CONFIG: u8 = 2;
 
 pub(crate) fn main() -> ExitCode {
     let matches = config::command().get_matches();
-    let config =
-        match config::load(&matches, |name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())) {
-            Ok(config) => config,
-            Err(faults) => {
-                eprintln!("kv-node: {faults}");
-                return ExitCode::from(EXIT_CONFIG);
-            }
-        };
+    let (config, warnings) = match config::load_with_warnings(&matches, |name| {
+        std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+    }) {
+        Ok(loaded) => loaded,
+        Err(faults) => {
+            eprintln!("kv-node: {faults}");
+            return ExitCode::from(EXIT_CONFIG);
+        }
+    };
     #[cfg(feature = "failpoints")]
     let config = with_known_level(config);
     if let Some(("config", _)) = config::subcommand_of(&matches) {
@@ -47,6 +48,9 @@ pub(crate) fn main() -> ExitCode {
     if let Err(fault) = telemetry::start(&config) {
         eprintln!("kv-node: {fault}");
         return ExitCode::from(EXIT_CONFIG);
+    }
+    for warning in warnings {
+        tracing::warn!("{warning}");
     }
     open_files::raise_limit();
     keep_new_files_private();

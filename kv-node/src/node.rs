@@ -33,7 +33,7 @@ use tokio_util::task::TaskTracker;
 pub use shared::NodeShared;
 pub use start::{StartError, StartParts};
 
-use crate::identity::DataFolder;
+use crate::identity::DataDirectory;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
@@ -45,7 +45,7 @@ pub struct Node {
     shared: Arc<NodeShared>,
     transport: Transport,
     /// Held until the last file is closed.
-    _directory: DataFolder,
+    _directory: DataDirectory,
     controller: TaskGroup,
     background: TaskGroup,
 }

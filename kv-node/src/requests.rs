@@ -47,7 +47,7 @@ use kv_proto::pb::v1::{
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::{Command, Condition, EncodedCommand, Ends, Expected, Expiry, Operation, Reply, Versioned};
+use kv_raft::command::{Command, Condition, EncodedCommand, Expected, Expiry, Lifetime, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
 use crate::catalog::ShardInfo;
@@ -55,15 +55,15 @@ use crate::errors::{self, internal, overloaded};
 use crate::requests::key_writes::{KeyWrite, KeyWrites};
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
-use crate::requests::validate::{Faults, GrpcTimeout};
+use crate::requests::validate::{GrpcTimeout, Violations};
 use crate::requests::writes::Writes;
-use crate::router::{ReplicaRequirement, Situation, Space};
+use crate::router::{ReplicaRequirement, RoutingState, Space};
 use crate::security::access::caller::KeyScope;
 
 /// Behaviour that every kind of request implements.
 trait Kind {
     /// Validates the request's fields, without consulting cluster state.
-    fn check(&self, faults: &mut Faults);
+    fn check(&self, violations: &mut Violations);
 
     /// Returns the bytes to charge to the admission budget while the request runs.
     fn bytes(&self) -> usize;
@@ -282,7 +282,7 @@ impl Keys {
 
 /// The inputs for routing one request.
 struct RouteInput<'s, 'r> {
-    situation: &'s Situation<'s>,
+    routing: &'s RoutingState<'s>,
     header: &'r RequestHeader,
     space: &'r Space,
 }
@@ -290,20 +290,20 @@ struct RouteInput<'s, 'r> {
 impl<'s> RouteInput<'s, '_> {
     fn one(&self, key: &[u8]) -> Routed<'s> {
         let encoded = self.space.encode(key);
-        Ok((self.situation.shard_of(self.header, &encoded)?, Keys::One(encoded)))
+        Ok((self.routing.shard_of(self.header, &encoded)?, Keys::One(encoded)))
     }
 
     fn many<'k>(&self, keys: impl Iterator<Item = &'k Bytes> + Clone) -> Routed<'s> {
         let keys = self.space.encode_all(keys);
-        Ok((self.situation.shard_of_all(self.header, &keys)?, Keys::Many(keys)))
+        Ok((self.routing.shard_of_all(self.header, &keys)?, Keys::Many(keys)))
     }
 }
 
 /// Validates a request and returns its timeout.
 pub fn check(request: &Request, cluster_id: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
-    let mut faults = Faults::default();
-    kind(request).check(&mut faults);
-    faults.finish(header(request), cluster_id, grpc)
+    let mut violations = Violations::default();
+    kind(request).check(&mut violations);
+    violations.finish(header(request), cluster_id, grpc)
 }
 
 /// Scopes the request's session to its user. Otherwise a user who learned another client's id could make that client's
@@ -320,13 +320,13 @@ pub fn check_stream(
     cluster_id: &str,
     grpc: GrpcTimeout,
 ) -> Result<Duration, ServiceError> {
-    let mut faults = Faults::default();
+    let mut violations = Violations::default();
     match &request.scan {
-        Some(scan) => scan::check(scan, "scan.", &mut faults),
-        None => faults.add("scan", "is required"),
+        Some(scan) => scan::check(scan, "scan.", &mut violations),
+        None => violations.add("scan", "is required"),
     }
     let header = request.scan.as_ref().map_or(&None, |scan| &scan.header);
-    faults.finish(validate::header_of(header), cluster_id, grpc)
+    violations.finish(validate::header_of(header), cluster_id, grpc)
 }
 
 /// Returns the bytes to charge to the admission budget while the request runs.
@@ -405,12 +405,12 @@ pub fn need(request: &Request) -> ReplicaRequirement {
 
 /// Returns the request's keyspace, shard and keys. The keys are encoded once here for all later stages.
 pub fn route<'s>(
-    situation: &'s Situation<'_>,
+    routing: &'s RoutingState<'_>,
     request: &Request,
 ) -> Result<(Space, &'s Arc<ShardInfo>, Keys), ServiceError> {
     let header = header(request);
-    let space = situation.space(header)?;
-    let (shard, keys) = kind(request).route(&RouteInput { situation, header, space: &space })?;
+    let space = routing.space(header)?;
+    let (shard, keys) = kind(request).route(&RouteInput { routing, header, space: &space })?;
     Ok((space, shard, keys))
 }
 
@@ -497,7 +497,7 @@ fn kind_mismatch() -> ServiceError {
 fn condition<'k>(wire: &'k WireCondition, key: &'k [u8]) -> Option<Condition<'k>> {
     let expected = match wire.expected.as_ref()? {
         WireExpected::Value(value) => Expected::Value(value),
-        WireExpected::SealedAs(marks) => Expected::SealedAs(marks),
+        WireExpected::SealedAs(marks) => Expected::EncryptedAs(marks),
         WireExpected::CommitTimestamp(at) => Expected::WrittenAt(Timestamp(*at)),
         WireExpected::Exists(exists) => Expected::Exists(*exists),
         // This condition applies to a range, not to one key.
@@ -518,7 +518,7 @@ fn condition_bytes(condition: &WireCondition) -> usize {
 }
 
 fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned, clock: &Clock) -> KeyValue {
-    let lease_id = if let Ends::With(lease) = ends { lease.0 } else { 0 };
+    let lease_id = if let Lifetime::With(lease) = ends { lease.0 } else { 0 };
     let expires_ms = ends.at().map_or(0, Timestamp::millis);
     let lease_owner = ends.lease_owner();
     KeyValue {

@@ -96,7 +96,7 @@ pub enum RoutePlan {
 
 /// The cluster state on which routing decisions are based.
 #[derive(Clone, Copy)]
-pub struct Situation<'a> {
+pub struct RoutingState<'a> {
     /// The catalog.
     pub view: &'a CatalogView,
     /// The last known leader of each shard.
@@ -105,7 +105,7 @@ pub struct Situation<'a> {
     pub node: NodeId,
 }
 
-impl Situation<'_> {
+impl RoutingState<'_> {
     /// Resolves the keyspace that a header names.
     pub fn space(&self, header: &RequestHeader) -> Result<Space, ServiceError> {
         let shard = self.named_shard(header)?;

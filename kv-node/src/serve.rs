@@ -34,7 +34,7 @@ use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
-pub use self::policy::Use;
+pub use self::policy::RequestUsage;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::admission::Permit;
@@ -46,8 +46,8 @@ use crate::requests::lease_access::LeaseCheck;
 use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, local};
 use crate::router::{RoutePlan, Space};
-use crate::security::access::caller::{Caller, Standing};
-use crate::security::tenants::sealer::Sealer;
+use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::security::tenants::cipher::TenantCipher;
 
 /// Routing attempts per request on one node. This allows for one leader change and one stale leader hint.
 const ATTEMPTS: usize = 3;
@@ -92,7 +92,7 @@ struct AdmittedRequest {
 struct Admission {
     permit: Permit,
     /// Decrypts the response's values, for an encrypted keyspace.
-    sealer: Option<Arc<Sealer>>,
+    cipher: Option<Arc<TenantCipher>>,
     /// The authorization checks that still need stored leases.
     lease_check: Option<Box<LeaseCheck>>,
     deadline: Instant,
@@ -223,7 +223,7 @@ impl Server {
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
             let view = self.shared.view.load();
-            requests::route(&self.shared.situation(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
+            requests::route(&self.shared.routing(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
         self.ended(&call.request, call.arrived, Err(explained))
@@ -231,7 +231,7 @@ impl Server {
 
     fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
         panic_failpoint!("request.served", request);
-        self.ended(&request, arrived, charge_response(&request, admission.permit, admission.sealer, response))
+        self.ended(&request, arrived, charge_response(&request, admission.permit, admission.cipher, response))
     }
 
     fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
@@ -253,12 +253,12 @@ impl Server {
             // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.
             requests::header_mut(request).hops = 0;
         }
-        let (standing, lease_check) = self.permit(caller, &view, request)?;
-        if let Standing::Bound(principal) = standing {
+        let (permissions, lease_check) = self.permit(caller, &view, request)?;
+        if let CallerPermissions::Bound(principal) = permissions {
             requests::mix_session(request, &principal.mask);
         }
-        let sealer = self.apply_policy(caller, &view, request)?;
-        if sealer.is_some() {
+        let cipher = self.apply_policy(caller, &view, request)?;
+        if cipher.is_some() {
             // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
@@ -270,7 +270,7 @@ impl Server {
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied));
         }
-        Ok(Admission { permit, sealer, lease_check, deadline: arrived + timeout })
+        Ok(Admission { permit, cipher, lease_check, deadline: arrived + timeout })
     }
 
     /// Returns a future that routes an admitted request and completes it.
@@ -292,9 +292,9 @@ impl Server {
     /// Makes one routing decision, excluding the nodes in `tried`.
     fn step(&self, request: &Request, tried: &[NodeId], is_first: bool) -> Result<RouteStep, ServiceError> {
         let view = self.shared.view.load_full();
-        let situation = self.shared.situation(&view);
+        let routing = self.shared.routing(&view);
         let header = requests::header(request);
-        let (space, shard, keys) = match requests::route(&situation, request) {
+        let (space, shard, keys) = match requests::route(&routing, request) {
             Err(_) if is_first && knows_more(header, &view) => return Ok(RouteStep::CatchUp { known: view.version() }),
             Err(ServiceError::CrossShard { .. }) if self.may_span_shards(request) => return Ok(RouteStep::MultiShard),
             routed => routed?,
@@ -302,7 +302,7 @@ impl Server {
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
         let hosted = replica.as_deref().map(forward::hosted);
-        match (situation.plan(header, &shard, requests::need(request), hosted, tried), replica) {
+        match (routing.plan(header, &shard, requests::need(request), hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address }),
             (RoutePlan::Serve, Some(replica)) => {
@@ -475,11 +475,11 @@ fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) ->
 fn charge_response(
     request: &Request,
     mut permit: Permit,
-    sealer: Option<Arc<Sealer>>,
+    cipher: Option<Arc<TenantCipher>>,
     mut response: Response,
 ) -> Served {
-    if let Some(sealer) = sealer {
-        requests::encryption::decrypt(&mut response, &sealer)?;
+    if let Some(cipher) = cipher {
+        requests::encryption::decrypt(&mut response, &cipher)?;
     }
     match permit.answered(requests::response_bytes(&response)) {
         Err(no_room) if !requests::is_write(request) => Err(no_room.into()),

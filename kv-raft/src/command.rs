@@ -63,9 +63,9 @@ pub enum Expected<'a> {
     /// The bound is like the end of a [`KeyRange`](kv_proto::key_range::KeyRange). Requires feature level
     /// [`kv_proto::levels::TRANSACTIONS`].
     NoOthers(&'a [u8]),
-    /// The key's encrypted value matches one of these concatenated fingerprints ([`seal_mark`]). Requires feature level
+    /// The key's encrypted value matches one of these concatenated fingerprints ([`encrypted_fingerprint`]). Requires feature level
     /// [`kv_proto::levels::ACCESS`].
-    SealedAs(&'a [u8]),
+    EncryptedAs(&'a [u8]),
     /// The key is absent or is a lease of this user. It is checked before all other conditions, and fails with
     /// [`Reply::NotOwner`]. Requires feature level [`kv_proto::levels::LEASE_OWNERS`].
     OwnedBy {
@@ -84,7 +84,7 @@ pub const FINGERPRINT_BYTES: usize = 24;
 /// It consists of the length (4 bytes, big endian), the first 4 bytes, which identify the encryption key, and the last
 /// 16, the authentication tag, which depends on that key and the whole plaintext.
 #[must_use]
-pub fn seal_mark(value: &[u8]) -> Option<[u8; FINGERPRINT_BYTES]> {
+pub fn encrypted_fingerprint(value: &[u8]) -> Option<[u8; FINGERPRINT_BYTES]> {
     let key = value.first_chunk::<4>()?;
     let tag = value.last_chunk::<16>()?;
     let length = u32::try_from(value.len()).ok()?.to_be_bytes();
@@ -129,7 +129,7 @@ pub const NO_OWNER: u64 = 0;
 
 /// How a stored version expires if it is not overwritten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Ends {
+pub enum Lifetime {
     /// The version does not expire.
     #[default]
     Never,
@@ -146,7 +146,7 @@ pub enum Ends {
     With(LeaseId),
 }
 
-impl Ends {
+impl Lifetime {
     /// Returns the time from which the version is invisible, even if it has not been deleted yet.
     #[must_use]
     pub fn at(self) -> Option<Timestamp> {
@@ -224,7 +224,7 @@ pub enum Operation<'a> {
     Otherwise,
     /// Pins a snapshot: the state at this commit stays readable for a time, even without retention. In a cross-shard
     /// transaction it locks all keys against writes. Requires feature level [`kv_proto::levels::TRANSACTIONS`].
-    Cut {
+    PinSnapshot {
         /// The lifetime of the pin in milliseconds.
         keep_ms: u64,
     },
@@ -235,7 +235,7 @@ pub enum Operation<'a> {
         /// The lease.
         lease: LeaseId,
     },
-    /// Extends an [`Operation::Cut`] back to an earlier timestamp, if that is still pinned. Requires feature level
+    /// Extends an [`Operation::PinSnapshot`] back to an earlier timestamp, if that is still pinned. Requires feature level
     /// [`kv_proto::levels::SCHEDULES`].
     Since {
         /// The earlier timestamp.
@@ -253,7 +253,7 @@ impl<'a> Operation<'a> {
             | Self::Expire { key, .. }
             | Self::Collect { key, .. }
             | Self::Release { key, .. } => Some(key),
-            Self::Step(_) | Self::Otherwise | Self::Cut { .. } | Self::Since { .. } => None,
+            Self::Step(_) | Self::Otherwise | Self::PinSnapshot { .. } | Self::Since { .. } => None,
         }
     }
 
@@ -489,7 +489,7 @@ pub struct Versioned {
     /// The value.
     pub value: Bytes,
     /// How the version expires.
-    pub ends: Ends,
+    pub ends: Lifetime,
 }
 
 /// The result of applying one command. A refusal is a reply, not an error, and changes no key.

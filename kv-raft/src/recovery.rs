@@ -32,7 +32,7 @@ use openraft::{EntryPayload, RaftLogReader};
 use crate::command::Operation;
 use crate::data_engine::{DataEngine, DataError};
 use crate::log_store::{LogEngine, LogError, LogStore};
-use crate::transaction::{Step, Unfinished, decode_participants};
+use crate::transaction::{Step, UnresolvedTransaction, decode_participants};
 use crate::types::{Entry, LeaderId, LogId, Member, Membership, ShardRaft, Vote};
 
 /// The state before a forced recovery, and the change that it made.
@@ -53,7 +53,7 @@ pub struct RecoveryReport {
     /// The entry that makes this replica the only voter.
     pub forced: LogId,
     /// Cross-shard transactions that may need resolution on this shard.
-    pub unfinished: Vec<Unfinished>,
+    pub unfinished: Vec<UnresolvedTransaction>,
 }
 
 /// A failure of forced recovery. After [`RecoveryError::Log`] or [`RecoveryError::Io`], the log may already hold a new
@@ -132,8 +132,8 @@ pub async fn force_sole_voter(
 async fn unfinished(
     reader: &mut impl RaftLogReader<ShardRaft>,
     applied: Option<LogId>,
-    held: Vec<Unfinished>,
-) -> Result<Vec<Unfinished>, io::Error> {
+    held: Vec<UnresolvedTransaction>,
+) -> Result<Vec<UnresolvedTransaction>, io::Error> {
     let held = held.into_iter().filter(|one| one.committed.is_none() && !one.is_snapshot);
     let mut all: BTreeMap<_, _> = held.map(|one| (one.id, one)).collect();
     let mut entries = pin!(reader.entries_stream(applied.map_or(0, |id| id.index + 1)..).await);
@@ -143,13 +143,14 @@ async fn unfinished(
         for command in &commands {
             let Some((step, tag)) = command.step().zip(command.session) else { continue };
             let id = tag.transaction();
-            let is_snapshot = command.operations.iter().any(|operation| matches!(operation, Operation::Cut { .. }));
+            let is_snapshot =
+                command.operations.iter().any(|operation| matches!(operation, Operation::PinSnapshot { .. }));
             if is_snapshot {
                 continue;
             }
             if let Step::Prepare { participants, began, .. } = step {
                 let participants = decode_participants(participants);
-                all.insert(id, Unfinished { id, participants, began, committed: None, is_snapshot: false });
+                all.insert(id, UnresolvedTransaction { id, participants, began, committed: None, is_snapshot: false });
             } else if matches!(step, Step::Finish { .. } | Step::Forget) {
                 all.remove(&id);
             }
@@ -370,7 +371,7 @@ mod tests {
         let (participants, began) = (shards.to_vec(), Timestamp(9));
         let held = |sequence| {
             let participants = participants.clone();
-            Unfinished { id: id(sequence), participants, began, committed: None, is_snapshot: false }
+            UnresolvedTransaction { id: id(sequence), participants, began, committed: None, is_snapshot: false }
         };
         let mut reader = store.get_log_reader().await;
         let found = unfinished(&mut reader, Some(log_id(0, 0)), vec![held(3), held(4)]).await.unwrap();

@@ -23,7 +23,7 @@ const PASSAGES_MAX: usize = 512;
 
 /// The timing of one log entry on its leader.
 #[derive(Clone, Copy, Debug)]
-pub struct Passage {
+pub struct EntryTiming {
     /// The entry's shard.
     pub shard: ShardId,
     /// The shard's last commit timestamp after the entry.
@@ -39,19 +39,19 @@ pub struct Passage {
 /// A node's recent entry timings, stalls and elections.
 #[derive(Debug, Default)]
 pub struct Timeline {
-    passages: Mutex<VecDeque<Passage>>,
+    passages: Mutex<VecDeque<EntryTiming>>,
     stalls: Mutex<VecDeque<Event>>,
     elections: Mutex<VecDeque<Event>>,
 }
 
 impl Timeline {
-    pub(crate) fn passed(&self, passage: Passage) {
+    pub(crate) fn passed(&self, passage: EntryTiming) {
         keep(&mut self.passages.lock(), passage, PASSAGES_MAX);
     }
 
     /// Returns the entry timing of a write that arrived at `arrived` and has just committed at `commit`.
     #[must_use]
-    pub fn passage(&self, shard: ShardId, arrived: Instant, commit: Timestamp) -> Option<Passage> {
+    pub fn passage(&self, shard: ShardId, arrived: Instant, commit: Timestamp) -> Option<EntryTiming> {
         let passages = self.passages.lock();
         let since = passages.iter().rev().take_while(|passage| passage.applied >= arrived);
         let own = since.filter(|passage| passage.shard == shard);
@@ -144,7 +144,13 @@ mod tests {
         let at = |ms| began + Duration::from_millis(ms);
         for (shard, ms) in [(2, 10), (3, 20), (2, 30), (2, 40)] {
             let (shard, last_commit) = (ShardId(shard), Timestamp(ms));
-            timeline.passed(Passage { shard, last_commit, proposed: at(ms), committed: at(ms), applied: at(ms + 5) });
+            timeline.passed(EntryTiming {
+                shard,
+                last_commit,
+                proposed: at(ms),
+                committed: at(ms),
+                applied: at(ms + 5),
+            });
         }
         assert_eq!(timeline.passage(ShardId(2), at(1), Timestamp(15)).unwrap().proposed, at(30));
         assert!(timeline.passage(ShardId(3), at(21), Timestamp(0)).is_none());

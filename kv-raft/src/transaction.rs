@@ -102,7 +102,7 @@ pub fn decode_participants(bytes: &[u8]) -> Vec<ShardId> {
 
 /// A transaction that a shard has not fully resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unfinished {
+pub struct UnresolvedTransaction {
     /// The transaction's id.
     pub id: TransactionId,
     /// The participating shards, with the primary shard first.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 
 use crate::command::{CommandBatch, Replies};
-use crate::transaction::Unfinished;
+use crate::transaction::UnresolvedTransaction;
 
 /// The node a member lives on; openraft carries it in the membership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -183,5 +183,5 @@ pub struct ReplicaState {
     /// The recent load, or `None` if the replica is idle.
     pub load: Option<ReplicaLoad>,
     /// The oldest cross-shard transaction that holds locks, and its age.
-    pub oldest_lock: Option<(Unfinished, Duration)>,
+    pub oldest_lock: Option<(UnresolvedTransaction, Duration)>,
 }

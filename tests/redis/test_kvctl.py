@@ -198,7 +198,7 @@ class Check(Case):
     def test_a_server_that_would_work_passes_also_the_second_time(self) -> None:
         source = self.source(seeds())
         for _ in range(2):
-            self.assertIn("all would work here", self.kvctl(0, "redis", "check", url(source)))
+            self.assertIn("no compatibility issues", self.kvctl(0, "redis", "check", url(source)))
 
     def test_each_thing_that_would_not_work_is_named(self) -> None:
         large = "x" * (MIB + 1)
@@ -287,7 +287,7 @@ class Import(Case):
 
     def test_a_snapshot_or_a_file_goes_only_into_empty_databases_unless_told(self) -> None:
         source = self.source(lines("SELECT 7\nRPUSH l a b\nSET s v EX 3600"), "--repl-diskless-sync", "no")
-        self.assertEqual(self.kvctl(0, "import", url(source)), "2 keys brought into database 7\n")
+        self.assertEqual(self.kvctl(0, "import", url(source)), "2 keys imported into database 7\n")
         self.assertIn("database 7 of this cluster is not empty", self.kvctl(1, "import", url(source)))
         folder = self.connect(source).ask("CONFIG", "GET", "dir").items[1].text.decode()
         self.kvctl(0, "import", f"{folder}/dump.rdb", "--typed", "--add")

@@ -131,7 +131,7 @@ async fn what_is_torn_changed_or_missing_is_named_and_nothing_is_written() -> Re
         std::fs::write(file, &whole)?;
     }
     let refused = kvctl::expect(&endpoints, &["backup", "restore", &target], 1).await?;
-    ensure!(refused.stderr.contains("has keys already") && refused.stderr.contains("--rename"), "{refused:?}");
+    ensure!(refused.stderr.contains("is not empty") && refused.stderr.contains("--rename"), "{refused:?}");
     kvctl::expect(&endpoints, &["backup", "restore", &target, "--rename", "default=new", "--dry-run"], 0).await?;
     let listed = kvctl::expect(&endpoints, &["keyspace", "list"], 0).await?;
     ensure!(!listed.stdout.contains("new"), "{listed:?}");
@@ -275,7 +275,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     archiving.kill().await?;
     let late =
         kvctl::expect(&endpoints, &["backup", "restore", &target, "--at", "0s", "--rename", "default=late"], 1).await?;
-    ensure!(late.stderr.contains("whole only up to"), "{late:?}");
+    ensure!(late.stderr.contains("complete only up to"), "{late:?}");
     let restore = ["backup", "restore", &target, "--at", "latest", "--rename", "default=late"];
     kvctl::expect(&endpoints, &restore, 0).await?;
     ensure!(client.keyspace("late").get("k1").await?.is_some_and(|entry| entry.value == "second"));

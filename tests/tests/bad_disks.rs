@@ -237,7 +237,8 @@ async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> 
             let answer = kv.put(put(number)).await;
             if answer.is_ok() {
                 // On a slow machine the node may have restarted itself before this write arrived.
-                let restarted = !ends && !kv_tier::is_long() && logs::contains(&node.log(), "begins anew")?;
+                let restarted =
+                    !ends && !kv_tier::is_long() && logs::contains(&node.log(), "restarts once space is available")?;
                 ensure!(!met || restarted, "{fault:?}: write {number} was acknowledged after it");
                 acknowledged.push(number);
             }

@@ -105,7 +105,7 @@ async fn a_node_that_starts_with_its_clock_far_ahead_ends_no_key_early() -> Resu
     ensure!(client.get("key").await?.is_some(), "the key has ended");
     let left = client.ttl("key").await?;
     ensure!(matches!(left, Some(TimeToLive::Left(left)) if left > Duration::from_secs(1500)), "{left:?}");
-    ensure!(reason.contains("clock differs from the only node that answers"), "{reason}");
+    ensure!(reason.contains("clock differs from the only reachable node"), "{reason}");
     cluster.finish().await
 }
 
@@ -117,7 +117,7 @@ const ROUNDS: usize = 40;
 #[tokio::test(flavor = "multi_thread")]
 async fn an_effect_has_a_higher_version_than_its_cause_whichever_clocks_their_leaders_have() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut cluster = Cluster::start(Settings::default().expect("the only node that answers")).await?;
+    let mut cluster = Cluster::start(Settings::default().expect("the only reachable node")).await?;
     for (node, milliseconds) in [(1, OFF), (3, -OFF)] {
         cluster.node_mut(node).stop().await?;
         cluster.node_mut(node).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));

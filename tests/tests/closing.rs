@@ -93,7 +93,7 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
         let user = SaveUserRequest { name: "app".into(), create: true, password, add_roles, ..Default::default() };
         cluster.client().await?.admin().latest().save_user(user).await?;
         let refused = expect(&endpoints, &["security", "require"], 1).await?.stderr;
-        ensure!(refused.contains("callers at 127.0.0.1 did not say who they are"), "{refused}");
+        ensure!(refused.contains("clients at 127.0.0.1 connected without credentials"), "{refused}");
         let builder = Client::builder().endpoints(endpoints.clone()).timeout(limit(REQUEST_TIMEOUT));
         let app = builder.clone().tls(secured.stranger()?);
         let app = app.credentials(Credentials::password("app", PASSWORD)).build_lazy()?;
@@ -107,7 +107,7 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
         };
         tokio::try_join!(authenticated.run(app), close)?;
         let refused = builder.build_lazy()?.get("1").await;
-        let is_asked = |error: kv_client::Error| error.to_string().contains("asks callers who they are");
+        let is_asked = |error: kv_client::Error| error.to_string().contains("requires authentication");
         ensure!(refused.is_err_and(is_asked), "somebody who says nothing is still served");
         // All links between nodes are secured: they go on without any that are not.
         cluster.node_mut(2).stop().await?;

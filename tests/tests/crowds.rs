@@ -117,8 +117,7 @@ const DROPPED_WITHIN: Duration = Duration::from_secs(75);
 #[ignore = "long tier: waits up to a minute for the node to drop unread answers"]
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped() -> Result<()> {
-    let cluster =
-        Cluster::start(Settings::default().nodes(1).shards(1).expect("answers that nobody reads are dropped")).await?;
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("dropped unread responses")).await?;
     let address = cluster.node(1).address();
     let mut kv = raw::kv(&address).await?;
     let keys: Vec<Bytes> = (0..12).map(|n| Bytes::from(format!("big{n}"))).collect();

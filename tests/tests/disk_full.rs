@@ -220,7 +220,10 @@ async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> R
         }
     });
     futures::future::try_join_all(writers).await?;
-    ensure!(!node.has_ended()? && !logs::contains(&node.log(), "begins anew")?, "it met the end of the disk");
+    ensure!(
+        !node.has_ended()? && !logs::contains(&node.log(), "restarts once space is available")?,
+        "it met the end of the disk"
+    );
     ensure!(node.stop().await?.success(), "it did not stop well");
     Ok(())
 }

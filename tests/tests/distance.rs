@@ -88,7 +88,8 @@ async fn lead(cluster: &Cluster, node: usize) -> Result<()> {
 #[ignore = "long tier: bounds the time of requests over slow links"]
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_two_continents_serve_whoever_leads_and_elect_when_a_leader_dies() -> Result<()> {
-    let settings = Settings::default().shards(1).breakable().production_timeouts().expect("the way to a node");
+    let settings =
+        Settings::default().shards(1).breakable().production_timeouts().expect("the round-trip time to a peer");
     let mut cluster = Cluster::start(settings).await?;
     let rules = cluster.network().context("breakable")?.rules().clone();
 
@@ -130,7 +131,11 @@ async fn nodes_too_far_apart_say_so_with_the_settings_that_suit_them() -> Result
     .await?;
     wait::until("the logs to say it", WITHIN, || async {
         for node in cluster.nodes() {
-            ensure!(logs::contains(&node.log(), "the way to a node and back is too long")?, "node {}", node.number());
+            ensure!(
+                logs::contains(&node.log(), "the round-trip time to a peer is too long")?,
+                "node {}",
+                node.number()
+            );
         }
         Ok(())
     })

@@ -145,7 +145,7 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
     helps(
         all[0],
         &format!(
-            "kv-node --data-dir FOLDER --listen {} --http-listen {}",
+            "kv-node --data-dir DIR --listen {} --http-listen {}",
             cluster.node(5).address(),
             cluster.node(5).http_address()
         ),

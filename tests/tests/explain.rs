@@ -71,7 +71,12 @@ async fn an_election_is_named_with_its_winner() -> Result<()> {
     let ran = expect(&cluster.endpoints(), &["--trace", "--timeout", "60s", "put", "key", "value"], 0).await?;
     let id = ran.stderr.trim().strip_prefix("request id: ").context("no id")?;
     ensure!(explain(&cluster, id).await?.contains(" put took "));
-    ensure!(expect(&cluster.endpoints(), &["explain", &format!("{winner}-1")], 1).await?.stdout.starts_with("No node"));
+    ensure!(
+        expect(&cluster.endpoints(), &["explain", &format!("{winner}-1")], 1)
+            .await?
+            .stdout
+            .starts_with("No reachable node")
+    );
     cluster.restart(1).await?;
     cluster.finish().await
 }

@@ -119,14 +119,14 @@ impl Cluster {
         wait::until(&format!("process {number} to be refused"), WITHIN, || async {
             let (status, said) = http::get(&node.http_address(), "/readyz").await?;
             ensure!(
-                status == 503 && said.contains("refused by node") && said.contains("empty data folder"),
+                status == 503 && said.contains("refused by node") && said.contains("empty data directory"),
                 "{status}: {said}"
             );
             Ok(())
         })
         .await?;
         let error = wait::until("its error", WITHIN, || async {
-            ensure!(logs::contains(&node.log(), "this process takes part in nothing")?, "no such line");
+            ensure!(logs::contains(&node.log(), "this process is excluded from the cluster")?, "no such line");
             Ok(())
         });
         error.await?;
@@ -138,7 +138,7 @@ impl Cluster {
             .collect();
         eventually("doctor to name the refused process", || async {
             let found = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
-            ensure!(found.contains("is not taken for node") && found.contains(&node.address()), "doctor says: {found}");
+            ensure!(found.contains("claims to be node") && found.contains(&node.address()), "doctor says: {found}");
             Ok(())
         })
         .await

@@ -349,9 +349,9 @@ async fn errors_are_clear_and_show_no_password(endpoints: &[String], postgres: &
     let cases: [(&str, &[&str], i32, &str); 13] = [
         (&url, &["--table", "missing"], 1, "table \"missing\" does not exist"),
         (&url, &["--table", "copy"], 1, "permission denied"),
-        (&url, &["--table", "copy", "--key-column", "id"], 2, "no column is called id, but these: Key, value"),
-        (&url, &["--from-line", "7"], 2, "--from-line is not for PostgreSQL"),
-        (&url, &["--typed"], 2, "--typed is not for an import from PostgreSQL"),
+        (&url, &["--table", "copy", "--key-column", "id"], 2, "no column is called id; the columns are: Key, value"),
+        (&url, &["--from-line", "7"], 2, "--from-line does not apply to PostgreSQL"),
+        (&url, &["--typed"], 2, "--typed does not apply to an import from PostgreSQL"),
         (&url.replace("sesame", "sesame2"), &[], 1, "password authentication failed"),
         (&url.replace(":sesame", ""), &[], 1, "set PGPASSWORD"),
         (&url.replace(":sesame", ":p@sesame"), &[], 1, "as %40"),

@@ -352,7 +352,7 @@ async fn a_job_uses_the_terminal_in_a_shell_in_a_pipeline_and_in_the_interactive
     terminal.step("cut -d ' ' -f 4 /proc/$PPID/stat >kvctl; kill -KILL $$\r", "kv> ").await?;
 
     let held = site.client.lock("tty").ttl(HOUR).await?;
-    terminal.step(&format!("{LOCK} true\r"), "holds it since").await?;
+    terminal.step(&format!("{LOCK} true\r"), "has held the lock since").await?;
     site.await_claims("tty", 2).await?;
     terminal.step("\x03", "kv> ").await?;
     ensure!(site.client.lock("tty").claims().await?.len() == 1, "the waiter's claim is left");

@@ -189,7 +189,7 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     // Up again changes nothing.
     let pids: Vec<u32> = (1..=3).map(|node| local.pid(node)).collect::<Result<_>>()?;
     let again = local.done(&["up"]).await?;
-    ensure!(again.stderr.matches("runs already").count() == 3, "{again:?}");
+    ensure!(again.stderr.matches("is already running").count() == 3, "{again:?}");
     ensure!((1..=3).map(|node| local.pid(node)).collect::<Result<Vec<_>>>()? == pids, "other processes run now");
 
     // One is killed; the others go on.
@@ -200,7 +200,7 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     expect(&endpoints, &["put", "greeting", "still here"], 0).await?;
     local.done(&["start", "1"]).await?;
     local.is(1, "running").await?;
-    ensure!(local.done(&["start", "1"]).await?.stderr.contains("runs already"));
+    ensure!(local.done(&["start", "1"]).await?.stderr.contains("is already running"));
 
     local.done(&["pause", "2"]).await?;
     local.is(2, "paused").await?;
@@ -296,7 +296,7 @@ async fn binaries_from_elsewhere_are_not_built_and_remembered() -> Result<()> {
     let elsewhere = built.parent().context("a binary lies in a folder")?.to_owned();
     let nothing = local.folder.path().join("nothing");
     local.environment = vec![("CARGO_TARGET_DIR", nothing.clone()), ("KV_BINARIES", nothing.clone())];
-    local.refused(&["up"], "which KV_BINARIES names").await?;
+    local.refused(&["up"], "check KV_BINARIES").await?;
     local.environment = vec![("CARGO_TARGET_DIR", nothing.clone()), ("KV_BINARIES", elsewhere)];
     local.done(&["up", "--nodes", "1"]).await?;
     local.environment = vec![("CARGO_TARGET_DIR", nothing.clone())];
@@ -337,7 +337,7 @@ async fn nonsense_is_refused_with_a_word_on_what_is_known() -> Result<()> {
     // A folder of someone else is neither used nor wiped.
     fs::create_dir(local.home())?;
     fs::write(local.home().join("thesis.tex"), "years")?;
-    local.refused(&["up"], "holds something else").await?;
+    local.refused(&["up"], "contains unrelated files").await?;
     ensure!(local.builds().is_empty(), "a refusal had to wait for a build");
     local.refused(&["wipe"], "there is no cluster in").await?;
     ensure!(fs::read_to_string(local.home().join("thesis.tex"))? == "years");

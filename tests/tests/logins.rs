@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 const PASSWORD: &str = "a long enough password";
-const UNAUTHENTICATED: &str = "asks callers who they are";
+const UNAUTHENTICATED: &str = "requires authentication";
 
 fn write(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> Result<String> {
     fs::write(directory.join(name), content)?;
@@ -128,7 +128,7 @@ async fn a_self_signed_certificate_is_its_own_ca_however_it_was_saved() -> Resul
 
     let other = write(home.path(), "other.der", self_signed()?.0)?;
     for (endpoints, ca, cause) in
-        [(by_host_name(&endpoints), &as_pem, "for other names"), (endpoints.clone(), &other, "another authority")]
+        [(by_host_name(&endpoints), &as_pem, "does not match the host name"), (endpoints.clone(), &other, "unknown CA")]
     {
         let mut command = kv_tests::kvctl::command(&endpoints, &[])?;
         let ran = Ran::of(command.envs(saved).args(["--tls-ca", ca, "whoami"])).await?;

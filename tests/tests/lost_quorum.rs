@@ -76,7 +76,7 @@ async fn everything_says_so(cluster: &Cluster, survivor: usize) -> Result<()> {
     ensure!(!rows.contains("serving") && !rows.contains("asleep") && !rows.contains('*'), "{table}");
     let led = shards.iter().find(is_led).and_then(|shard| shard.get("shard")).context("one is led")?.to_string();
     let described = expect(&node, &["shard", "describe", &led], 0).await?.stdout;
-    ensure!(described.contains("leader, no quorum") && described.contains("no majority answers"), "{described}");
+    ensure!(described.contains("leader, no quorum") && described.contains(", without quorum"), "{described}");
     let status = expect(&node, &["node", "status", &number], 0).await?.stdout;
     ensure!(status.contains("leader, no quorum") && status.contains("0 of them leading"), "{status}");
 

@@ -203,7 +203,7 @@ async fn tables_of_others_are_left_alone_and_a_server_that_failed_is_waited_for(
         .await?;
     postgres.rows("INSERT INTO other VALUES ('mine', '1')").await?;
     let refused = kvctl::expect(&endpoints, &["mirror", &url, "--table", "other"], 1).await?;
-    ensure!(refused.stderr.contains("no mirror") && refused.stderr.contains("--table"), "{refused:?}");
+    ensure!(refused.stderr.contains("not a mirror") && refused.stderr.contains("--table"), "{refused:?}");
     ensure!(postgres.rows("SELECT key FROM other").await? == [[Some("mine".to_owned())]]);
     let wrong = url.replace("kv:", "kv:not");
     let refused = kvctl::expect(&endpoints, &["mirror", &wrong], 1).await?;

@@ -180,13 +180,13 @@ impl Servers {
         let mut mirror = command.args(["mirror", &url, "--table", "taken"]).stderr(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(mirror.stderr.take().context("a pipe")?).lines();
         let mut printed = String::new();
-        while !printed.contains("tried again") {
+        while !printed.contains("retrying after an error") {
             let Some(line) = timeout(HANG_TIMEOUT, lines.next_line()).await?? else { break };
             printed += &(line + "\n");
         }
         let outcome = if printed.contains("in a read-only transaction") {
             Standby
-        } else if printed.contains("is no mirror") {
+        } else if printed.contains("is not a mirror") {
             let log = fs::read_to_string(self.primary.path("log"))?;
             let login = log.lines().rfind(|line| line.contains("connection authorized")).context("a login")?;
             if login.contains("SSL enabled") { Tls } else { Plain }

@@ -44,7 +44,7 @@ async fn mirrors_take_turns(cluster: &Cluster, postgres: &Postgres, url: &str, t
 
     let mut second = start()?;
     wait::until("the second mirror to wait", HANG_TIMEOUT, || async {
-        ensure!(std::fs::read_to_string(&notes)?.contains("another process writes"));
+        ensure!(std::fs::read_to_string(&notes)?.contains("another process is writing"));
         Ok(())
     })
     .await?;

@@ -69,7 +69,7 @@ async fn more_clients_than_files_may_be_open_leave_those_of_the_log_and_the_tabl
         kv.put(put(number)).await.with_context(|| format!("write {number} beside {} idle clients", crowd.len()))?;
     }
     ensure!(!node.has_ended()?, "it ended");
-    ensure!(!logs::contains(&node.log(), "a connection was not accepted")?, "it ran out of file descriptors");
+    ensure!(!logs::contains(&node.log(), "cannot accept a connection")?, "it ran out of file descriptors");
     let refused = wait::until("a client to be told that there is no place", limit(WITHIN), || async {
         let refused = raw::refusal(raw::kv(&node.address()).await?.put(put(1)).await)?;
         ensure!(refused.retry_after().is_some(), "{refused:?}");

@@ -102,7 +102,7 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
     let left = [cluster.node(LEFT).address()];
     gate::eventually("doctor to name the command", || async {
         let said = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
-        ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir FOLDER"), "{said}");
+        ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir DIR"), "{said}");
         Ok(())
     })
     .await?;
@@ -164,24 +164,24 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
     ensure!(cluster.node_mut(LEFT).stop().await?.success());
     for shard in &all {
         let ran = recover(&cluster, &["--shard", &shard.to_string(), "--accept-data-loss"]).await?;
-        ensure!(ran.code == Some(0) && ran.stdout.contains("Nodes 1 and 2 are given up"), "{ran:?}");
+        ensure!(ran.code == Some(0) && ran.stdout.contains("Nodes 1 and 2 are fenced"), "{ran:?}");
     }
     // One comes back before the recovered node runs, the other one after it.
     cluster.node_mut(1).start().await?;
     cluster.node_mut(LEFT).start().await?;
     let left = [cluster.node(LEFT).address()];
     wait::until("the shards to be served again", WITHIN, || expect(&left, &["put", "after", "x"], 0)).await?;
-    let said = doctor_says(&left, &["was given up", "kvctl node remove 2 --force not-drained"]).await?;
+    let said = doctor_says(&left, &["was excluded", "kvctl node remove 2 --force not-drained"]).await?;
     ensure!(!said.contains(&format!("--listen {}", cluster.node(2).address())), "{said}");
     cluster.node_mut(2).start().await?;
     for lost in [1, 2] {
         wait::until(&format!("node {lost} to be refused"), WITHIN, || async {
             let (status, said) = http::get(&cluster.node(lost).http_address(), "/readyz").await?;
-            ensure!(status == 503 && said.contains("was given up"), "{status}: {said}");
+            ensure!(status == 503 && said.contains("was abandoned"), "{status}: {said}");
             Ok(())
         })
         .await?;
-        doctor_says(&left, &[&format!("is not taken for node {lost}")]).await?;
+        doctor_says(&left, &[&format!("claims to be node {lost} and is rejected")]).await?;
         cluster.node_mut(lost).kill().await?;
     }
     expect(&left, &["get", "after"], 0).await?;

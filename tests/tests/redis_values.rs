@@ -280,7 +280,7 @@ async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_on
     })
     .await?;
     let refused = standby.run("HSET user:hash 7 local").await.err().context("the standby took a write")?;
-    ensure!(format!("{refused:#}").contains("takes no writes"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains("does not accept writes"), "{refused:#}");
     kvctl::stop(replicating).await?;
     a_merging_link_keeps_its_local_keys(&standby, &from).await.context("a link of an earlier version")?;
 

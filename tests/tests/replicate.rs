@@ -217,7 +217,7 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     let mut running = sites.run(&[])?;
     sites.caught_up(&client).await?;
     let refused = there.put("mine", "x").await.unwrap_err().to_string();
-    let named = format!("follows the one of cluster {} at {}", client.cluster_id().context("an id")?, sites.from);
+    let named = format!("is a standby of cluster {} at {}", client.cluster_id().context("an id")?, sites.from);
     ensure!(refused.contains(&named), "{refused}");
     let batch = there.batch().put("a", "x").put("b", "x").put("c", "x").put("d", "x");
     ensure!(batch.await.is_err(), "a transaction over shards is a write as well");
@@ -240,7 +240,7 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     let refused = client.put("late", "x").await.unwrap_err().to_string();
     ensure!(refused.contains("has taken over: write there"), "{refused}");
     there.put("mine", "x").await?;
-    let ended = tokio::time::timeout(WITHIN, running.wait()).await.context("nothing is left that follows")??;
+    let ended = tokio::time::timeout(WITHIN, running.wait()).await.context("no keyspace is left to replicate")??;
     ensure!(ended.success(), "who brought the changes ended with {ended}");
     // Whoever was not told asks again.
     kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from, "--only", "default"], 0).await?;
@@ -314,7 +314,7 @@ async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write(
     there.put("mine", "x").await?;
     let refused =
         kvctl::expect(&endpoints, &["replicate", "run", "--from", &sites.from, "--only", "default"], 1).await?;
-    ensure!(refused.stderr.contains("has keys already") && refused.stderr.contains("--overwrite"), "{refused:?}");
+    ensure!(refused.stderr.contains("is not empty") && refused.stderr.contains("--overwrite"), "{refused:?}");
     let mut running = sites.run(&["--conflicts", "overwrite", "--overwrite"])?;
     sites.caught_up(&client).await?;
     let ttl = there.ttl("brief").await?;
@@ -364,7 +364,7 @@ async fn a_switch_that_fails_gives_back_what_it_closed_and_leaves_the_rest_as_it
     tie(&sites.source, "orders", link(LinkRole::Follows, "elsewhere")).await?;
     let switch = ["replicate", "switch", "--from", &sites.from];
     let failed = kvctl::expect(&endpoints, &switch, 1).await?;
-    ensure!(failed.stderr.contains("follows the one of cluster elsewhere"), "{failed:?}");
+    ensure!(failed.stderr.contains("is a standby of cluster elsewhere"), "{failed:?}");
     client.put("late", "x").await?;
     let told = status(&sites.source).await?;
     ensure!(keyspace(&told)?["state"] == "took over", "{told}");
@@ -419,7 +419,7 @@ async fn a_node_that_does_not_answer_holds_up_a_switch_before_anything_is_closed
     sites.source.node_mut(2).kill().await?;
     let switch = ["replicate", "switch", "--from", &sites.from];
     let refused = kvctl::expect(&endpoints, &switch, 1).await?;
-    ensure!(refused.stderr.contains("may still take writes") && refused.stderr.contains("--force"), "{refused:?}");
+    ensure!(refused.stderr.contains("may still accept writes") && refused.stderr.contains("--force"), "{refused:?}");
     client.put("last", "x").await?;
     kvctl::expect(&endpoints, &[&switch[..], &["--force"]].concat(), 0).await?;
     ensure!(there.get("last").await?.is_some() && client.put("late", "x").await.is_err());
@@ -437,7 +437,7 @@ async fn a_switch_leaves_no_keyspace_behind_unasked_and_one_that_died_does_not_e
     sites.caught_up(&client).await?;
     let switch = ["replicate", "switch", "--from", &sites.from];
     let refused = kvctl::expect(&endpoints, &switch, 1).await?;
-    ensure!(refused.stderr.contains("keyspace orders does not follow"), "{refused:?}");
+    ensure!(refused.stderr.contains("keyspace orders is not a standby"), "{refused:?}");
     // The first step of a switch.
     let keyspaces = sites.target.admin().await?.catalog().await?.keyspaces;
     tie(&sites.target, "default", keyspaces.into_iter().find_map(|keyspace| keyspace.link).context("a link")?).await?;

@@ -36,8 +36,8 @@ async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
         let status = cluster.node_mut(number).stop().await?;
         ensure!(status.success(), "node {number} stopped with {status}");
         let log = std::fs::read_to_string(cluster.node(number).log())?;
-        let (_, stopping) = log.rsplit_once("stopping: handing leadership over").context("the stop is not logged")?;
-        handed_over |= stopping.contains("handing leadership over");
+        let (_, stopping) = log.rsplit_once("stopping: transferring leadership").context("the stop is not logged")?;
+        handed_over |= stopping.contains("transferring leadership");
         load.progress(choose(100, 200)).await?;
         cluster.restart(number).await?;
         load.progress(100).await?;

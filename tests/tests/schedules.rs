@@ -97,7 +97,7 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     cluster.restart(number).await?;
     let listed = kvctl::expect(&endpoints, &["backup", "list", &target], 0).await?.stdout;
     ensure!(listed.matches("done").count() == choose(1, 2), "{listed}");
-    ensure!(!is_long() || listed.contains("COMPLETES"), "{listed}");
+    ensure!(!is_long() || listed.contains("BASED ON"), "{listed}");
     client.put("after", "3").await?;
     wait::until("the archive to have the last write", PATIENCE, || restored(&["before", "between", "after"])).await?;
     kvctl::expect(&endpoints, &["backup", "schedule", "delete", "often"], 0).await?;
@@ -116,12 +116,12 @@ async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
     kvctl::expect(&endpoints, &["backup", "schedule", "create", "daily", &target], 0).await?;
     wait::until("the failure", PATIENCE, || async {
         let state = state(&cluster, "daily").await?;
-        ensure!(state.failure.contains("is a file, not a folder"), "{state:?}");
+        ensure!(state.failure.contains("is a file, not a directory"), "{state:?}");
         Ok(())
     })
     .await?;
     let told = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
-    ensure!(told.contains("backups-late") && told.contains("is a file, not a folder"), "{told}");
+    ensure!(told.contains("backups-late") && told.contains("is a file, not a directory"), "{told}");
     cluster.finish().await
 }
 
@@ -130,7 +130,8 @@ async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_othe
     let dir = tempfile::tempdir()?;
     let settings = Settings::default().nodes(1).shards(1).line(format!("backup_folder = {:?}", dir.path()));
     // Work that is under way during the deletion fails once.
-    let mut cluster = Cluster::start(settings.expect("a backup failed").expect("not all is archived now")).await?;
+    let mut cluster =
+        Cluster::start(settings.expect("a backup failed").expect("some changes cannot be archived")).await?;
     let endpoints = cluster.endpoints();
     let target = dir.path().join("named").display().to_string();
     for name in ["orders", "scratch"] {

@@ -214,7 +214,7 @@ async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> R
     run(&new, "keyspace create others", 0).await?;
     let restore = format!("backup restore {target} --users --only orders --rename orders=o2");
     let told = run(&new, &restore, 0).await?;
-    ensure!(told.contains("2 users and 1 role") && told.contains("Role app has no rights to others"), "{told}");
+    ensure!(told.contains("2 users and 1 role") && told.contains("Role app has no permissions on others"), "{told}");
     for credentials in [Credentials::password("ann", PASSWORD), Credentials::bearer(key)] {
         let user = client(&new, credentials).await?;
         let orders = user.keyspace("o2");
@@ -233,7 +233,7 @@ async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> R
     // Whoever is there stays, unless asked otherwise.
     run(&new, "role revoke app write:o2:app/", 0).await?;
     let again = run(&new, &format!("{restore} --rename orders=o3"), 0).await?;
-    ensure!(again.contains("stay as they are: role app, user ann, user bot"), "{again}");
+    ensure!(again.contains("are unchanged: role app, user ann, user bot"), "{again}");
     cluster.finish().await?;
     new.finish().await
 }

@@ -153,7 +153,7 @@ async fn a_right_that_is_taken_away_is_gone_on_every_node_also_on_open_streams()
         by_password.put(key, "x").await?;
     }
     let gone = admin.delete_key(DeleteKeyRequest { key_id: key.key_id }).await?;
-    refused_everywhere(&by_key, "there is no such key", &gone.unreached_node_ids).await?;
+    refused_everywhere(&by_key, "the API key does not exist", &gone.unreached_node_ids).await?;
     by_password.get("1").await?;
     let remove = vec![grant(&[Verb::Read], "", "")];
     let saved = admin.save_role(SaveRoleRequest { name: "app".into(), create: false, add: vec![], remove }).await?;
@@ -176,7 +176,7 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
     let listed = expect(&endpoints, &["user", "list"], 0).await?.stdout;
     ensure!(listed.contains("robot") && listed.contains("app"), "{listed}");
     let status = expect(&endpoints, &["security", "status"], 0).await?.stdout;
-    ensure!(status.contains("The cluster is closed"), "{status}");
+    ensure!(status.contains("The cluster is secure"), "{status}");
     let who = expect(&endpoints, &["whoami"], 0).await?.stdout;
     ensure!(who.contains("operator"), "{who}");
 
@@ -212,7 +212,7 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
     expect_of(&endpoints, &basic, &["health"], 0).await?;
     expect_of(&endpoints, &basic, &["logout"], 0).await?;
     let refused = expect_of(&endpoints, &basic, &["health"], 1).await?;
-    ensure!(refused.contains("asks callers who they are"), "{refused}");
+    ensure!(refused.contains("requires authentication"), "{refused}");
     cluster.finish().await
 }
 
@@ -246,10 +246,10 @@ async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
     fs::write(&file, token.trim())?;
     let mut second = NodeProcess::new(3, folder.path(), &lines)?;
     let (status, said) = second.start_refused().await?;
-    ensure!(!status.success() && said.contains("its token let node 2 in"), "{said}");
+    ensure!(!status.success() && said.contains("join token was already used by node 2"), "{said}");
     let mut stranger = NodeProcess::new(4, folder.path(), &lines[..1])?;
     let (_, said) = stranger.start_refused().await?;
-    ensure!(said.contains("needs the cluster's secret"), "{said}");
+    ensure!(said.contains("needs the cluster secret"), "{said}");
     node.stop().await?;
     cluster.finish().await
 }

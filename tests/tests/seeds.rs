@@ -72,7 +72,7 @@ async fn nodes_of_one_list_make_one_cluster_in_whatever_order_they_start() -> Re
     let [first, second, third] = nodes.as_mut_slice() else { anyhow::bail!("three nodes") };
     third.start().await?;
     second.start().await?;
-    waits(third, "the first of the list").await?;
+    waits(third, "the first in the list").await?;
     second.stop().await?;
     first.start().await?;
     waits(first, "may hold the data of a cluster").await?;
@@ -116,7 +116,7 @@ async fn a_wiped_first_node_comes_back_to_the_cluster_and_never_begins_a_second_
     waits(&nodes[0], "may hold the data of a cluster").await?;
     // One other node that says so is enough to know that there is one, although it has no majority to let anybody in.
     nodes[2].start().await?;
-    waits(&nodes[0], "waiting to be let into the cluster").await?;
+    waits(&nodes[0], "waiting to join the cluster").await?;
     nodes[1].start().await?;
     let (joined, id) = member(&nodes[0]).await?;
     ensure!(joined == cluster, "it is in cluster {joined}, the first was {cluster}");

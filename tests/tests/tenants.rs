@@ -57,7 +57,7 @@ fn holding(cluster: &Cluster, text: &str) -> Result<Vec<String>> {
 #[tokio::test]
 async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() -> Result<()> {
     let settings = Settings::default().closed().line("flush_interval = \"200ms\"");
-    let mut cluster = Cluster::start(settings.expect("is not reachable").expect("did not tell")).await?;
+    let mut cluster = Cluster::start(settings.expect("is not reachable").expect("catalog fetch failed")).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     let keys = tenant(&cluster, request, "secrets", AuditLevel::Off).await?;
     let admin = cluster.client().await?.admin().latest();
@@ -113,7 +113,7 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
 
 #[tokio::test]
 async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_returns() -> Result<()> {
-    let settings = Settings::default().closed().expect("is not reachable").expect("did not tell");
+    let settings = Settings::default().closed().expect("is not reachable").expect("catalog fetch failed");
     let mut cluster = Cluster::start(settings).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     tenant(&cluster, request, "secrets", AuditLevel::Off).await?;

@@ -29,7 +29,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// The node's answer to a deleted key.
-const DELETED: &str = "there is no such key";
+const DELETED: &str = "the API key does not exist";
 
 /// A node that requires authentication, with the user `app`, whose key is in a file.
 struct Site {
@@ -340,7 +340,7 @@ async fn kvctl_services_continue_with_a_new_token_and_end_without_one() -> Resul
     }
     // The first keyspace that stops ends the command, which otherwise might run on without it.
     let output = replicate.fails_with(DELETED).await?;
-    ensure!(output.matches("is brought no more changes").count() == 1, "{output}");
+    ensure!(output.matches("has stopped").count() == 1, "{output}");
     standby.cluster.finish().await?;
     source.cluster.finish().await
 }

@@ -155,7 +155,7 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() -> Result<()> {
     let next = NEWEST + 1;
-    let refused = format!("was used at feature level {next}, this build knows levels up to {NEWEST}");
+    let refused = format!("was used at feature level {next}, but this build supports levels up to {NEWEST}");
     let mut cluster = Cluster::start(with_short_logs().expect(refused.clone())).await?;
     cluster.voters(3).await?;
     feature_level(&cluster, NEWEST).await?;

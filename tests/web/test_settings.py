@@ -36,7 +36,7 @@ class Settings(unittest.TestCase):
         self.assertEqual((values(), ok(self.nodes[0], "GET /v1/requests")["requests"]), ({"1m"}, []))
         self.assertRegex(kvctl(self.nodes, "slow"), r"\(1m\)\n.*--recent")
         number = ok(self.nodes[1], "GET /v1/node")["node"]
-        self.assertIn(f"as node {number} has them", kvctl(self.nodes[1:2], "settings", "list", "--all"))
+        self.assertIn(f"settings of node {number}", kvctl(self.nodes[1:2], "settings", "list", "--all"))
         self.nodes[3].stop()
         until(lambda: self.change("slow_request", "0s"))
         self.nodes[3].start()

@@ -389,11 +389,7 @@ async fn a_refusal_says_what_forces_it() {
     for arguments in [vec!["node", "drain", "1"], vec!["shard", "remove-replica", "4", "--node", "1"]] {
         let refused = run(&fake, &arguments).await;
         assert_eq!(refused.code, 1);
-        assert!(
-            refused.err.contains("one voter would be left (to do it all the same: --force quorum)"),
-            "{}",
-            refused.err
-        );
+        assert!(refused.err.contains("one voter would be left (to override: --force quorum)"), "{}", refused.err);
     }
     let asked = run(&fake, &["keyspace", "delete", "default"]).await;
     assert_eq!(asked.code, 2);

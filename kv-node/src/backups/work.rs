@@ -14,12 +14,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{join, pending};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use kv_backup::archiving::{Told, archive};
+use kv_backup::archiving::{ArchiveEvent, archive};
 use kv_backup::baseline::Baselines;
 use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
 use kv_backup::keyspaces::serving;
-use kv_backup::listing::{self, Listed, Wanted};
+use kv_backup::listing::{self, BackupSelector, Listed};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
@@ -37,7 +37,7 @@ use super::due::{BackupDue, due, latest_state};
 use super::target_check;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
-use crate::cluster::editor::Limits;
+use crate::cluster::editor::EditOptions;
 use crate::node::NodeShared;
 use crate::panics::supervise;
 use crate::time::now_ms;
@@ -259,7 +259,7 @@ impl Worker {
                 }
             };
             // Try the last backup first, because a full listing reads every manifest.
-            let wanted = Wanted { id: Some(last), ..Wanted::default() };
+            let wanted = BackupSelector { id: Some(last), ..BackupSelector::default() };
             if listing::find(&target, wanted).await.is_err() && !listing::list(&target).await?.iter().any(is_own) {
                 let why = format!(
                     "{} on node {} has no backups, although {last} was written there: all nodes must share \
@@ -283,20 +283,20 @@ impl Worker {
                 archived.gap_ms.set(now_ms());
             }
         };
-        let handle = |event: Told<'_>, baselines: &Baselines<'_>| match event {
-            Told::Reached(at) => {
+        let handle = |event: ArchiveEvent<'_>, baselines: &Baselines<'_>| match event {
+            ArchiveEvent::Reached(at) => {
                 reached_ms.set(at.millis());
                 archived.has_begun.set(true);
             }
-            Told::Begins(keyspace, at) => {
+            ArchiveEvent::Begins(keyspace, at) => {
                 baselines.request(keyspace, at);
                 tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "started archiving changes");
             }
-            Told::Gone(keyspace) => {
+            ArchiveEvent::Gone(keyspace) => {
                 baselines.cancel(keyspace);
                 tracing::info!(keyspace, "stopped archiving a deleted keyspace");
             }
-            Told::Trouble(error) => {
+            ArchiveEvent::Trouble(error) => {
                 tracing::warn!(schedule = schedule.name, %error, "some changes cannot be archived right now");
                 archived.has_begun.set(true);
             }
@@ -307,7 +307,7 @@ impl Worker {
                     let target = self.open(schedule).await?;
                     // Each run requests the baselines that it needs. An earlier request may name a keyspace that was deleted since.
                     let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.backup_lock);
-                    let event = |event: Told<'_>| handle(event, &baselines);
+                    let event = |event: ArchiveEvent<'_>| handle(event, &baselines);
                     tokio::select! {
                         ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE_FLUSH_INTERVAL, &event) => ended,
                         never = baselines.run(&self.client, &target, &report) => match never {},
@@ -339,7 +339,7 @@ impl Worker {
 
     /// Saves the schedule's state in the catalog. If that fails, the next worker only repeats some work.
     async fn note(&self, schedule: &BackupSchedule, edit: impl Fn(&mut BackupState)) {
-        let limits = Limits { may_go_on: false, until: Instant::now() + SAVE_STATE_TIMEOUT, is_dry: false };
+        let limits = EditOptions { may_forward: false, until: Instant::now() + SAVE_STATE_TIMEOUT, is_dry: false };
         let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
         // Never forward the edit: if another node leads the catalog shard, that node runs the schedules.
         let mut edit = pin!(self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use aws_lc_rs::digest;
 use kv_proto::pb::access::v1::{Grant, Key, Role, SecurityMode, User};
 
-use super::rights::{Rights, VERBS};
+use super::rights::{Permissions, VERBS};
 
 /// Name of the built-in role that has all permissions.
 pub const ADMIN: &str = "admin";
@@ -23,13 +23,13 @@ pub struct Principal {
     /// The user's catalog record.
     pub user: User,
     /// The union of the permissions of the user's roles.
-    pub rights: Rights,
+    pub rights: Permissions,
     /// Mixed into the user's client ids, so that another user who learns an id cannot write under it.
     pub mask: [u8; 16],
 }
 
 impl Principal {
-    fn new(user: User, rights: Rights) -> Self {
+    fn new(user: User, rights: Permissions) -> Self {
         let digest = digest::digest(&digest::SHA256, &user.user_id.to_be_bytes());
         let mut mask = [0; 16];
         mask.iter_mut().zip(digest.as_ref()).for_each(|(mask, byte)| *mask = *byte);
@@ -43,7 +43,7 @@ impl Principal {
         let user_id =
             digest.as_ref().first_chunk().map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes) | EXTERNAL_ID_BIT);
         let roles: Vec<String> = names.iter().filter(|name| access.roles.contains_key(*name)).cloned().collect();
-        let rights = Rights::of(roles.iter().filter_map(|role| access.roles.get(role)).flatten());
+        let rights = Permissions::of(roles.iter().filter_map(|role| access.roles.get(role)).flatten());
         Self::new(User { name: name.to_owned(), roles, user_id, ..User::default() }, rights)
     }
 
@@ -81,7 +81,7 @@ impl Access {
         let roles = roles.iter().cloned().chain([admin_role()]).map(|role| (role.name, role.grants));
         let roles: BTreeMap<String, Vec<Grant>> = roles.collect();
         let principal = |user: &User| {
-            let rights = Rights::of(user.roles.iter().filter_map(|role| roles.get(role)).flatten());
+            let rights = Permissions::of(user.roles.iter().filter_map(|role| roles.get(role)).flatten());
             Arc::new(Principal::new(user.clone(), rights))
         };
         Self {

@@ -21,12 +21,12 @@ pub const VERBS: [Verb; 5] = [Verb::Read, Verb::Write, Verb::Observe, Verb::Oper
 
 /// The union of a user's grants.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Rights {
+pub struct Permissions {
     /// Sorted, non-adjacent ranges by verb and keyspace. Each keyspace's entry includes the grants for all keyspaces.
     ranges: BTreeMap<(i32, u32), Vec<KeyRange>>,
 }
 
-impl Rights {
+impl Permissions {
     /// Returns the union of the grants.
     #[must_use]
     pub fn of<'a>(grants: impl IntoIterator<Item = &'a Grant>) -> Self {
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_right_is_of_its_verb_its_keyspace_and_its_prefix() {
-        let rights = Rights::of(&[grant(Verb::Read, 3, b"a:"), grant(Verb::Observe, EVERYWHERE, b"")]);
+        let rights = Permissions::of(&[grant(Verb::Read, 3, b"a:"), grant(Verb::Observe, EVERYWHERE, b"")]);
         assert!(rights.allow_key(Verb::Read, 3, b"a:1"));
         let refused = [(Verb::Write, 3, "a:1"), (Verb::Read, 4, "a:1"), (Verb::Read, 3, "a"), (Verb::Read, 3, "b:1")];
         assert!(refused.iter().all(|(verb, keyspace, key)| !rights.allow_key(*verb, *keyspace, key.as_bytes())));
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn adjacent_prefixes_allow_a_range_over_both() {
-        let rights = Rights::of(&[grant(Verb::Read, 3, b"a"), grant(Verb::Read, EVERYWHERE, b"b")]);
+        let rights = Permissions::of(&[grant(Verb::Read, 3, b"a"), grant(Verb::Read, EVERYWHERE, b"b")]);
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end).unwrap();
         assert!(rights.allow_range(Verb::Read, 3, &range("a5", "b5")));
         assert!(!rights.allow_range(Verb::Read, 3, &range("a5", "c5")));
@@ -152,7 +152,7 @@ mod tests {
             end in bytes(),
         ) {
             let grants: Vec<_> = prefixes.iter().map(|(keyspace, prefix)| grant(Verb::Read, *keyspace, prefix)).collect();
-            let rights = Rights::of(&grants);
+            let rights = Permissions::of(&grants);
             let one_does = |key: &[u8]| {
                 prefixes.iter().any(|(keyspace, prefix)| [0, 1].contains(keyspace) && key.starts_with(prefix))
             };

@@ -45,9 +45,9 @@ enum EditError {
 
 /// Options of a catalog edit.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct EditOptions {
     /// Whether the request may be forwarded once more.
-    pub may_go_on: bool,
+    pub may_forward: bool,
     /// The request's deadline.
     pub until: Instant,
     /// Whether this is a dry run, which writes nothing and returns version 0.
@@ -56,9 +56,9 @@ pub struct Limits {
 
 /// Why a forwarded edit failed.
 #[derive(Debug)]
-pub enum SentOn {
+pub enum ForwardError {
     /// There was no reachable leader. The edit was not applied and is retried.
-    NotMade(ServiceError),
+    NotApplied(ServiceError),
     /// An error to return to the client.
     Failed(ServiceError),
 }
@@ -83,9 +83,9 @@ impl Editor {
     pub async fn run_at_leader<'a, T>(
         &self,
         view: &ArcSwap<CatalogView>,
-        Limits { may_go_on, until, is_dry }: Limits,
+        EditOptions { may_forward, until, is_dry }: EditOptions,
         decide: impl Fn(&Records) -> Result<(Change, T), ServiceError>,
-        forward: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), SentOn>>,
+        forward: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), ForwardError>>,
     ) -> Result<(T, u64), ServiceError> {
         loop {
             let error = match self.locate_leader(&view.load()) {
@@ -96,11 +96,11 @@ impl Editor {
                     Err(EditError::NotLeader) => no_leader(),
                 },
                 // The forwarding node retries, possibly at another node.
-                Some(LeaderLocation::Remote(_)) if !may_go_on => return Err(no_leader()),
+                Some(LeaderLocation::Remote(_)) if !may_forward => return Err(no_leader()),
                 Some(LeaderLocation::Remote(leader)) => match forward(leader).await {
                     Ok(made) => return Ok(made),
-                    Err(SentOn::Failed(error)) => return Err(error),
-                    Err(SentOn::NotMade(error)) => error,
+                    Err(ForwardError::Failed(error)) => return Err(error),
+                    Err(ForwardError::NotApplied(error)) => error,
                 },
             };
             if Instant::now() + RETRY_BACKOFF > until {

@@ -89,7 +89,7 @@ pub fn request(identity: &Identity, config: &Config, keyring: &Keyring) -> JoinR
         version: VERSION.to_owned(),
         hops: 0,
         known_feature_level: config.known_feature_level,
-        token: keyring.invitation(),
+        token: keyring.join_token(),
     }
 }
 

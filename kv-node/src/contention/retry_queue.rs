@@ -38,7 +38,7 @@ struct State {
 
 /// Grants turns to retrying transactions in arrival order.
 #[derive(Default)]
-pub struct Turns(Mutex<State>);
+pub struct RetryQueue(Mutex<State>);
 
 impl State {
     /// Grants a turn to every waiter that shares no key with an active turn or an earlier waiter.
@@ -65,7 +65,7 @@ impl State {
     }
 }
 
-impl Turns {
+impl RetryQueue {
     /// Waits for `owner`'s turn on `keys`. Returns false if the deadline passes first.
     pub async fn take(&self, owner: u64, keys: Vec<Bytes>, deadline: Instant) -> bool {
         let (granted, mut turn) = oneshot::channel();
@@ -116,7 +116,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_has_its_turn_in_its_order_and_those_who_share_nothing_at_once() {
-        let turns = Turns::default();
+        let turns = RetryQueue::default();
         let soon = Instant::now() + Duration::from_secs(10);
         assert!(turns.take(1, keys(&["a", "b"]), soon).await && turns.take(2, keys(&["c"]), soon).await);
         let mut third = pin!(turns.take(3, keys(&["b", "c"]), soon));
@@ -132,7 +132,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_has_gone_holds_up_nobody_for_long() {
-        let turns = Turns::default();
+        let turns = RetryQueue::default();
         assert!(turns.take(1, keys(&["a"]), Instant::now() + TURN_DURATION_MAX).await);
         assert!(!turns.take(2, keys(&["a"]), Instant::now() + TURN_DURATION_MAX / 4).await);
         assert!(turns.take(3, keys(&["a"]), Instant::now() + TURN_DURATION_MAX * 4).await);

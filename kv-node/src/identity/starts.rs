@@ -17,7 +17,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::Start;
-use kv_raft::transport::{GIVEN_UP, Memory, Past};
+use kv_raft::transport::{GIVEN_UP, KnownStarts, StartStore};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ impl From<StartRecord> for Start {
 }
 
 /// Durably records a new start at the log's current durable position.
-pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityError> {
+pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<KnownStarts, IdentityError> {
     let StartHistory { mut starts, peers, .. } = read(&path)?;
     let number = starts.last().map_or(0, |last| last.number) + 1;
     let start =
@@ -83,7 +83,7 @@ pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityEr
         requested: AtomicU64::new(0),
         written: Arc::default(),
     };
-    Ok(Past { starts: reported, position, known, memory: Some(Arc::new(file)) })
+    Ok(KnownStarts { starts: reported, position, known, memory: Some(Arc::new(file)) })
 }
 
 /// Durably excludes `nodes` from rejoining with their old data, and lifts an earlier exclusion of `kept`. The node must
@@ -123,7 +123,7 @@ struct StartsFile {
     written: Arc<Mutex<u64>>,
 }
 
-impl Memory for StartsFile {
+impl StartStore for StartsFile {
     fn keep(&self, known: BTreeMap<NodeId, Start>) -> BoxFuture<'static, bool> {
         let peers = known.into_iter().map(|(node, start)| (node.0, start.into())).collect();
         let content = StartHistory { format: FORMAT, starts: self.starts.clone(), peers };
@@ -154,7 +154,7 @@ impl Memory for StartsFile {
 mod tests {
     use super::*;
 
-    fn start(path: &Path, position: u64) -> Past {
+    fn start(path: &Path, position: u64) -> KnownStarts {
         begin(path.to_owned(), Arc::new(AtomicU64::new(position))).unwrap()
     }
 

@@ -18,10 +18,10 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::SecurityMode;
 use tonic::Status;
 
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::node::NodeShared;
-use crate::security::access::caller::{Caller, Standing, unknown};
-use crate::security::access::credentials::{self, Shown};
+use crate::security::access::caller::{Caller, CallerPermissions, unknown};
+use crate::security::access::credentials::{self, UserCredential};
 use crate::security::access::jwt::is_jwt;
 use crate::security::access::methods::{AccessRule, access_rule, word};
 use crate::security::access::permission_guard::PermissionGuard;
@@ -58,7 +58,7 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
 /// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is false: health
 /// checks, logins, and streams whose messages are refused one by one.
 pub(super) fn is_authenticated(shared: &NodeShared, request: &Request) -> bool {
-    authorize(shared, request).is_ok_and(|(caller, _)| caller.standing(shared.view.load().access(), now_ms).is_ok())
+    authorize(shared, request).is_ok_and(|(caller, _)| caller.permissions(shared.view.load().access(), now_ms).is_ok())
 }
 
 fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<PermissionGuard>), ServiceError> {
@@ -70,39 +70,39 @@ fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<P
     }
     let caller = match caller(shared, peer, request) {
         Err(ServiceError::Unauthenticated { why }) if access_rule == Some(AccessRule::PerMessage) => {
-            Caller::Nobody(why)
+            Caller::Rejected(why)
         }
         caller => caller?,
     };
     let view = shared.view.load();
     let access = view.access();
-    let standing = match shared.authenticate(&caller, &view) {
+    let permissions = match shared.authenticate(&caller, &view) {
         Err(_) if access_rule == Some(AccessRule::PerMessage) => return Ok((caller, None)),
-        standing => standing?,
+        permissions => permissions?,
     };
     if caller == Caller::Anonymous
         && access.mode == SecurityMode::Started
         && let Some(peer) = peer
     {
-        shared.strangers.note(peer.address.ip());
+        shared.anonymous_clients.note(peer.address.ip());
     }
-    let denied = |what: &str| ServiceError::PermissionDenied { who: standing.name(), what: what.to_owned() };
-    match (access_rule, &standing) {
+    let denied = |what: &str| ServiceError::PermissionDenied { who: permissions.name(), what: what.to_owned() };
+    match (access_rule, &permissions) {
         (Some(AccessRule::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("act as a node")),
         (Some(AccessRule::Public | AccessRule::Authenticated | AccessRule::PerMessage | AccessRule::Node), _)
-        | (_, Standing::Free) => Ok((caller, None)),
-        (Some(AccessRule::Cluster(verb)), Standing::Bound(principal)) => {
-            standing.may(verb, &format!("{}: it requires the permission to {}", call(path), word(verb)))?;
+        | (_, CallerPermissions::Free) => Ok((caller, None)),
+        (Some(AccessRule::Cluster(verb)), CallerPermissions::Bound(principal)) => {
+            permissions.may(verb, &format!("{}: it requires the permission to {}", call(path), word(verb)))?;
             // An external identity stays valid for as long as its issuer says, whatever the catalog holds by then.
             let user_id = principal.user.user_id;
             Ok((caller, access.user(user_id).map(|_| PermissionGuard { user_id, verb })))
         }
-        (None, Standing::Bound(_)) => Err(denied("make this call")),
+        (None, CallerPermissions::Bound(_)) => Err(denied("make this call")),
     }
 }
 
 fn caller(shared: &NodeShared, peer: Option<&Peer>, request: &Request) -> Result<Caller, ServiceError> {
-    peer.and_then(proven).map_or_else(|| shown(shared, request.headers(), Peer::is_overheard(peer)), Ok)
+    peer.and_then(proven).map_or_else(|| shown(shared, request.headers(), Peer::is_remote_plaintext(peer)), Ok)
 }
 
 /// Returns the caller that the connection's client certificate identifies.
@@ -110,7 +110,7 @@ pub(super) fn proven(peer: &Peer) -> Option<Caller> {
     Some(match peer.proven.clone()? {
         Holder::Node => Caller::Node,
         Holder::Operator => Caller::Operator,
-        Holder::Named(name) => Caller::User(Shown::Named { name, roles: Vec::new(), expires_ms: 0 }),
+        Holder::Named(name) => Caller::User(UserCredential::Named { name, roles: Vec::new(), expires_ms: 0 }),
     })
 }
 

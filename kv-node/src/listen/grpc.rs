@@ -25,7 +25,7 @@ use tonic_health::server::HealthReporter;
 use super::{Listener, decompress, gate, overdue};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
-use crate::connections::{incoming, places};
+use crate::connections::{incoming, limits};
 use crate::listen::unsent::UnsentResponses;
 use crate::node::NodeShared;
 use crate::observe::readiness::Readiness;
@@ -68,7 +68,7 @@ pub struct Grpc {
     /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
     /// The connection limiter that all protocols share.
-    pub places: Arc<places::ConnectionLimiter>,
+    pub limits: Arc<limits::ConnectionLimiter>,
     /// The change feeds that all watches share.
     pub feeds: Arc<Feeds>,
 }
@@ -87,13 +87,13 @@ impl Grpc {
         let readiness = Arc::clone(&port.readiness);
         let (health, health_service) = tonic_health::server::health_reporter();
         let serving = Serving::default();
-        let (connections, places) = incoming(port, config, &serving);
+        let (connections, limits) = incoming(port, config, &serving);
         let streams = TaskTracker::new();
         let stop_streams = CancellationToken::new();
         let api = KvApi::new(services.server.clone(), streams.clone(), stop_streams.clone());
         let routes = axum::Router::new();
         let feeds = Arc::clone(api.feeds());
-        let mut grpc = Self { serving, places, routes, feeds, streams, stop_streams, health };
+        let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
         let admission = Arc::clone(&shared.admission);
         let tasks = grpc.serving.tasks();
@@ -121,7 +121,7 @@ impl Grpc {
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::map_response(watch))
             .layer(axum::middleware::from_fn_with_state(shared, admit_contained));
-        let routes = grpc.routes.clone().layer(axum::middleware::from_fn(places::admit));
+        let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
         let stop = grpc.serving.stop().clone();
         let server = Transport::builder()
             .max_concurrent_streams(config.connection_requests_max)

@@ -37,7 +37,7 @@ use self::exposition::Format;
 use super::grpc::Grpc;
 use super::{Listener, gate};
 use crate::config::Config;
-use crate::connections::places::ConnectionLimiter;
+use crate::connections::limits::ConnectionLimiter;
 use crate::connections::port::Serving;
 use crate::errors::overloaded;
 use crate::node::NodeShared;
@@ -72,7 +72,7 @@ impl Status {
     pub fn started(&self, node: Arc<NodeShared>, grpc: &Grpc) {
         let bridge = Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node) };
         let web = Web::new(Arc::new(bridge), node.config.memory().requests);
-        self.web.store(Some(Arc::new((web, Arc::clone(&grpc.places)))));
+        self.web.store(Some(Arc::new((web, Arc::clone(&grpc.limits)))));
         assert!(self.node.set(node).is_ok(), "a node starts once");
     }
 }
@@ -101,7 +101,7 @@ impl Http {
             .layer(axum::middleware::from_fn(contain::respond))
             .with_state(Arc::clone(&status));
         let listener =
-            LimitedListener { listener, tls, places: Arc::new(Semaphore::new(connections_max as usize)), life };
+            LimitedListener { listener, tls, limits: Arc::new(Semaphore::new(connections_max as usize)), life };
         let routes = routes.into_make_service_with_connect_info::<ConnectionHandle>();
         let server = axum::serve(listener, routes).with_graceful_shutdown(serving.stop().clone().cancelled_owned());
         serving.run("the HTTP listener", SHUTDOWN_TIMEOUT, server.into_future());
@@ -156,8 +156,8 @@ async fn web(
             .to_owned();
         return refuse(ServiceError::PermissionDenied { who: "another machine".to_owned(), what });
     }
-    let (web, places) = &*serving;
-    let Some(peer) = from.client(places) else { return refuse(overloaded("connections_max")) };
+    let (web, limits) = &*serving;
+    let Some(peer) = from.client(limits) else { return refuse(overloaded("connections_max")) };
     request.extensions_mut().clear();
     request.extensions_mut().insert(peer);
     web.answer(request).await
@@ -198,7 +198,7 @@ async fn metrics(
 
 fn may_observe(node: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<(), ServiceError> {
     let caller = gate::shown(node, headers, is_plaintext)?;
-    caller.standing(node.view.load().access(), now_ms)?.may(Verb::Observe, "read metrics")
+    caller.permissions(node.view.load().access(), now_ms)?.may(Verb::Observe, "read metrics")
 }
 
 async fn readyz(State(status): State<Arc<Status>>, Query(query): Query<HashMap<String, String>>) -> Response {

@@ -74,7 +74,7 @@ impl RedisPorts {
         for (clients, address, listener) in ports {
             let mut connections = accept(
                 port(listener),
-                &grpc.places,
+                &grpc.limits,
                 (FIRST_REQUEST_TIMEOUT, &self.redis.shared().config),
                 &self.serving,
             );
@@ -89,7 +89,7 @@ impl RedisPorts {
                     let addresses = (peer.address, address);
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
                         tasks.spawn(refuse(connection, REMOTE_DENIED));
-                    } else if peer.place.is_late() {
+                    } else if peer.permit.is_overflow() {
                         tasks.spawn(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
                         connection.keep_alive(&shared.config);

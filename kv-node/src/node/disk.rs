@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_raft::replica::Room;
+use kv_raft::replica::DiskSpace;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
@@ -47,34 +47,34 @@ pub fn space(folder: &Path) -> std::io::Result<Space> {
 /// Classifies the free space: low below `free_min`, and exhausted below half of it. A level is left only at an eighth
 /// above its threshold.
 #[must_use]
-fn level(was: Room, free: u64, free_min: u64) -> Room {
+fn level(was: DiskSpace, free: u64, free_min: u64) -> DiskSpace {
     let is_below = |min: u64, was_below: bool| free < if was_below { min.saturating_add(min / 8) } else { min };
-    if is_below(free_min / 2, was == Room::None) {
-        Room::None
-    } else if is_below(free_min, was != Room::Plenty) {
-        Room::Low
+    if is_below(free_min / 2, was == DiskSpace::None) {
+        DiskSpace::None
+    } else if is_below(free_min, was != DiskSpace::Plenty) {
+        DiskSpace::Low
     } else {
-        Room::Plenty
+        DiskSpace::Plenty
     }
 }
 
 /// Returns the time until the next poll.
 #[must_use]
-fn pause(room: Room, free: u64, free_min: u64, interval: Duration) -> Duration {
+fn pause(room: DiskSpace, free: u64, free_min: u64, interval: Duration) -> Duration {
     let next = match room {
-        Room::Plenty => free_min,
-        Room::Low => free_min / 2,
-        Room::None => return interval,
+        DiskSpace::Plenty => free_min,
+        DiskSpace::Low => free_min / 2,
+        DiskSpace::None => return interval,
     };
     let left = Duration::from_secs_f64(free.saturating_sub(next) as f64 / FILLS_PER_SECOND as f64);
     if next == 0 { interval } else { left.max(POLL_INTERVAL_MIN).min(interval) }
 }
 
 /// Describes the shortage of space or inodes.
-fn scarcity(space: Space, free_min: u64, files: Room, folder: &Path) -> String {
+fn scarcity(space: Space, free_min: u64, files: DiskSpace, folder: &Path) -> String {
     let folder = folder.display();
     match space.files {
-        Some(left) if files != Room::Plenty => {
+        Some(left) if files != DiskSpace::Plenty => {
             format!("{left} more files can be created under {folder} (inodes), {FILES_MIN} are needed")
         }
         Some(_) | None => {
@@ -88,13 +88,13 @@ pub async fn watch(
     config: Arc<Config>,
     readiness: Arc<Readiness>,
     stop: CancellationToken,
-    report: impl Fn(Room, Option<String>),
+    report: impl Fn(DiskSpace, Option<String>),
 ) {
     let interval = config.disk_check_interval;
     let free_min = config.disk_free_min;
-    let mut bytes = Room::Plenty;
-    let mut files = Room::Plenty;
-    let mut room = Room::Plenty;
+    let mut bytes = DiskSpace::Plenty;
+    let mut files = DiskSpace::Plenty;
+    let mut room = DiskSpace::Plenty;
     let mut until_next = Duration::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(until_next)).await.is_some() {
         until_next = interval;
@@ -111,16 +111,16 @@ pub async fn watch(
         files = level(files, space.files.unwrap_or(u64::MAX), FILES_MIN);
         until_next = pause(bytes, space.free, free_min, interval);
         let was = std::mem::replace(&mut room, bytes.max(files));
-        let why = (room != Room::Plenty).then(|| scarcity(space, free_min, files, &config.data_dir));
+        let why = (room != DiskSpace::Plenty).then(|| scarcity(space, free_min, files, &config.data_dir));
         if room != was {
             let why = why.as_deref().unwrap_or_default();
             match room {
-                Room::Plenty => tracing::info!("the disk has free space again: the node accepts writes"),
-                Room::Low => tracing::error!(why, "the disk is nearly full: the node refuses writes"),
-                Room::None => tracing::error!(why, "the disk is full: the node also refuses replicated entries"),
+                DiskSpace::Plenty => tracing::info!("the disk has free space again: the node accepts writes"),
+                DiskSpace::Low => tracing::error!(why, "the disk is nearly full: the node refuses writes"),
+                DiskSpace::None => tracing::error!(why, "the disk is full: the node also refuses replicated entries"),
             }
         }
-        if room != was || room != Room::Plenty {
+        if room != was || room != DiskSpace::Plenty {
             readiness.set("disk", why.clone().map_or(Check::Passed, Check::Warned));
         }
         report(room, why);
@@ -133,36 +133,36 @@ mod tests {
 
     #[test]
     fn a_level_is_left_only_once_there_is_an_eighth_more() {
-        assert_eq!(level(Room::Plenty, 800, 800), Room::Plenty);
-        assert_eq!(level(Room::Plenty, 799, 800), Room::Low);
-        assert_eq!(level(Room::Low, 899, 800), Room::Low);
-        assert_eq!(level(Room::Low, 900, 800), Room::Plenty);
-        assert_eq!(level(Room::Low, 399, 800), Room::None);
-        assert_eq!(level(Room::None, 449, 800), Room::None);
-        assert_eq!(level(Room::None, 450, 800), Room::Low);
-        assert_eq!(level(Room::None, 900, 800), Room::Plenty);
-        assert_eq!(level(Room::Plenty, 0, 0), Room::Plenty, "a threshold of 0 switches it off");
+        assert_eq!(level(DiskSpace::Plenty, 800, 800), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Plenty, 799, 800), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::Low, 899, 800), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::Low, 900, 800), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Low, 399, 800), DiskSpace::None);
+        assert_eq!(level(DiskSpace::None, 449, 800), DiskSpace::None);
+        assert_eq!(level(DiskSpace::None, 450, 800), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::None, 900, 800), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Plenty, 0, 0), DiskSpace::Plenty, "a threshold of 0 switches it off");
     }
 
     #[test]
     fn a_disk_is_looked_at_again_before_it_can_be_filled() {
         let second = Duration::from_secs(1);
         let (gib, mib) = (1 << 30, 1 << 20);
-        assert_eq!(pause(Room::Plenty, 100 * gib, 256 * mib, second), second);
-        assert_eq!(pause(Room::Plenty, gib + 256 * mib, 256 * mib, second), second / 4);
-        assert_eq!(pause(Room::Plenty, 257 * mib, 256 * mib, second), POLL_INTERVAL_MIN);
-        assert_eq!(pause(Room::Low, 128 * mib + gib, 256 * mib, second), second / 4);
-        assert_eq!(pause(Room::None, 0, 256 * mib, second), second, "there is nothing more to notice soon");
-        assert_eq!(pause(Room::Plenty, 0, 0, second), second, "a threshold of 0 switches it off");
-        assert_eq!(pause(Room::Plenty, 0, mib, Duration::from_millis(1)), Duration::from_millis(1));
+        assert_eq!(pause(DiskSpace::Plenty, 100 * gib, 256 * mib, second), second);
+        assert_eq!(pause(DiskSpace::Plenty, gib + 256 * mib, 256 * mib, second), second / 4);
+        assert_eq!(pause(DiskSpace::Plenty, 257 * mib, 256 * mib, second), POLL_INTERVAL_MIN);
+        assert_eq!(pause(DiskSpace::Low, 128 * mib + gib, 256 * mib, second), second / 4);
+        assert_eq!(pause(DiskSpace::None, 0, 256 * mib, second), second, "there is nothing more to notice soon");
+        assert_eq!(pause(DiskSpace::Plenty, 0, 0, second), second, "a threshold of 0 switches it off");
+        assert_eq!(pause(DiskSpace::Plenty, 0, mib, Duration::from_millis(1)), Duration::from_millis(1));
     }
 
     #[test]
     fn what_is_scarce_is_told() {
         let told = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
         let space = Space { free: 10 << 20, total: 1 << 30, files: Some(3) };
-        assert_eq!(told(space, Room::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
-        assert_eq!(told(space, Room::None), "3 more files can be created under /data (inodes), 256 are needed");
+        assert_eq!(told(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
+        assert_eq!(told(space, DiskSpace::None), "3 more files can be created under /data (inodes), 256 are needed");
     }
 
     #[tokio::test]
@@ -181,7 +181,7 @@ mod tests {
         });
         tokio::time::timeout(kv_tier::HANG_TIMEOUT, watching).await.unwrap();
         let (room, why) = told.into_inner().unwrap();
-        assert_eq!(room, Room::None);
+        assert_eq!(room, DiskSpace::None);
         assert!(why.unwrap().contains("MiB are needed"));
     }
 }

@@ -26,7 +26,7 @@ use crate::cluster::membership::{self, JoinError};
 use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::connections::port::Port;
-use crate::identity::{DataFolder, Identity, random_id};
+use crate::identity::{DataDirectory, Identity, random_id};
 use crate::observe::readiness::{Check, Readiness};
 use crate::security::keyring::Keyring;
 
@@ -46,7 +46,7 @@ impl JoinContext<'_> {
     pub(super) async fn begin(
         &self,
         identity: Identity,
-        directory: &DataFolder,
+        directory: &DataDirectory,
         port: Option<Port>,
     ) -> Result<Identity, StartError> {
         self.waits("waiting to join the cluster");
@@ -122,7 +122,7 @@ impl JoinContext<'_> {
     async fn enter(
         &self,
         identity: Identity,
-        directory: &DataFolder,
+        directory: &DataDirectory,
         list: &Mutex<Vec<String>>,
     ) -> Result<Identity, StartError> {
         let Self { config, keyring, peers, current, cancel, .. } = self;

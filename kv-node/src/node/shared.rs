@@ -26,19 +26,19 @@ use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
-use crate::contention::retry_queue::Turns;
+use crate::contention::retry_queue::RetryQueue;
 use crate::errors::cause;
 use crate::identity::Identity;
 use crate::observe::activity::Activity;
 use crate::observe::readiness::Readiness;
-use crate::router::Situation;
-use crate::security::access::caller::{Caller, Standing, UNCHECKED};
-use crate::security::access::strangers::Strangers;
+use crate::router::RoutingState;
+use crate::security::access::anonymous_clients::AnonymousClients;
+use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
 use crate::security::audit::Audit;
 use crate::security::keyring::Keyring;
+use crate::security::tenants::cipher::TenantCipher;
+use crate::security::tenants::key_store::TenantKeyStore;
 use crate::security::tenants::quotas::Quotas;
-use crate::security::tenants::ring::Ring;
-use crate::security::tenants::sealer::Sealer;
 use crate::time::now_ms;
 
 /// Maximum number of concurrent disk reads. Well below the runtime's 512 blocking threads, so that Raft always finds
@@ -72,7 +72,7 @@ pub struct NodeShared {
     /// Admission control for requests.
     pub admission: Arc<Admission>,
     /// The queue of transactions that retry after a conflict.
-    pub turns: Turns,
+    pub retry_queue: RetryQueue,
     /// Keys reserved for retrying transactions.
     pub reservations: Reservations,
     /// Transactions that wait for locks at shards led here.
@@ -92,28 +92,28 @@ pub struct NodeShared {
     /// This node's audit log.
     pub audit: Audit,
     /// The keys of encrypted tenants.
-    pub ring: Ring,
+    pub key_store: TenantKeyStore,
     /// Tenants' usage and rate limits.
     pub quotas: Quotas,
     /// The cluster secret and TLS credentials.
     pub keyring: Arc<Keyring>,
     /// Clients that recently connected without credentials.
-    pub strangers: Strangers,
+    pub anonymous_clients: AnonymousClients,
     /// The readiness checks.
     pub readiness: Arc<Readiness>,
     /// The placement controller's latest observation, while it is active on this node.
-    pub sight: SharedObservation,
+    pub observation: SharedObservation,
     /// Shards that this node's watchers follow.
     pub followed: Mutex<Vec<u64>>,
 }
 
 /// Counts a connection towards its tenant's limit until dropped.
-pub struct Counted {
+pub struct TenantConnection {
     shared: Arc<NodeShared>,
     tenant: u64,
 }
 
-impl Drop for Counted {
+impl Drop for TenantConnection {
     fn drop(&mut self) {
         self.shared.quotas.note_stream(self.tenant, false);
     }
@@ -134,13 +134,13 @@ fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
 impl NodeShared {
     /// Returns the input for routing a request with this catalog view.
     #[must_use]
-    pub fn situation<'a>(&'a self, view: &'a CatalogView) -> Situation<'a> {
-        Situation { view, leaders: &self.leaders, node: self.node() }
+    pub fn routing<'a>(&'a self, view: &'a CatalogView) -> RoutingState<'a> {
+        RoutingState { view, leaders: &self.leaders, node: self.node() }
     }
 
     /// Returns the timestamp to send to the client, or 0 if it is too far ahead of this node's clock.
     #[must_use]
-    pub fn told(&self, seen: Timestamp) -> u64 {
+    pub fn response_timestamp(&self, seen: Timestamp) -> u64 {
         if self.clock.observe(seen).is_ok() { seen.0 } else { 0 }
     }
 
@@ -150,24 +150,24 @@ impl NodeShared {
     }
 
     /// Returns the cipher for a keyspace's values; `None` if they are not encrypted.
-    pub fn sealer(&self, keyspace: u32) -> Result<Option<Arc<Sealer>>, ServiceError> {
+    pub fn cipher(&self, keyspace: u32) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
         let view = self.view.load();
         let tenant = view.policies().of(keyspace).and_then(|policy| policy.tenant.as_ref());
         let Some(tenant) = tenant.filter(|tenant| tenant.is_sealed) else { return Ok(None) };
-        ready(tenant, self.ring.sealer(tenant.tenant_id, &tenant.key_ids, keyspace)).map(Some)
+        ready(tenant, self.key_store.cipher(tenant.tenant_id, &tenant.key_ids, keyspace)).map(Some)
     }
 
     /// Returns the cipher that wraps and unwraps the file keys of an encrypted tenant.
-    pub fn sealer_of_files(&self, tenant: &Tenant) -> Result<Sealer, ServiceError> {
-        ready(tenant, self.ring.sealer_of_files(tenant.tenant_id, &tenant.key_ids))
+    pub fn data_key_cipher(&self, tenant: &Tenant) -> Result<TenantCipher, ServiceError> {
+        ready(tenant, self.key_store.data_key_cipher(tenant.tenant_id, &tenant.key_ids))
     }
 
     /// Returns the caller's permissions, for a request that a client can retry at another node.
     ///
     /// A node that is partitioned from the catalog cannot distinguish new credentials from deleted ones. It returns
     /// `NOT_READY`, because clients treat `UNAUTHENTICATED` as final.
-    pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<Standing, ServiceError> {
-        caller.standing(view.access(), now_ms).map_err(|refusal| {
+    pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<CallerPermissions, ServiceError> {
+        caller.permissions(view.access(), now_ms).map_err(|refusal| {
             let answers = |node| self.host.context().transport().alive(node);
             let no_quorum =
                 view.shard(SYSTEM_SHARD).and_then(|catalog| cause::no_quorum(catalog, self.node(), answers));
@@ -179,9 +179,11 @@ impl NodeShared {
     }
 
     /// Counts a connection towards the limit of its user's tenant, if any. Fails if the limit is reached.
-    pub fn count_connection(self: &Arc<Self>, caller: &Caller) -> Result<Option<Counted>, ServiceError> {
+    pub fn count_connection(self: &Arc<Self>, caller: &Caller) -> Result<Option<TenantConnection>, ServiceError> {
         let view = self.view.load();
-        let Ok(Standing::Bound(principal)) = caller.standing(view.access(), now_ms) else { return Ok(None) };
+        let Ok(CallerPermissions::Bound(principal)) = caller.permissions(view.access(), now_ms) else {
+            return Ok(None);
+        };
         let Some(tenant) = view.policies().tenant(principal.user.tenant_id) else { return Ok(None) };
         let now = Instant::now();
         if tenant.connections > 0 && self.quotas.streams(tenant.tenant_id, now) >= tenant.connections {
@@ -192,7 +194,7 @@ impl NodeShared {
             return Err(ServiceError::quota_exceeded(message, CONNECTION_RETRY_AFTER));
         }
         self.quotas.note_stream(tenant.tenant_id, true);
-        Ok(Some(Counted { shared: Arc::clone(self), tenant: tenant.tenant_id }))
+        Ok(Some(TenantConnection { shared: Arc::clone(self), tenant: tenant.tenant_id }))
     }
 
     /// This node's id.

@@ -23,7 +23,7 @@ use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpen
 use kv_raft::metrics::RaftMetrics;
 use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::timing::Timing;
-use kv_raft::transport::{Directory, Past, Registry, Transport, TransportConfig};
+use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -47,21 +47,21 @@ use crate::cluster::membership::bootstrap::{self, BootstrapError, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
 use crate::config::Config;
-use crate::connections::places::NODE_AGENT;
+use crate::connections::limits::NODE_AGENT;
 use crate::connections::port::Port;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
-use crate::contention::retry_queue::Turns;
-use crate::identity::{DataFolder, Identity, IdentityError, Stage, random_id, starts};
+use crate::contention::retry_queue::RetryQueue;
+use crate::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
-use crate::security::access::strangers::Strangers;
+use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
 use crate::security::keyring::{Keyring, KeyringError};
+use crate::security::tenants::key_store::{KeyStoreError, TenantKeyStore};
 use crate::security::tenants::quotas::Quotas;
-use crate::security::tenants::ring::{Ring, RingError};
 use crate::time::now_ms;
 
 /// Why a node failed to start.
@@ -91,7 +91,7 @@ pub enum StartError {
     Audit(#[from] std::io::Error),
     /// Opening the tenant key store failed.
     #[error(transparent)]
-    Ring(#[from] RingError),
+    TenantKeyStore(#[from] KeyStoreError),
     /// The cluster secret could not be stored or loaded.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
@@ -161,7 +161,7 @@ impl Node {
         let StartParts { config, readiness, raft_metrics, log_metrics, admission, keyring, early, cancel } = parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
         starting("opening its data directory");
-        let directory = DataFolder::open(&config.data_dir)?;
+        let directory = DataDirectory::open(&config.data_dir)?;
         let mut identity = identity(&directory, &config)?;
         let current = Arc::new(CurrentCatalog::open(directory.catalog_file(), !keyring.secrets().is_empty())?);
         check_catalog(&directory, &identity, &current)?;
@@ -247,7 +247,7 @@ impl Node {
             host,
             pool,
             admission,
-            turns: Turns::default(),
+            retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),
             disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
@@ -255,12 +255,12 @@ impl Node {
             editor,
             clock,
             audit,
-            ring: Ring::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
+            key_store: TenantKeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             quotas: Quotas::default(),
             keyring,
-            strangers: Strangers::default(),
+            anonymous_clients: AnonymousClients::default(),
             readiness: Arc::clone(&readiness),
-            sight: SharedObservation::default(),
+            observation: SharedObservation::default(),
             followed: parking_lot::Mutex::default(),
         });
         let node = Self {
@@ -314,7 +314,7 @@ async fn run_controller((shared, changed): (Arc<NodeShared>, Arc<Notify>), cance
         shared.peers.clone(),
         changed,
     );
-    controller.configured(Arc::clone(&shared.config)).publishing_to(&shared.sight).run(cancel).await;
+    controller.configured(Arc::clone(&shared.config)).publishing_to(&shared.observation).run(cancel).await;
 }
 
 /// Updates the node's connection security whenever authentication is enabled or disabled.
@@ -337,7 +337,7 @@ async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
     members.follow(&cancel).await;
 }
 
-fn identity(directory: &DataFolder, config: &Config) -> Result<Identity, StartError> {
+fn identity(directory: &DataDirectory, config: &Config) -> Result<Identity, StartError> {
     if let Some(identity) = directory.read_identity()? {
         return Ok(identity);
     }
@@ -356,7 +356,7 @@ fn identity(directory: &DataFolder, config: &Config) -> Result<Identity, StartEr
 }
 
 /// Refuses a data directory whose cached catalog and identity come from different nodes or clusters.
-fn check_catalog(directory: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
+fn check_catalog(directory: &DataDirectory, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let view = current.load();
     if view.version() == 0 || identity.stage != Stage::Member {
         return Ok(());
@@ -375,7 +375,7 @@ fn check_catalog(directory: &DataFolder, identity: &Identity, current: &CurrentC
 
 /// Refuses a voter's data directory that lost both engines: a voter without its votes and log could cause the loss of
 /// acknowledged writes. A node that never opened its engines is not a voter.
-fn check_engines(directory: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
+fn check_engines(directory: &DataDirectory, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let is_there = |engine: PathBuf| std::fs::read_dir(engine).is_ok_and(|mut files| files.next().is_some());
     let view = current.load();
     let is_voter = |shard: &Arc<ShardInfo>| {
@@ -391,7 +391,7 @@ fn check_engines(directory: &DataFolder, identity: &Identity, current: &CurrentC
 
 /// Opens both storage engines of a data directory.
 pub async fn open_engines(
-    directory: &DataFolder,
+    directory: &DataDirectory,
     config: &Config,
     metrics: Arc<LogMetrics>,
 ) -> Result<Engines, StartError> {
@@ -439,7 +439,7 @@ fn timing(config: &Config) -> Timing {
 fn transport(
     identity: &Identity,
     (config, keyring): (&Config, &Keyring),
-    past: Past,
+    past: KnownStarts,
     current: &Arc<CurrentCatalog>,
     (clock, metrics): (&Clock, &Arc<RaftMetrics>),
 ) -> Transport {

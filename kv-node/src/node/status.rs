@@ -55,7 +55,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         known_feature_level: shared.config.known_feature_level,
         noted_feature_level: shared.host.context().data().noted_level(),
         is_secured: shared.keyring.connector().is_set(),
-        unknown_callers: shared.strangers.lately().iter().map(ToString::to_string).collect(),
+        unknown_callers: shared.anonymous_clients.recent().iter().map(ToString::to_string).collect(),
         certificate_expires_ms: shared.keyring.expires_ms(),
         is_open: !shared.config.listen.ip().is_loopback() && !view.access().is_required(),
         given_up_node_ids: shared.host.context().transport().given_up().into_iter().map(|node| node.0).collect(),

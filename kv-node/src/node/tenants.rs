@@ -27,7 +27,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut unknown = BTreeMap::new();
     for round in 0_u32.. {
         shared.quotas.tick();
-        if let Err(error) = shared.ring.follow(&shared.keyring.secrets()) {
+        if let Err(error) = shared.key_store.follow(&shared.keyring.secrets()) {
             tracing::error!(%error, "the tenant keys are still encrypted with the previous cluster secret");
         }
         let view = shared.view.load_full();
@@ -51,12 +51,12 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
 
 /// Destroys the keys of deleted tenants, including those deleted while this node was down.
 fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
-    let mut tenants = shared.ring.tenants();
+    let mut tenants = shared.key_store.tenants();
     tenants.retain(|tenant| view.version() > 0 && view.policies().tenant(*tenant).is_none());
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
-            && let Err(error) = shared.ring.drop_tenant(tenant, &shared.keyring.secrets())
+            && let Err(error) = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets())
         {
             tracing::error!(%error, tenant, "the keys of a deleted tenant are not destroyed yet");
         }
@@ -67,19 +67,19 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
 async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {
-        if let Err(error) = shared.ring.drop_tenant(tenant.tenant_id, &secrets) {
+        if let Err(error) = shared.key_store.drop_tenant(tenant.tenant_id, &secrets) {
             tracing::error!(%error, tenant = tenant.name, "the keys of an erased tenant are not destroyed yet");
         }
         return;
     }
-    if shared.ring.has(tenant.tenant_id, &tenant.key_ids) {
+    if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) {
         return;
     }
     let view = shared.view.load_full();
     for node in view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node()) {
         let Ok(keys) = shared.peers.fetch_tenant_keys(node, tenant.tenant_id).await else { continue };
-        match shared.ring.keep(&keys, &secrets) {
-            Ok(()) if shared.ring.has(tenant.tenant_id, &tenant.key_ids) => return,
+        match shared.key_store.keep(&keys, &secrets) {
+            Ok(()) if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) => return,
             Ok(()) => {}
             Err(error) => tracing::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),
         }

@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::attempts::RetriedRequests;
-use self::record::{Detailed, Record, RequestId};
-use self::series::{Counted, HEAT_ONE_IN, Series, TICK_MS, Tally};
+use self::record::{DetailedRecord, Record, RequestId};
+use self::series::{HEAT_ONE_IN, RequestClass, Series, TICK_MS, Tally};
 use crate::config::Config;
 
 /// Number of short records kept: at most 1 MiB, which fits in the CPU cache.
@@ -57,11 +57,11 @@ struct RecentRecords {
 
 #[derive(Default)]
 struct DetailedRecords {
-    slow: VecDeque<Detailed>,
+    slow: VecDeque<DetailedRecord>,
     /// The slowest request of each tick, which a flood of slow requests cannot evict.
-    worst: VecDeque<Detailed>,
-    named: VecDeque<Detailed>,
-    unsent: VecDeque<Detailed>,
+    worst: VecDeque<DetailedRecord>,
+    named: VecDeque<DetailedRecord>,
+    unsent: VecDeque<DetailedRecord>,
     retried: RetriedRequests,
     /// A copy of the threshold in [`RecentRecords`], so that a request takes that lock only once.
     slow_us: u64,
@@ -91,7 +91,7 @@ impl Sampler {
 
 /// The reasons to record more about a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct DetailReasons {
     /// The number of the request's record.
     pub number: u64,
     /// The request took at least `slow_request`.
@@ -125,7 +125,7 @@ impl Activity {
 
     /// Records a completed request. Returns `None` unless the caller should record details too.
     #[inline]
-    pub fn note(&self, record: Record, counted: Counted, is_named: bool) -> Option<Wanted> {
+    pub fn note(&self, record: Record, counted: RequestClass, is_named: bool) -> Option<DetailReasons> {
         let recent = &mut *self.recent.lock();
         keep(&mut recent.records, record, RECENT_MAX);
         recent.number += 1;
@@ -134,7 +134,7 @@ impl Activity {
         let is_slow = u64::from(record.took_us) >= recent.slow_us;
         let for_heat = recent.heat.takes(number);
         let for_trace = recent.traces.takes(number);
-        (is_named || is_slow || for_heat || for_trace).then_some(Wanted {
+        (is_named || is_slow || for_heat || for_trace).then_some(DetailReasons {
             number,
             is_slow,
             for_heat,
@@ -144,11 +144,11 @@ impl Activity {
     }
 
     /// Stores a request's detailed record.
-    pub fn detail(&self, detailed: Detailed, wanted: Wanted) {
+    pub fn detail(&self, detailed: DetailedRecord, wanted: DetailReasons) {
         let kept = &mut *self.kept.lock();
         if wanted.is_slow {
             keep(&mut kept.slow, detailed, DETAILED_MAX);
-            let tick = |one: &Detailed| (one.began_us + u64::from(one.record.took_us)) / 1000 / TICK_MS;
+            let tick = |one: &DetailedRecord| (one.began_us + u64::from(one.record.took_us)) / 1000 / TICK_MS;
             match kept.worst.back_mut().filter(|worst| tick(worst) == tick(&detailed)) {
                 Some(worst) if worst.record.took_us < detailed.record.took_us => *worst = detailed,
                 Some(_) => {}
@@ -167,13 +167,13 @@ impl Activity {
     }
 
     /// Removes and returns the requests whose spans await export.
-    pub fn take_unsent(&self) -> Vec<Detailed> {
+    pub fn take_unsent(&self) -> Vec<DetailedRecord> {
         self.kept.lock().unsent.drain(..).collect()
     }
 
     /// Returns up to `limit` of the latest requests, with their trace ids if any. Omits those known to be listed by a
     /// forwarding node.
-    pub fn recent(&self, limit: usize) -> Vec<Detailed> {
+    pub fn recent(&self, limit: usize) -> Vec<DetailedRecord> {
         let recent = self.recent.lock();
         let (records, last): (Vec<Record>, _) =
             (recent.records.iter().rev().take(limit).copied().collect(), recent.number);
@@ -181,17 +181,17 @@ impl Activity {
         let known = self.kept(|one| one.number.saturating_add(limit as u64) > last);
         let detailed = |(number, record)| {
             let found = known.binary_search_by_key(&number, |one| one.number).ok().and_then(|at| known.get(at));
-            found.copied().unwrap_or_else(|| Detailed::new(number, record))
+            found.copied().unwrap_or_else(|| DetailedRecord::new(number, record))
         };
         (0..=last).rev().zip(records).map(detailed).filter(|one| !one.is_copy).collect()
     }
 
     /// Returns up to `limit` of the last hour's slowest requests. The attempts of a retried request also count as a
     /// whole.
-    pub fn slowest(&self, limit: usize) -> Vec<Detailed> {
+    pub fn slowest(&self, limit: usize) -> Vec<DetailedRecord> {
         let since_us = now_us().saturating_sub(micros(SLOW_RETENTION));
         let slow_us = self.recent.lock().slow_us;
-        let is_listed = |one: &Detailed| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us;
+        let is_listed = |one: &DetailedRecord| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us;
         let mut found = self.kept(is_listed);
         found.extend(self.kept.lock().retried.requests().filter(is_listed));
         found.sort_by_key(|one| std::cmp::Reverse(one.record.took_us));
@@ -202,21 +202,21 @@ impl Activity {
     }
 
     /// Returns all records with this id. A numbered id is assumed to be this node's.
-    pub fn find(&self, id: RequestId) -> Vec<Detailed> {
+    pub fn find(&self, id: RequestId) -> Vec<DetailedRecord> {
         match id {
             RequestId::Trace(id) => self.kept(|one| one.trace.is_some_and(|trace| trace.id() == id)),
             RequestId::Numbered(_, number) => {
                 let brief = || {
                     let recent = self.recent.lock();
                     let back = usize::try_from(recent.number.checked_sub(number)?).ok()?;
-                    Some(Detailed::new(number, *recent.records.iter().nth_back(back)?))
+                    Some(DetailedRecord::new(number, *recent.records.iter().nth_back(back)?))
                 };
                 self.kept(|one| one.number == number).pop().or_else(brief).into_iter().collect()
             }
         }
     }
 
-    fn kept(&self, is_wanted: impl Fn(&Detailed) -> bool) -> Vec<Detailed> {
+    fn kept(&self, is_wanted: impl Fn(&DetailedRecord) -> bool) -> Vec<DetailedRecord> {
         let kept = self.kept.lock();
         let all = kept.worst.iter().chain(&kept.slow).chain(&kept.named).chain(kept.retried.attempts());
         let mut found: Vec<_> = all.filter(|one| is_wanted(one)).copied().collect();
@@ -250,8 +250,8 @@ mod tests {
     fn answer(activity: &Activity, took_us: u32) {
         let record =
             Record { arrived: std::time::Instant::now(), took_us, shard: ShardId(2), call: "put", failure: "" };
-        if let Some(wanted) = activity.note(record, Counted::Write, false) {
-            activity.detail(Detailed::new(wanted.number, record), wanted);
+        if let Some(wanted) = activity.note(record, RequestClass::Write, false) {
+            activity.detail(DetailedRecord::new(wanted.number, record), wanted);
         }
     }
 
@@ -272,9 +272,9 @@ mod tests {
         let attempt = |id, after_ms: u64, failure| {
             let record =
                 Record { arrived: std::time::Instant::now(), took_us: 1000, shard: ShardId(2), call: "put", failure };
-            let wanted = activity.note(record, Counted::Write, true).unwrap();
+            let wanted = activity.note(record, RequestClass::Write, true).unwrap();
             let (trace, began_us) = (Some(TraceContext::new(id, false)), began_us + after_ms * 1000);
-            activity.detail(Detailed { trace, began_us, ..Detailed::new(wanted.number, record) }, wanted);
+            activity.detail(DetailedRecord { trace, began_us, ..DetailedRecord::new(wanted.number, record) }, wanted);
         };
         for (after_ms, failure) in [(0, "NO_LEADER"), (400, "NO_LEADER"), (800, ""), (2000, "")] {
             attempt(1, after_ms, failure);

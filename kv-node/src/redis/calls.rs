@@ -68,7 +68,7 @@ impl Redis {
     /// Returns a database's keyspace, if its options allow Redis data.
     pub(super) fn space(&self, name: String) -> Result<Space, ServiceError> {
         let header = RequestHeader { keyspace: name, ..RequestHeader::default() };
-        let space = self.shared().situation(&self.shared().view.load()).space(&header)?;
+        let space = self.shared().routing(&self.shared().view.load()).space(&header)?;
         let has_age =
             self.shared().view.load().policies().of(space.id.0).is_some_and(|policy| policy.max_age.is_some());
         let why = match space.layout {

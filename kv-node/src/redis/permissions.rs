@@ -13,15 +13,15 @@ use kv_values::rows::keyspace;
 use kv_values::spec::Flag;
 
 use super::Redis;
-use crate::security::access::caller::{Caller, Standing};
-use crate::serve::Use;
+use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::serve::RequestUsage;
 
 impl Redis {
     /// Returns the caller's permitted key ranges in a database, or `None` if it is unrestricted. Fails if it has none.
     pub fn permissions(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
         let view = self.shared().view.load();
-        let standing = self.shared().authenticate(caller, &view)?;
-        let Standing::Bound(principal) = &standing else { return Ok(None) };
+        let permissions = self.shared().authenticate(caller, &view)?;
+        let CallerPermissions::Bound(principal) = &permissions else { return Ok(None) };
         let name = keyspace(database);
         // No keyspace has ID 0, so only grants for all keyspaces apply to a database that does not exist yet.
         let id = view.keyspace(&name).map_or(0, |keyspace| keyspace.keyspace_id);
@@ -31,7 +31,7 @@ impl Redis {
         });
         if read.is_empty() && write.is_empty() {
             return Err(ServiceError::PermissionDenied {
-                who: standing.name(),
+                who: permissions.name(),
                 what: format!("use keyspace {name:?}"),
             });
         }
@@ -49,7 +49,7 @@ impl Redis {
             return Ok(());
         };
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
-        let used = Use {
+        let used = RequestUsage {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
             adds: known().any(|(spec, _)| spec.flags.contains(&Flag::DenyOom)),

@@ -165,10 +165,10 @@ impl Redis {
         let view = self.shared().view.load();
         let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
-            return Err(shared.situation(&view).not_leader(shard, self.leader(shard.id())));
+            return Err(shared.routing(&view).not_leader(shard, self.leader(shard.id())));
         };
         // Encrypted values must be read through the request path, which decrypts them.
-        Ok(shared.sealer(database.space.id.0)?.is_none().then_some(replica))
+        Ok(shared.cipher(database.space.id.0)?.is_none().then_some(replica))
     }
 
     async fn attempt(

@@ -27,8 +27,8 @@ use super::Redis;
 use super::deliver::slot_of;
 use super::job_batches::bytes;
 use crate::errors::{deadline, internal};
-use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
-use crate::security::access::caller::{Caller, Standing};
+use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
+use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
 
 /// Large enough for a job batch with the largest transaction that the frontend accepts.
@@ -51,26 +51,26 @@ pub fn add(routes: Routes, redis: &Arc<Redis>, frontend: &Arc<Frontend>) -> Rout
 
 /// Validates a request, and returns its timeout.
 fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
-    let mut faults = Faults::default();
+    let mut violations = Violations::default();
     if request.database >= DATABASES {
-        faults.add("database", format!("is {}; the maximum is {}", request.database, DATABASES - 1));
+        violations.add("database", format!("is {}; the maximum is {}", request.database, DATABASES - 1));
     }
     if request.commands.is_empty() {
-        faults.add("commands", "is empty");
+        violations.add("commands", "is empty");
     }
-    faults.count("commands", request.commands.len());
+    violations.count("commands", request.commands.len());
     for (at, command) in request.commands.iter().enumerate() {
         match find(&command.words) {
-            Ok(spec) if spec.name == "watch" => faults
+            Ok(spec) if spec.name == "watch" => violations
                 .add(format!("commands[{at}]"), "is WATCH, which requires a Redis connection: use a script instead"),
             Ok(_) => {}
-            Err(CommandError::Error(why)) => faults.add(format!("commands[{at}]"), why),
+            Err(CommandError::Error(why)) => violations.add(format!("commands[{at}]"), why),
             Err(CommandError::Abort(_) | CommandError::Defer | CommandError::Torn | CommandError::Unreadable) => {
-                faults.add(format!("commands[{at}]"), "is not a valid command")
+                violations.add(format!("commands[{at}]"), "is not a valid command")
             }
         }
     }
-    faults.finish(validate::header_of(&request.header), cluster, grpc)
+    violations.finish(validate::header_of(&request.header), cluster, grpc)
 }
 
 impl Api {
@@ -95,9 +95,9 @@ impl Api {
         let slot = slot_of(&job_batch);
         if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
             // The idempotency key includes the user, so that one user cannot fetch another's stored responses.
-            let user = match caller.standing(shared.view.load().access(), now_ms)? {
-                Standing::Bound(principal) => principal.mask,
-                Standing::Free => Default::default(),
+            let user = match caller.permissions(shared.view.load().access(), now_ms)? {
+                CallerPermissions::Bound(principal) => principal.mask,
+                CallerPermissions::Free => Default::default(),
             };
             let name = job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
             (job_batch.name, job_batch.is_repeat) = (Some(name), true);

@@ -6,25 +6,25 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_GET_BYTES_MAX, KEY_BYTES_MAX};
 use kv_proto::pb::v1::{BatchGetRequest, BatchGetResponse, ReadOptions};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
-use kv_raft::data_engine::{Among, DataError};
+use kv_raft::data_engine::{DataError, ReadKeys};
 
 use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::requests::local::Call;
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 impl Kind for BatchGetRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         if self.keys.is_empty() {
-            faults.add("keys", "is empty");
+            violations.add("keys", "is empty");
         }
-        faults.count("keys", self.keys.len());
+        violations.count("keys", self.keys.len());
         for (position, key) in self.keys.iter().enumerate() {
             if key.is_empty() || key.len() > KEY_BYTES_MAX {
-                faults.key(&format!("keys[{position}]"), key);
+                violations.key(&format!("keys[{position}]"), key);
             }
         }
-        faults.at_most("keys", self.bytes(), BATCH_BYTES_MAX);
-        faults.read(self.read.as_ref());
+        violations.at_most("keys", self.bytes(), BATCH_BYTES_MAX);
+        violations.read(self.read.as_ref());
     }
 
     fn bytes(&self) -> usize {
@@ -79,7 +79,7 @@ async fn find(
     let wanted: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
     let mut _first = None;
     let (found, at) = loop {
-        let (view, at) = call.view(batch.read.as_ref(), Among::Keys(&wanted)).await?;
+        let (view, at) = call.view(batch.read.as_ref(), ReadKeys::Keys(&wanted)).await?;
         let wanted = keys.to_vec();
         let get_many = move || {
             let wanted: Vec<&[u8]> = wanted.iter().map(AsRef::as_ref).collect();

@@ -12,20 +12,20 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Write, entry_bytes,
     key_value,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 fn writes(request: &BatchWriteRequest) -> Writes<'_> {
     Writes { conditions: &request.conditions, operations: &request.operations, otherwise: &[] }
 }
 
 impl Kind for BatchWriteRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         if self.operations.is_empty() && self.conditions.is_empty() {
-            faults.add("operations", "is empty");
+            violations.add("operations", "is empty");
         }
-        faults.count("operations", self.operations.len());
-        faults.count("conditions", self.conditions.len());
-        writes(self).check(faults);
+        violations.count("operations", self.operations.len());
+        violations.count("conditions", self.conditions.len());
+        writes(self).check(violations);
     }
 
     fn bytes(&self) -> usize {

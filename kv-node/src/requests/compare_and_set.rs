@@ -12,20 +12,20 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
     Write, condition, condition_bytes, entry_bytes, key_value, kind_mismatch, level_of, level_of_condition, put,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 impl Kind for CompareAndSetRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         match &self.condition {
-            Some(condition) => faults.condition(&"condition", condition),
-            None => faults.add("condition", "is required: it names the key"),
+            Some(condition) => violations.condition(&"condition", condition),
+            None => violations.add("condition", "is required: it names the key"),
         }
         if let Some(value) = &self.new_value {
-            faults.value("new_value", value);
+            violations.value("new_value", value);
         }
-        faults.expiry(&"expiry", self.expiry.as_ref());
+        violations.expiry(&"expiry", self.expiry.as_ref());
         if self.expiry.is_some() && self.new_value.is_none() {
-            faults.add("expiry", "requires new_value");
+            violations.add("expiry", "requires new_value");
         }
     }
 

@@ -11,11 +11,11 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write,
     kind_mismatch,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 impl Kind for DeleteRequest {
-    fn check(&self, faults: &mut Faults) {
-        faults.key("key", &self.key);
+    fn check(&self, violations: &mut Violations) {
+        violations.key("key", &self.key);
     }
 
     fn bytes(&self) -> usize {

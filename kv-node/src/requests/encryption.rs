@@ -12,23 +12,23 @@ use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
 
 use crate::errors::internal;
-use crate::security::tenants::sealer::{ENCRYPTION_OVERHEAD_BYTES, Sealer};
+use crate::security::tenants::cipher::{ENCRYPTION_OVERHEAD_BYTES, TenantCipher};
 
 /// Encrypts all values in a request.
-pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceError> {
+pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), ServiceError> {
     match request {
-        Request::Put(put) => put.value = encrypt_value(sealer, &put.key, &put.value)?,
+        Request::Put(put) => put.value = encrypt_value(cipher, &put.key, &put.value)?,
         Request::CompareAndSet(cas) => {
             let key = cas.condition.as_ref().map(|condition| condition.key.clone()).unwrap_or_default();
-            cas.condition.iter_mut().try_for_each(|condition| encrypt_condition(condition, sealer))?;
+            cas.condition.iter_mut().try_for_each(|condition| encrypt_condition(condition, cipher))?;
             if let Some(value) = &mut cas.new_value {
-                *value = encrypt_value(sealer, &key, value)?;
+                *value = encrypt_value(cipher, &key, value)?;
             }
         }
-        Request::BatchWrite(batch) => encrypt_writes(&mut batch.conditions, &mut batch.operations, sealer)?,
+        Request::BatchWrite(batch) => encrypt_writes(&mut batch.conditions, &mut batch.operations, cipher)?,
         Request::Transact(either) => {
-            encrypt_writes(&mut either.conditions, &mut either.operations, sealer)?;
-            encrypt_writes(&mut [], &mut either.otherwise, sealer)?;
+            encrypt_writes(&mut either.conditions, &mut either.operations, cipher)?;
+            encrypt_writes(&mut [], &mut either.otherwise, cipher)?;
         }
         Request::Get(_)
         | Request::Delete(_)
@@ -45,12 +45,12 @@ pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceErro
 fn encrypt_writes(
     conditions: &mut [Condition],
     operations: &mut [WriteOperation],
-    sealer: &Sealer,
+    cipher: &TenantCipher,
 ) -> Result<(), ServiceError> {
-    conditions.iter_mut().try_for_each(|condition| encrypt_condition(condition, sealer))?;
+    conditions.iter_mut().try_for_each(|condition| encrypt_condition(condition, cipher))?;
     for operation in operations {
         if let Some(Operation::Put(put)) = &mut operation.operation {
-            put.value = encrypt_value(sealer, &put.key, &put.value)?;
+            put.value = encrypt_value(cipher, &put.key, &put.value)?;
         }
     }
     Ok(())
@@ -58,21 +58,21 @@ fn encrypt_writes(
 
 /// Rewrites a value comparison to match under each of the tenant's keys, since any of them may have encrypted the
 /// stored value.
-fn encrypt_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), ServiceError> {
+fn encrypt_condition(condition: &mut Condition, cipher: &TenantCipher) -> Result<(), ServiceError> {
     if let Some(Expected::Value(value)) = &condition.expected {
-        let marks = sealer.marks(&condition.key, value).ok_or_else(encryption_failed)?;
+        let marks = cipher.marks(&condition.key, value).ok_or_else(encryption_failed)?;
         condition.expected = Some(Expected::SealedAs(marks));
     }
     Ok(())
 }
 
-fn encrypt_value(sealer: &Sealer, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
+fn encrypt_value(cipher: &TenantCipher, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
     let most = VALUE_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES;
     if value.len() > most {
         let why = format!("is {} bytes; at most {most} in an encrypted keyspace", value.len());
         return Err(ServiceError::invalid("value", why));
     }
-    sealer.encrypt(key, value).ok_or_else(encryption_failed)
+    cipher.encrypt(key, value).ok_or_else(encryption_failed)
 }
 
 fn encryption_failed() -> ServiceError {
@@ -80,7 +80,7 @@ fn encryption_failed() -> ServiceError {
 }
 
 /// Decrypts all values in a response.
-pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceError> {
+pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), ServiceError> {
     let entries: &mut [KeyValue] = match response {
         Response::Get(get) => get.entry.as_mut_slice(),
         Response::CompareAndSet(cas) => cas.current.as_mut_slice(),
@@ -98,7 +98,7 @@ pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceEr
     // A keys-only scan returns empty values.
     for entry in entries.iter_mut().filter(|entry| !entry.value.is_empty()) {
         let lost = || internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown);
-        entry.value = sealer.decrypt(&entry.key, &entry.value).ok_or_else(lost)?;
+        entry.value = cipher.decrypt(&entry.key, &entry.value).ok_or_else(lost)?;
     }
     Ok(())
 }

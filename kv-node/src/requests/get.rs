@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, GetResponse, ReadOptions};
-use kv_raft::data_engine::Among;
+use kv_raft::data_engine::ReadKeys;
 
 use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::requests::local::Call;
-use crate::requests::validate::{self, Faults};
+use crate::requests::validate::{self, Violations};
 
 impl Kind for GetRequest {
-    fn check(&self, faults: &mut Faults) {
-        faults.key("key", &self.key);
-        faults.read(self.read.as_ref());
+    fn check(&self, violations: &mut Violations) {
+        violations.key("key", &self.key);
+        violations.read(self.read.as_ref());
     }
 
     fn bytes(&self) -> usize {
@@ -46,7 +46,7 @@ impl KindResponse for GetResponse {
 
 pub(super) async fn read(get: &GetRequest, key: &Bytes, call: &Call<'_>) -> Result<GetResponse, ServiceError> {
     call.reserve(key, validate::header_of(&get.header).reserve);
-    let (view, at) = call.view(get.read.as_ref(), Among::Keys(&[key])).await?;
+    let (view, at) = call.view(get.read.as_ref(), ReadKeys::Keys(&[key])).await?;
     let cached = if at.is_none() { view.get_cached(key) } else { Ok(None) };
     let found = match cached.map_err(|error| call.failed(error, at))? {
         Some(found) => found,

@@ -34,7 +34,7 @@ use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
 use super::{Changes, header_mut, is_write, key_writes, kind};
 use crate::catalog::access::{Access, Principal};
-use crate::security::access::caller::{KeyScope, Standing};
+use crate::security::access::caller::{CallerPermissions, KeyScope};
 
 /// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit set.
 const OPERATOR: u64 = 1 << 62;
@@ -95,8 +95,8 @@ impl LeaseCheck {
         owner.rights.ranges(Verb::Write, self.keyspace_id).iter().all(is_allowed)
     }
 
-    fn standing(&self) -> Standing {
-        Standing::Bound(Arc::clone(&self.principal))
+    fn permissions(&self) -> CallerPermissions {
+        CallerPermissions::Bound(Arc::clone(&self.principal))
     }
 
     /// Whether the caller may see an entry.
@@ -110,7 +110,7 @@ impl LeaseCheck {
     pub fn check_entries(&self, entries: &[KeyValue]) -> Result<(), ServiceError> {
         let hidden = entries.iter().find(|entry| !self.shows(entry));
         hidden.map_or(Ok(()), |entry| {
-            Err(not_owner(self.standing().name(), LeaseId::of_key(&entry.key).unwrap_or_default()))
+            Err(not_owner(self.permissions().name(), LeaseId::of_key(&entry.key).unwrap_or_default()))
         })
     }
 
@@ -125,7 +125,7 @@ impl LeaseCheck {
         {
             return Ok(());
         }
-        Err(not_owner(self.standing().name(), lease))
+        Err(not_owner(self.permissions().name(), lease))
     }
 }
 
@@ -148,13 +148,13 @@ pub fn permit_operator(request: &mut Request, check_level: CheckLevel<'_>) {
 /// Refuses a request that a user may not make. Returns what remains to be checked, if the request depends on the owner of a lease.
 pub fn permit_user(
     request: &mut Request,
-    standing: &Standing,
+    permissions: &CallerPermissions,
     keyspace: (u32, &str),
     check_level: CheckLevel<'_>,
 ) -> Result<Option<Box<LeaseCheck>>, ServiceError> {
-    let Standing::Bound(principal) = standing else { return Ok(None) };
+    let CallerPermissions::Bound(principal) = permissions else { return Ok(None) };
     header_mut(request).lease_caller = None;
-    let grants = Grants { standing, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
+    let grants = Grants { permissions, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
     let needs = RefCell::new(OwnershipChecks::default());
     kind(request).check_access(&|verb, reach| grants.permit(verb, &reach, &mut needs.borrow_mut()))?;
     let mut needs = needs.into_inner();
@@ -175,7 +175,7 @@ pub fn permit_user(
         if needs_owner || (creates_lease(request) && check_level().is_ok()) {
             header_mut(request).lease_caller = Some(Box::new(LeaseCaller {
                 user: principal.user.user_id,
-                name: standing.name(),
+                name: permissions.name(),
                 own: own.into_iter().collect(),
                 own_or_unowned: own_or_unowned.into_iter().collect(),
             }));
@@ -208,7 +208,7 @@ struct OwnershipChecks {
 
 /// A user's grants in the keyspace of one request.
 struct Grants<'a> {
-    standing: &'a Standing,
+    permissions: &'a CallerPermissions,
     principal: &'a Principal,
     keyspace: (u32, &'a str),
     check_level: CheckLevel<'a>,
@@ -225,7 +225,7 @@ impl Grants<'_> {
     }
 
     fn permit(&self, verb: Verb, reach: &KeyScope<'_>, needs: &mut OwnershipChecks) -> Result<(), ServiceError> {
-        let granted = self.standing.may_touch(verb, self.keyspace, reach);
+        let granted = self.permissions.may_touch(verb, self.keyspace, reach);
         match reach {
             KeyScope::Key(key) => match LeaseId::of_key(key) {
                 Some(lease) => self.permit_lease(verb, lease, granted, needs),
@@ -272,7 +272,7 @@ impl Grants<'_> {
         if let Some(lease) = LeaseId::of_key(write.key).filter(|_| !self.allow_key(Verb::Write, write.key)) {
             if !write.is_lease() {
                 let what = format!("write the key of lease {lease} without lease_ms");
-                return Err(ServiceError::PermissionDenied { who: self.standing.name(), what });
+                return Err(ServiceError::PermissionDenied { who: self.permissions.name(), what });
             }
             if let Some(bytes) = write.value_bytes.filter(|bytes| *bytes > LEASE_VALUE_BYTES_MAX) {
                 let why = format!("is {bytes} bytes; at most {LEASE_VALUE_BYTES_MAX} for a lease");

@@ -13,8 +13,8 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{Consistency, KeyValue, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{EncodedCommand, Ends, Reply, Versioned};
-use kv_raft::data_engine::{Among, DataError, ReadView, Waits};
+use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
+use kv_raft::data_engine::{DataError, ReadKeys, ReadView, WaiterGuard};
 use kv_raft::replica::{ProposeResult, ProposeResults, ReadMode, Replica};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
@@ -23,7 +23,7 @@ use super::key_value;
 use crate::catalog::{CatalogView, ShardInfo};
 use crate::errors::{self, internal};
 use crate::node::NodeShared;
-use crate::router::{Situation, Space};
+use crate::router::{RoutingState, Space};
 
 /// Retry delay while the node activates a new feature level from the catalog.
 const LEVEL_ACTIVATION_RETRY: Duration = Duration::from_millis(20);
@@ -49,7 +49,12 @@ impl Call<'_> {
     fn header_at(&self, seen: Timestamp) -> ResponseHeader {
         let shard = self.shard;
         let node_id = self.shared.node().0;
-        ResponseHeader { shard_id: shard.id().0, epoch: shard.epoch().0, node_id, timestamp: self.shared.told(seen) }
+        ResponseHeader {
+            shard_id: shard.id().0,
+            epoch: shard.epoch().0,
+            node_id,
+            timestamp: self.shared.response_timestamp(seen),
+        }
     }
 
     /// Returns the header for a response that reflects the replica's latest commit.
@@ -66,8 +71,8 @@ impl Call<'_> {
 
     /// Returns the routing state that the request was routed with.
     #[must_use]
-    pub fn situation(&self) -> Situation<'_> {
-        self.shared.situation(self.catalog)
+    pub fn routing(&self) -> RoutingState<'_> {
+        self.shared.routing(self.catalog)
     }
 
     /// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
@@ -105,12 +110,12 @@ impl Call<'_> {
         batch_delay: Duration,
     ) -> Result<(), ServiceError> {
         let proposed = self.replica.propose_patiently(command, Some(self.deadline), slot, batch_delay);
-        proposed.map_err(|error| errors::propose(error, &self.situation(), self.shard))
+        proposed.map_err(|error| errors::propose(error, &self.routing(), self.shard))
     }
 
     /// Converts a proposal's result into the state machine's reply and a response header.
     pub fn reply(&self, answer: ProposeResult) -> Result<(ResponseHeader, Reply), ServiceError> {
-        let reply = answer.map_err(|error| errors::propose(error, &self.situation(), self.shard))?;
+        let reply = answer.map_err(|error| errors::propose(error, &self.routing(), self.shard))?;
         Ok((reply.commit().map_or_else(|| self.header(), |commit| self.header_at(commit)), reply))
     }
 
@@ -127,12 +132,12 @@ impl Call<'_> {
     pub async fn view(
         &self,
         options: Option<&ReadOptions>,
-        among: Among<'_>,
+        among: ReadKeys<'_>,
     ) -> Result<(ReadView, Option<Timestamp>), ServiceError> {
         let (mode, at) = read_mode(options)?;
         let view = match timeout_at(self.deadline, self.replica.read(mode)).await {
             Ok(Ok(view)) => view,
-            Ok(Err(error)) => return Err(errors::read(error, &self.situation(), self.shard, asked(at))),
+            Ok(Err(error)) => return Err(errors::read(error, &self.routing(), self.shard, asked(at))),
             Err(_) => return Err(errors::deadline("read", Outcome::NotApplied)),
         };
         let is_stale = matches!(mode, ReadMode::Stale { .. });
@@ -143,13 +148,13 @@ impl Call<'_> {
             // A read that accepts any staleness never waits for transactions.
             return Ok((by_clock(view), at));
         }
-        if self.replica.is_unlocked() || (at.is_none() && !matches!(among, Among::Keys([_]))) {
+        if self.replica.is_unlocked() || (at.is_none() && !matches!(among, ReadKeys::Keys([_]))) {
             return Ok((by_clock(view).heeding_locks(), at));
         }
         // Boxed to keep the future small for reads that meet no transaction.
         match timeout_at(self.deadline, Box::pin(self.replica.settled(among, at))).await {
             Ok(Ok(view)) => Ok((by_clock(view).heeding_locks(), at)),
-            Ok(Err(error)) => Err(errors::read(error, &self.situation(), self.shard, asked(at))),
+            Ok(Err(error)) => Err(errors::read(error, &self.routing(), self.shard, asked(at))),
             Err(_) => Err(errors::locked(self.shard.id())),
         }
     }
@@ -159,7 +164,7 @@ impl Call<'_> {
     pub fn key_value(&self, key: Bytes, found: Versioned) -> KeyValue {
         let ends = found.ends;
         let told = key_value(key, found, &self.shared.clock);
-        if let Ends::Lease { until, .. } = ends {
+        if let Lifetime::Lease { until, .. } = ends {
             KeyValue { ttl_ms: Some(self.replica.lease_left(until)), ..told }
         } else {
             told
@@ -175,7 +180,7 @@ impl Call<'_> {
 
     /// Waits for the transactions whose locks blocked a multi-key read. New prepares yield to the read while the
     /// returned guard lives.
-    pub async fn released(&self, transactions: &[TransactionId]) -> Result<Waits<'_>, ServiceError> {
+    pub async fn released(&self, transactions: &[TransactionId]) -> Result<WaiterGuard<'_>, ServiceError> {
         let first = self.replica.read_first();
         let released = timeout_at(self.deadline, self.replica.released(transactions)).await;
         released.map(|()| first).map_err(|_| errors::locked(self.shard.id()))
@@ -190,7 +195,7 @@ impl Call<'_> {
         }
         match timeout_at(self.deadline, self.replica.reach(expires)).await {
             Ok(Ok(())) => Ok(true),
-            Ok(Err(error)) => Err(errors::read(error, &self.situation(), self.shard, 0)),
+            Ok(Err(error)) => Err(errors::read(error, &self.routing(), self.shard, 0)),
             Err(_) => Err(errors::deadline("read", Outcome::NotApplied)),
         }
     }

@@ -20,7 +20,7 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
     Verb, Write, entry_bytes, key_value,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 use crate::router::creating;
 
 /// How long a finish step may wait to share a log entry, unless a request is blocked on the transaction.
@@ -37,35 +37,35 @@ fn writes(request: &ParticipateRequest) -> Writes<'_> {
 }
 
 impl Kind for ParticipateRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         let header = self.header.as_ref();
         if header.is_none_or(|header| header.session.is_none()) {
-            faults.add("header.session", "is required: it names the transaction");
+            violations.add("header.session", "is required: it names the transaction");
         }
         if header.is_none_or(|header| header.shard_id == 0) {
-            faults.add("header.shard_id", "is required: it names the participant");
+            violations.add("header.shard_id", "is required: it names the participant");
         }
         if self.step() == TransactionStep::Unspecified {
-            faults.add("step", "is required");
+            violations.add("step", "is required");
         }
         let shards = self.participants.len() / SHARD_BYTES;
         let is_whole = self.participants.len().is_multiple_of(SHARD_BYTES);
         let most = if self.keep_ms == 0 { TRANSACTION_SHARDS_MAX } else { KEYSPACE_SHARDS_MAX as usize };
         if self.step() == TransactionStep::Prepare && !(is_whole && (2..=most).contains(&shards)) {
-            faults.add("participants", format!("names {shards} shards; between 2 and {most}"));
+            violations.add("participants", format!("names {shards} shards; between 2 and {most}"));
         }
         // The coordinator extends the client's `keep_ms` by the time that preparing may take.
         let longest = SNAPSHOT_MS_MAX + 2 * u64::from(TIMEOUT_MS_MAX);
         if self.keep_ms > longest {
-            faults.add("keep_ms", format!("is {}; at most {longest}", self.keep_ms));
+            violations.add("keep_ms", format!("is {}; at most {longest}", self.keep_ms));
         }
         // A shard's later commits must find higher timestamps. The node's clock is no limit: a decided commit must be applied.
         if Timestamp(self.commit_timestamp).millis() > EXPIRES_MS_MAX {
-            faults.add("commit_timestamp", "is after the year 9999");
+            violations.add("commit_timestamp", "is after the year 9999");
         }
-        faults.count("operations", self.operations.len() + self.otherwise.len());
-        faults.count("conditions", self.conditions.len());
-        writes(self).check(faults);
+        violations.count("operations", self.operations.len() + self.otherwise.len());
+        violations.count("conditions", self.conditions.len());
+        writes(self).check(violations);
     }
 
     fn bytes(&self) -> usize {
@@ -76,7 +76,7 @@ impl Kind for ParticipateRequest {
         if writes(self).keys().next().is_some() {
             return writes(self).route(input);
         }
-        let shard = input.situation.shard_by_id(input.header)?;
+        let shard = input.routing.shard_by_id(input.header)?;
         Ok((shard.ok_or_else(|| creating("the shard is being created"))?, Keys::Many(Vec::new())))
     }
 

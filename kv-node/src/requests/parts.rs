@@ -28,7 +28,7 @@ use kv_raft::transaction::Commit;
 use super::kind;
 use super::writes::{Writes, end_of_range};
 use crate::errors::{internal, yielded};
-use crate::router::{Situation, Space, creating};
+use crate::router::{RoutingState, Space, creating};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,7 +51,7 @@ pub struct TransactionPart {
 /// Divides a batch into its parts, with the primary shard first.
 pub fn parts(
     request: &Request,
-    situation: &Situation<'_>,
+    routing: &RoutingState<'_>,
     space: &Space,
 ) -> Result<Vec<(ShardId, TransactionPart)>, ServiceError> {
     let Some(Writes { conditions, operations, otherwise }) = kind(request).batch() else {
@@ -59,7 +59,7 @@ pub fn parts(
     };
     let no_shard = || creating("the shards of the keyspace are being created");
     let shard_of = |key: &Bytes| {
-        let shard = situation.view.shard_of_key(&space.encode(key)).map(|shard| shard.id());
+        let shard = routing.view.shard_of_key(&space.encode(key)).map(|shard| shard.id());
         shard.ok_or_else(no_shard)
     };
     let mut parts: BTreeMap<ShardId, TransactionPart> = BTreeMap::new();
@@ -70,7 +70,7 @@ pub fn parts(
         };
         let mut left = Some(space.range(&condition.key, before, position)?);
         while let Some(range) = left {
-            let shard = situation.view.shard_of_key(range.start()).ok_or_else(no_shard)?;
+            let shard = routing.view.shard_of_key(range.start()).ok_or_else(no_shard)?;
             let of_shard = range.intersection(&shard.range).ok_or_else(no_shard)?;
             left = after(&range, &of_shard);
             parts.entry(shard.id()).or_default().conditions.push((position, no_others(space, &of_shard)));
@@ -121,10 +121,10 @@ fn no_others(space: &Space, range: &KeyRange) -> Condition {
 #[must_use]
 pub fn parts_of_snapshot(
     &TakeSnapshotRequest { keep_ms, since, .. }: &TakeSnapshotRequest,
-    situation: &Situation<'_>,
+    routing: &RoutingState<'_>,
     space: &Space,
 ) -> Vec<(ShardId, TransactionPart)> {
-    let shards = situation.view.shards_of(space.id);
+    let shards = routing.view.shards_of(space.id);
     let kept = |range: &KeyRange| Some(KeptRange { start: range.start().clone(), end: range.end().clone() });
     let part = |range: &KeyRange| TransactionPart { keep_ms, since, kept: kept(range), ..TransactionPart::default() };
     shards.iter().map(|shard| (shard.id(), part(&shard.range))).collect()

@@ -9,13 +9,13 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
     Write, kind_mismatch, level_of, put,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 impl Kind for PutRequest {
-    fn check(&self, faults: &mut Faults) {
-        faults.key("key", &self.key);
-        faults.value("value", &self.value);
-        faults.expiry(&"expiry", self.expiry.as_ref());
+    fn check(&self, violations: &mut Violations) {
+        violations.key("key", &self.key);
+        violations.value("value", &self.value);
+        violations.expiry(&"expiry", self.expiry.as_ref());
     }
 
     fn bytes(&self) -> usize {

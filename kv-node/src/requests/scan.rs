@@ -10,21 +10,21 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX};
 use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::{Among, DataError};
+use kv_raft::data_engine::{DataError, ReadKeys};
 use tokio::time::Instant;
 
 use super::{AccessCheck, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
-use crate::requests::validate::{self, Faults};
+use crate::requests::validate::{self, Violations};
 
 /// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;
 
 impl Kind for ScanRequest {
-    fn check(&self, faults: &mut Faults) {
-        check(self, "", faults);
+    fn check(&self, violations: &mut Violations) {
+        check(self, "", violations);
     }
 
     fn bytes(&self) -> usize {
@@ -35,9 +35,9 @@ impl Kind for ScanRequest {
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
         let bounds = Bounds::new(input.space.id, input.space.layout, self);
         let from = bounds.resume(&self.cursor)?;
-        let shard = match input.situation.shard_by_id(input.header)? {
+        let shard = match input.routing.shard_by_id(input.header)? {
             Some(shard) => shard,
-            None => input.situation.shard_of(input.header, &from)?,
+            None => input.routing.shard_of(input.header, &from)?,
         };
         Ok((shard, Keys::Scan { bounds, from }))
     }
@@ -65,27 +65,27 @@ impl KindResponse for ScanResponse {
 }
 
 /// Validates a scan. `path` prefixes the field names in violations.
-pub(super) fn check(scan: &ScanRequest, path: &str, faults: &mut Faults) {
+pub(super) fn check(scan: &ScanRequest, path: &str, violations: &mut Violations) {
     for (field, bound) in [("start", &scan.start), ("end", &scan.end), ("prefix", &scan.prefix)] {
         if bound.len() > KEY_BYTES_MAX {
-            faults.at_most(&format!("{path}{field}"), bound.len(), KEY_BYTES_MAX);
+            violations.at_most(&format!("{path}{field}"), bound.len(), KEY_BYTES_MAX);
         }
     }
     if scan.pattern.len() > PATTERN_BYTES_MAX {
-        faults.at_most(&format!("{path}pattern"), scan.pattern.len(), PATTERN_BYTES_MAX);
+        violations.at_most(&format!("{path}pattern"), scan.pattern.len(), PATTERN_BYTES_MAX);
     }
     let bounded = !scan.start.is_empty() || !scan.end.is_empty();
     if bounded && !scan.prefix.is_empty() {
-        faults.add(format!("{path}prefix"), "cannot be combined with start or end");
+        violations.add(format!("{path}prefix"), "cannot be combined with start or end");
     }
     if !scan.end.is_empty() && scan.end <= scan.start {
-        faults.add(format!("{path}end"), "must come after start");
+        violations.add(format!("{path}end"), "must come after start");
     }
     let most = i32::try_from(PAGE_ENTRIES_MAX).unwrap_or(i32::MAX);
     if !(1..=most).contains(&scan.page_size) {
-        faults.add(format!("{path}page_size"), format!("is {}; between 1 and {most}", scan.page_size));
+        violations.add(format!("{path}page_size"), format!("is {}; between 1 and {most}", scan.page_size));
     }
-    faults.read(scan.read.as_ref());
+    violations.read(scan.read.as_ref());
 }
 
 pub(super) async fn read(
@@ -110,7 +110,7 @@ pub(super) async fn read(
         Some(next) => Some(next),
         None if one_shard || shard.range.end().is_empty() => None,
         None => Some(shard.range.end().clone())
-            .filter(|end| !bounds.ends_before(end) && call.situation().holds_more(&call.space, end)),
+            .filter(|end| !bounds.ends_before(end) && call.routing().holds_more(&call.space, end)),
     };
     Ok(page::response(page.entries, next, bounds, call.header()))
 }
@@ -122,7 +122,7 @@ async fn read_page(
     call: &Call<'_>,
 ) -> Result<(page::Page, Option<Timestamp>), ServiceError> {
     let rest = bounds.ranges_from(from, &call.shard.range).map(|(_, rest)| rest);
-    let among = rest.as_ref().map_or(Among::Keys(&[]), Among::Range);
+    let among = rest.as_ref().map_or(ReadKeys::Keys(&[]), ReadKeys::Range);
     let owner = validate::header_of(&scan.header).reserve;
     if let Some(rest) = rest.as_ref().filter(|_| owner != 0) {
         call.shared.reservations.hold_range(rest, owner);

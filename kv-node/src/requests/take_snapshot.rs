@@ -12,13 +12,13 @@ use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
 use super::{AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write};
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 use crate::router::creating;
 
 impl Kind for TakeSnapshotRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         if !(1..=SNAPSHOT_MS_MAX).contains(&self.keep_ms) {
-            faults.add("keep_ms", format!("is {}; between 1 and {SNAPSHOT_MS_MAX}", self.keep_ms));
+            violations.add("keep_ms", format!("is {}; between 1 and {SNAPSHOT_MS_MAX}", self.keep_ms));
         }
     }
 
@@ -28,10 +28,10 @@ impl Kind for TakeSnapshotRequest {
 
     /// Routes to the keyspace's only shard. Fails with `CrossShard` if there are several.
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
-        let first = input.situation.view.shard_of_key(keys::keyspace_range(input.space.id).start());
+        let first = input.routing.view.shard_of_key(keys::keyspace_range(input.space.id).start());
         let first = first.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
-        if input.situation.holds_more(input.space, first.range.end()) {
-            let second = input.situation.view.shard_of_key(first.range.end()).map_or(ShardId(0), |second| second.id());
+        if input.routing.holds_more(input.space, first.range.end()) {
+            let second = input.routing.view.shard_of_key(first.range.end()).map_or(ShardId(0), |second| second.id());
             return Err(ServiceError::CrossShard { first: first.id(), second });
         }
         Ok((first, Keys::Many(Vec::new())))
@@ -68,7 +68,7 @@ impl Kind for TakeSnapshotRequest {
 /// `keep_ms` is 0.
 pub(super) fn pin_operations<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
     let since = (keep_ms > 0 && since > 0).then_some(Operation::Since { at: Timestamp(since) });
-    (keep_ms > 0).then_some(Operation::Cut { keep_ms }).into_iter().chain(since)
+    (keep_ms > 0).then_some(Operation::PinSnapshot { keep_ms }).into_iter().chain(since)
 }
 
 impl Write for TakeSnapshotRequest {

@@ -7,16 +7,16 @@ use kv_proto::pb::v1::{TakeTurnRequest, TakeTurnResponse};
 
 use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb};
 use crate::requests::local::Call;
-use crate::requests::validate::{self, Faults};
+use crate::requests::validate::{self, Violations};
 
 impl Kind for TakeTurnRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         if self.header.as_ref().is_none_or(|header| header.reserve == 0) {
-            faults.add("header.reserve", "is required: it names the transaction");
+            violations.add("header.reserve", "is required: it names the transaction");
         }
-        faults.count("keys", self.keys.len());
+        violations.count("keys", self.keys.len());
         for (position, key) in self.keys.iter().enumerate() {
-            faults.key(&format!("keys[{position}]"), key);
+            violations.key(&format!("keys[{position}]"), key);
         }
     }
 
@@ -53,10 +53,10 @@ impl KindResponse for TakeTurnResponse {
 pub(super) async fn read(turn: &TakeTurnRequest, call: &Call<'_>) -> Result<TakeTurnResponse, ServiceError> {
     let owner = validate::header_of(&turn.header).reserve;
     if turn.keys.is_empty() {
-        call.shared.turns.end(owner);
+        call.shared.retry_queue.end(owner);
     } else {
         let keys: Vec<Bytes> = turn.keys.iter().map(|key| call.space.encode(key)).collect();
-        if !call.shared.turns.take(owner, keys, call.deadline).await {
+        if !call.shared.retry_queue.take(owner, keys, call.deadline).await {
             return Err(crate::errors::locked(call.shard.id()));
         }
     }

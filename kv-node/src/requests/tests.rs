@@ -199,9 +199,9 @@ fn all_faults_of_a_request_are_told_together() {
 
 #[test]
 fn the_list_of_faults_is_bounded() {
-    let faults = violations(&batch(vec![], vec![None; 4096]));
-    assert_eq!(faults.len(), VIOLATIONS_MAX);
-    assert!(faults.last().unwrap().ends_with(&format!("(and {} more errors)", 4096 - VIOLATIONS_MAX)));
+    let violations = violations(&batch(vec![], vec![None; 4096]));
+    assert_eq!(violations.len(), VIOLATIONS_MAX);
+    assert!(violations.last().unwrap().ends_with(&format!("(and {} more errors)", 4096 - VIOLATIONS_MAX)));
 }
 
 #[test]
@@ -254,12 +254,12 @@ fn a_refused_write_reports_the_ttl_by_the_given_clock_and_not_by_the_wall_clock(
     use kv_proto::pb::v1::pipeline_reply::Response;
     use kv_proto::timestamp::Timestamp;
     use kv_raft::clock::{Clock, TimeBasis};
-    use kv_raft::command::{Ends, Reply, Versioned};
+    use kv_raft::command::{Lifetime, Reply, Versioned};
 
     const HOUR_MS: u64 = 3_600_000;
     let clock = Clock::new(Duration::ZERO);
     clock.set_basis(TimeBasis::Monotonic(0));
-    let ends = Ends::At(Timestamp::from_millis(clock.millis().unwrap() + HOUR_MS));
+    let ends = Lifetime::At(Timestamp::from_millis(clock.millis().unwrap() + HOUR_MS));
     let current = Some(Versioned { commit: Timestamp(1), value: Bytes::new(), ends });
     let request = Request::CompareAndSet(kv_proto::pb::v1::CompareAndSetRequest::default());
     let reply = Reply::Refused { condition: 0, current };

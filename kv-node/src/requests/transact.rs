@@ -13,20 +13,20 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
     Write,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 fn writes(request: &TransactRequest) -> Writes<'_> {
     Writes { conditions: &request.conditions, operations: &request.operations, otherwise: &request.otherwise }
 }
 
 impl Kind for TransactRequest {
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         if self.operations.is_empty() && self.otherwise.is_empty() && self.conditions.is_empty() {
-            faults.add("operations", "is empty");
+            violations.add("operations", "is empty");
         }
-        faults.count("conditions", self.conditions.len());
-        faults.count("operations", self.operations.len() + self.otherwise.len());
-        writes(self).check(faults);
+        violations.count("conditions", self.conditions.len());
+        violations.count("operations", self.operations.len() + self.otherwise.len());
+        writes(self).check(violations);
     }
 
     fn bytes(&self) -> usize {

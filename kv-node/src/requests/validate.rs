@@ -71,7 +71,7 @@ pub fn header_of(header: &Option<RequestHeader>) -> &RequestHeader {
 
 /// Validates a `ListRoutes` request and returns its timeout.
 pub fn list_routes(request: &ListRoutesRequest, cluster_id: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
-    Faults::default().finish(header_of(&request.header), cluster_id, grpc)
+    Violations::default().finish(header_of(&request.header), cluster_id, grpc)
 }
 
 /// Returns the exactly-once session of a validated write.
@@ -86,22 +86,22 @@ pub fn session_tag(header: &RequestHeader) -> Option<SessionTag> {
 }
 
 /// Returns the shorter of `timeout_ms` and `grpc-timeout`, or `None` if both are absent.
-fn timeout(header: &RequestHeader, grpc: GrpcTimeout, faults: &mut Faults) -> Option<Duration> {
+fn timeout(header: &RequestHeader, grpc: GrpcTimeout, violations: &mut Violations) -> Option<Duration> {
     let most = Duration::from_millis(TIMEOUT_MS_MAX.into());
     let asked = (header.timeout_ms != 0).then(|| Duration::from_millis(header.timeout_ms.into()));
     if asked.is_some_and(|asked| asked > most) {
-        faults.add("header.timeout_ms", format!("is {}; at most {TIMEOUT_MS_MAX}", header.timeout_ms));
+        violations.add("header.timeout_ms", format!("is {}; at most {TIMEOUT_MS_MAX}", header.timeout_ms));
     }
     match (asked, grpc) {
         (asked, GrpcTimeout::Absent) => asked,
         (_, GrpcTimeout::Malformed) => {
-            faults.add("grpc-timeout", "is not digits and a unit of H, M, S, m, u or n");
+            violations.add("grpc-timeout", "is not digits and a unit of H, M, S, m, u or n");
             Some(most)
         }
         (Some(asked), GrpcTimeout::Given(given)) => Some(asked.min(due(given))),
         (None, GrpcTimeout::Given(given)) => {
             if given > most {
-                faults.add("grpc-timeout", format!("is {given:?}; at most {most:?}"));
+                violations.add("grpc-timeout", format!("is {given:?}; at most {most:?}"));
             }
             Some(due(given))
         }
@@ -117,7 +117,7 @@ pub fn due(given: Duration) -> Duration {
 
 /// Collects the validation errors of one request.
 #[derive(Default)]
-pub struct Faults {
+pub struct Violations {
     violations: Vec<Violation>,
     more: usize,
 }
@@ -131,7 +131,7 @@ fn check_cluster(header: &RequestHeader, cluster_id: &str) -> Result<(), Service
     Err(ServiceError::ClusterMismatch { ours: cluster_id.to_owned(), theirs })
 }
 
-impl Faults {
+impl Violations {
     /// Records a violation of `field`.
     pub fn add(&mut self, field: impl Into<String>, description: impl Into<String>) {
         if self.violations.len() < VIOLATIONS_MAX {

@@ -17,7 +17,7 @@ use super::{
     AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, RouteInput, Routed, Verb, condition, condition_bytes, expiry,
     kind_mismatch, level_of, level_of_condition, put,
 };
-use crate::requests::validate::Faults;
+use crate::requests::validate::Violations;
 
 /// A batch: its conditions, the operations to apply if all hold, and those to apply otherwise.
 pub(super) struct Writes<'a> {
@@ -28,30 +28,30 @@ pub(super) struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     /// Validates every condition and operation, and the batch's total size.
-    pub(super) fn check(&self, faults: &mut Faults) {
+    pub(super) fn check(&self, violations: &mut Violations) {
         for (position, condition) in self.conditions.iter().enumerate() {
             let field = format_args!("conditions[{position}]");
             match end_of_range(condition) {
                 // Shards may disagree on whether a key has expired, and only individually named keys are locked against
                 // that.
                 Some(_) if !self.otherwise.is_empty() => {
-                    faults.add(format!("{field}.no_others_before"), "cannot be combined with otherwise");
+                    violations.add(format!("{field}.no_others_before"), "cannot be combined with otherwise");
                 }
-                Some(before) => faults.range(&field, &condition.key, before),
-                None => faults.condition(&field, condition),
+                Some(before) => violations.range(&field, &condition.key, before),
+                None => violations.condition(&field, condition),
             }
         }
-        self.check_overlaps(faults);
+        self.check_overlaps(violations);
         for (field, operations) in [("operations", self.operations), ("otherwise", self.otherwise)] {
             for (position, operation) in operations.iter().enumerate() {
-                check_operation((field, position), operation, faults);
+                check_operation((field, position), operation, violations);
             }
         }
-        faults.at_most("operations", self.bytes(), BATCH_BYTES_MAX);
+        violations.at_most("operations", self.bytes(), BATCH_BYTES_MAX);
     }
 
     /// Rejects overlapping range conditions, so that no key is examined twice.
-    fn check_overlaps(&self, faults: &mut Faults) {
+    fn check_overlaps(&self, violations: &mut Violations) {
         let ranges = self.conditions.iter().enumerate();
         let mut ranges: Vec<_> = ranges
             .filter_map(|(position, condition)| Some((&condition.key, end_of_range(condition)?, position)))
@@ -59,7 +59,8 @@ impl<'a> Writes<'a> {
         ranges.sort_unstable();
         for ((_, before, _), (start, _, position)) in ranges.iter().zip(ranges.iter().skip(1)) {
             if before.is_empty() || start < before {
-                faults.add(format!("conditions[{position}].no_others_before"), "overlaps another range: merge the two");
+                violations
+                    .add(format!("conditions[{position}].no_others_before"), "overlaps another range: merge the two");
             }
         }
     }
@@ -89,13 +90,13 @@ impl<'a> Writes<'a> {
     /// Returns the shard that owns all keys, and the encoded keys.
     pub(super) fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
         let keys = input.space.encode_all(self.keys());
-        let shard = input.situation.shard_of_all(input.header, &keys)?;
+        let shard = input.routing.shard_of_all(input.header, &keys)?;
         let mut ends = Vec::new();
         for (position, condition) in self.conditions.iter().enumerate() {
             let Some(before) = end_of_range(condition) else { continue };
             let range = input.space.range(&condition.key, before, position)?;
             if !shard.range.covers(&range) {
-                let second = input.situation.view.shard_of_key(shard.range.end()).map_or(ShardId(0), |next| next.id());
+                let second = input.routing.view.shard_of_key(shard.range.end()).map_or(ShardId(0), |next| next.id());
                 return Err(ServiceError::CrossShard { first: shard.id(), second });
             }
             ends.push(range.end().clone());
@@ -178,20 +179,20 @@ pub(super) fn end_of_range(condition: &WireCondition) -> Option<&Bytes> {
     if let Some(WireExpected::NoOthersBefore(before)) = &condition.expected { Some(before) } else { None }
 }
 
-fn check_operation((field, position): (&str, usize), operation: &WriteOperation, faults: &mut Faults) {
+fn check_operation((field, position): (&str, usize), operation: &WriteOperation, violations: &mut Violations) {
     let (kind, key, value, expiry): (_, &[u8], &[u8], _) = match &operation.operation {
         Some(WireOperation::Put(put)) => ("put", &put.key, &put.value, put.expiry.as_ref()),
         Some(WireOperation::Delete(delete)) => ("delete", &delete.key, &[], None),
         Some(WireOperation::Expire(expire)) => ("expire", &expire.key, &[], expire.expiry.as_ref()),
-        None => return faults.add(format!("{field}[{position}]"), "is neither put nor delete nor expire"),
+        None => return violations.add(format!("{field}[{position}]"), "is neither put nor delete nor expire"),
     };
-    faults.expiry(&format_args!("{field}[{position}].{kind}.expiry"), expiry);
+    violations.expiry(&format_args!("{field}[{position}].{kind}.expiry"), expiry);
     // Format the field's path only if there is a violation.
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        faults.key(&format!("{field}[{position}].{kind}.key"), key);
+        violations.key(&format!("{field}[{position}].{kind}.key"), key);
     }
     if value.len() > VALUE_BYTES_MAX {
-        faults.value(&format!("{field}[{position}].{kind}.value"), value);
+        violations.value(&format!("{field}[{position}].{kind}.value"), value);
     }
 }
 

@@ -110,8 +110,8 @@ impl goldenscript::Runner for Runner {
                 let tried: Result<Vec<NodeId>, _> = tried.iter().map(|node| node.parse().map(NodeId)).collect();
                 args.reject_next()?;
                 let view = view();
-                let situation = Situation { view: &view, leaders: &self.leaders, node: NodeId(1) };
-                Ok(route(&situation, &header, &keys, (need, hosted, &tried?)).unwrap_or_else(|error| describe(&error)))
+                let routing = RoutingState { view: &view, leaders: &self.leaders, node: NodeId(1) };
+                Ok(route(&routing, &header, &keys, (need, hosted, &tried?)).unwrap_or_else(|error| describe(&error)))
             }
             other => Err(format!("{other} is no command").into()),
         }
@@ -119,15 +119,15 @@ impl goldenscript::Runner for Runner {
 }
 
 fn route(
-    situation: &Situation<'_>,
+    routing: &RoutingState<'_>,
     header: &RequestHeader,
     keys: &[String],
     (need, hosted, tried): (ReplicaRequirement, Option<LocalLeadership>, &[NodeId]),
 ) -> Result<String, ServiceError> {
-    let space = situation.space(header)?;
+    let space = routing.space(header)?;
     let encoded: Vec<Bytes> = keys.iter().map(|key| space.encode(key.as_bytes())).collect();
-    let shard = situation.shard_of_all(header, &encoded)?;
-    let plan = match situation.plan(header, shard, need, hosted, tried) {
+    let shard = routing.shard_of_all(header, &encoded)?;
+    let plan = match routing.plan(header, shard, need, hosted, tried) {
         RoutePlan::Serve => "serve".to_owned(),
         RoutePlan::Forward { address, .. } => format!("forward to {address}"),
         RoutePlan::Refuse(error) => describe(&error),
@@ -156,7 +156,7 @@ fn scripts_of_the_router() {
 #[test]
 fn a_node_without_a_catalog_is_not_ready_rather_than_ignorant_of_the_keyspace() {
     let (view, leaders) = (CatalogView::default(), Leaders::default());
-    let situation = Situation { view: &view, leaders: &leaders, node: NodeId(1) };
-    let error = situation.space(&RequestHeader::default()).unwrap_err();
+    let routing = RoutingState { view: &view, leaders: &leaders, node: NodeId(1) };
+    let error = routing.space(&RequestHeader::default()).unwrap_err();
     assert_eq!(error.reason(), "NOT_READY");
 }

@@ -20,11 +20,11 @@ use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::words::list;
 use kv_raft::log_store::LogMetrics;
 use kv_raft::recovery::{RecoveryError, RecoveryReport, force_sole_voter};
-use kv_raft::transaction::Unfinished;
+use kv_raft::transaction::UnresolvedTransaction;
 
 use crate::catalog::current::CurrentCatalog;
 use crate::config::Config;
-use crate::identity::{DataFolder, IdentityError, Stage, starts};
+use crate::identity::{DataDirectory, IdentityError, Stage, starts};
 use crate::node::start::{StartError, open_engines};
 
 /// Why a shard recovery failed.
@@ -96,7 +96,7 @@ pub fn recover<'a>(
 
 async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
     let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
-    let directory = DataFolder::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
+    let directory = DataDirectory::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
     let identity =
         directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
     let engines = open_engines(&directory, config, LogMetrics::unregistered()).await?;
@@ -144,7 +144,7 @@ pub fn describe(Recovered { report, given_up }: &Recovered) -> String {
     )
 }
 
-fn describe_unfinished(transaction: &Unfinished) -> String {
+fn describe_unfinished(transaction: &UnresolvedTransaction) -> String {
     let shards: Vec<_> = transaction.participants.iter().collect();
     format!(
         "Transaction {} has a part here that may not be applied yet, and others in shards {}: it is resolved \

@@ -12,4 +12,4 @@ pub mod caller;
 pub mod jwt;
 pub mod credentials;
 pub mod methods;
-pub mod strangers;
+pub mod anonymous_clients;

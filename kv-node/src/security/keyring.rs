@@ -127,7 +127,7 @@ pub struct Keyring {
     connector: Connector,
     loaded: Mutex<Option<LoadedFiles>>,
     secrets: ArcSwap<Vec<ClusterSecret>>,
-    invitation: Mutex<String>,
+    join_token: Mutex<String>,
     provider: ArcSwapOption<Provider>,
     /// Expiry time of the client-facing certificate, or 0 if there is none.
     expires_ms: AtomicU64,
@@ -155,8 +155,8 @@ impl Keyring {
 
     /// Returns the join token of a node that lacks the cluster secret, or an empty string.
     #[must_use]
-    pub fn invitation(&self) -> String {
-        self.invitation.lock().clone()
+    pub fn join_token(&self) -> String {
+        self.join_token.lock().clone()
     }
 
     /// Returns the TLS acceptor for incoming connections.
@@ -193,7 +193,7 @@ impl Keyring {
     /// insecure cluster can roll out its secret node by node.
     pub fn follow_mode(&self, view: &CatalogView) {
         self.connector.set_may_be_plain(view.version() > 0 && !view.access().is_required());
-        self.acceptor.set_closed(view.access().is_required());
+        self.acceptor.set_tls_required(view.access().is_required());
     }
 
     /// Reloads the files periodically until cancelled.
@@ -225,7 +225,7 @@ impl Keyring {
                 tracing::warn!(path = %config.jwks_file.display(), "{why}");
             }
             self.provider.store(provider.map(Arc::new));
-            self.invitation.lock().clear();
+            self.join_token.lock().clear();
         } else if let Some(text) = read("join_token_file", &config.join_token_file)? {
             self.trust_join_token(config, &String::from_utf8_lossy(&text))?;
         }
@@ -236,10 +236,10 @@ impl Keyring {
     /// Trusts only the CA that the join token names.
     fn trust_join_token(&self, config: &Config, text: &str) -> Result<(), KeyringError> {
         let text = text.trim_start_matches('\u{feff}').trim();
-        let authority = JoinToken::read(text).and_then(|invitation| invitation.authority.parse().ok());
+        let authority = JoinToken::read(text).and_then(|join_token| join_token.authority.parse().ok());
         let authority = authority.ok_or_else(|| KeyringError::Token(config.join_token_file.clone()))?;
         self.connector.renew(Trust::Peers(vec![authority]), None)?;
-        text.clone_into(&mut self.invitation.lock());
+        text.clone_into(&mut self.join_token.lock());
         Ok(())
     }
 
@@ -315,7 +315,7 @@ mod tests {
         fs::write(&path, "half a sec").unwrap();
         let refused = keyring.reload(&config).unwrap_err().to_string();
         assert!(
-            refused.starts_with(&format!("cluster_secret_file: {}: line 1 is no secret", path.display())),
+            refused.starts_with(&format!("cluster_secret_file: {}: line 1 is not a cluster secret", path.display())),
             "{refused}"
         );
         assert_eq!(keyring.secrets().first(), Some(&first));

@@ -5,5 +5,5 @@
 pub mod exported;
 pub mod quotas;
 pub mod reclaim;
-pub mod ring;
-pub mod sealer;
+pub mod key_store;
+pub mod cipher;

@@ -21,7 +21,7 @@ impl Server {
     #[must_use]
     pub fn leader_of(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
         let own = self.shared.host.replica(shard.id()).as_deref().map(hosted);
-        self.shared.situation(&self.shared.view.load()).plan(
+        self.shared.routing(&self.shared.view.load()).plan(
             &RequestHeader::default(),
             shard,
             ReplicaRequirement::Leader,

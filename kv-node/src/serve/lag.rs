@@ -45,7 +45,7 @@ impl Server {
         } else {
             return None;
         };
-        self.shared.host.replica(shard).filter(|replica| replica.is_newborn())
+        self.shared.host.replica(shard).filter(|replica| replica.is_new_split_child())
     }
 
     /// If `error` concerns a new split child, waits for its first leader. Returns whether one was elected.

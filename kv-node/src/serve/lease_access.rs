@@ -23,7 +23,7 @@ use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
 use crate::requests::scan::cursor;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::{self, local, validate};
-use crate::security::access::caller::{Caller, Standing};
+use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
@@ -40,19 +40,19 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         request: &mut Request,
-    ) -> Result<(Standing, Option<Box<LeaseCheck>>), ServiceError> {
+    ) -> Result<(CallerPermissions, Option<Box<LeaseCheck>>), ServiceError> {
         let check_level = || local::check_level(&self.shared, view, LEASE_OWNERS);
-        let permitted = self.shared.authenticate(caller, view).and_then(|standing| {
-            if matches!(standing, Standing::Free) {
+        let permitted = self.shared.authenticate(caller, view).and_then(|permissions| {
+            if matches!(permissions, CallerPermissions::Free) {
                 if matches!(caller, Caller::Operator) {
                     permit_operator(request, &check_level);
                 }
-                return Ok((standing, None));
+                return Ok((permissions, None));
             }
-            let space = self.shared.situation(view).space(requests::header(request))?;
+            let space = self.shared.routing(view).space(requests::header(request))?;
             let keyspace = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
-            let check = permit_user(request, &standing, (space.id.0, keyspace), &check_level)?;
-            Ok((standing, check))
+            let check = permit_user(request, &permissions, (space.id.0, keyspace), &check_level)?;
+            Ok((permissions, check))
         });
         if let Err(error) = &permitted {
             self.audit_refusal(caller.name(view.access()), request, error);
@@ -121,7 +121,7 @@ impl Server {
     /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which may be
     /// another user's, so the caller gets one that points just behind its last entry.
     async fn list(&self, check: &LeaseCheck, scan: &ScanRequest, deadline: Instant) -> Result<Response, ServiceError> {
-        let space = self.shared.situation(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
+        let space = self.shared.routing(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
         let wanted = usize::try_from(scan.page_size).unwrap_or(1);
         let mut next = ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), ..scan.clone() };
         loop {

@@ -19,15 +19,15 @@ use crate::catalog::policies::Policy;
 use crate::requests::{self, encryption, max_age};
 use crate::security::access::caller::Caller;
 use crate::security::audit::chain::Event;
+use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::quotas::RateDecision;
-use crate::security::tenants::sealer::Sealer;
 use crate::time::now_ms;
 
 /// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
 const STORAGE_QUOTA_RETRY: Duration = Duration::from_secs(10);
 
 /// The properties of a request that quotas and auditing need.
-pub struct Use<'r> {
+pub struct RequestUsage<'r> {
     /// The name of the call.
     pub does: &'r str,
     /// Whether the request is a write.
@@ -45,26 +45,26 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         request: &mut Request,
-    ) -> Result<Option<Arc<Sealer>>, ServiceError> {
+    ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
         // The forwarding node has already applied the policy.
         if !view.policies().is_any() || requests::header(request).hops > 0 {
             return Ok(None);
         }
         // Routing handles a keyspace that this node does not know.
-        let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
+        let Ok(space) = self.shared.routing(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let is_write = requests::is_write(request);
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
         let keys = || requests::audit_keys(request);
-        self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
+        self.account(caller, view, policy, &RequestUsage { does, is_write, adds, keys: &keys })?;
         // Keys replicated from a primary cluster keep their original expiry.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
         }
-        let Some(sealer) = self.shared.sealer(space.id.0)? else { return Ok(None) };
-        encryption::encrypt(request, &sealer)?;
-        Ok(Some(sealer))
+        let Some(cipher) = self.shared.cipher(space.id.0)? else { return Ok(None) };
+        encryption::encrypt(request, &cipher)?;
+        Ok(Some(cipher))
     }
 
     /// Charges a request to its tenant's limits, and audits it if the policy requires that.
@@ -73,7 +73,7 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         policy: &Policy,
-        used: &Use<'_>,
+        used: &RequestUsage<'_>,
     ) -> Result<(), ServiceError> {
         // A node's own requests sweep a Redis database, or serve a command that was counted when it arrived.
         let spent = if *caller == Caller::Node { Ok(()) } else { self.spend(policy, used) };
@@ -81,7 +81,7 @@ impl Server {
         spent
     }
 
-    fn spend(&self, policy: &Policy, used: &Use<'_>) -> Result<(), ServiceError> {
+    fn spend(&self, policy: &Policy, used: &RequestUsage<'_>) -> Result<(), ServiceError> {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
         if let RateDecision::RetryAfter(retry_after) = self.shared.quotas.spend(tenant, now) {
@@ -109,7 +109,7 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         (policy, spent): (&Policy, &Result<(), ServiceError>),
-        used: &Use<'_>,
+        used: &RequestUsage<'_>,
     ) {
         let is_asked = match policy.audit {
             AuditLevel::Unspecified | AuditLevel::Off => false,

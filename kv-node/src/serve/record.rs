@@ -12,9 +12,9 @@ use kv_raft::timeline::micros;
 use tokio::time::Instant;
 
 use super::{Served, Server};
-use crate::observe::activity::Wanted;
-use crate::observe::activity::record::{Detailed, Record, Stages};
-use crate::observe::activity::series::{Counted, Part};
+use crate::observe::activity::DetailReasons;
+use crate::observe::activity::record::{DetailedRecord, Record, Stages};
+use crate::observe::activity::series::{Part, RequestClass};
 use crate::requests::{self, Keys};
 use crate::security::access::caller::UNCHECKED;
 
@@ -25,13 +25,15 @@ impl Server {
         let kind = requests::position(request);
         let header = requests::header(request);
         let (answered, failure, counted) = match served {
-            Ok((response, _)) => {
-                (response.header(), None, if requests::is_write(request) { Counted::Write } else { Counted::Read })
-            }
+            Ok((response, _)) => (
+                response.header(),
+                None,
+                if requests::is_write(request) { RequestClass::Write } else { RequestClass::Read },
+            ),
             Err(explained) => (
                 None,
                 Some(explained.error.reason()),
-                if explained.error.route_hint().is_some() { Counted::Elsewhere } else { Counted::Failure },
+                if explained.error.route_hint().is_some() { RequestClass::Elsewhere } else { RequestClass::Failure },
             ),
         };
         self.metrics.answered(kind, took, failure);
@@ -42,17 +44,17 @@ impl Server {
             call: requests::LABELS.get(kind).copied().unwrap_or_default(),
             failure: failure.unwrap_or_default(),
         };
-        let counted = if header.hops == 0 { counted } else { Counted::Elsewhere };
+        let counted = if header.hops == 0 { counted } else { RequestClass::Elsewhere };
         if let Some(wanted) = self.shared.activity.note(record, counted, header.trace.is_some()) {
             self.record_more(request, served, record, wanted);
         }
     }
 
     #[cold]
-    fn record_more(&self, request: &Request, served: &Served, mut record: Record, wanted: Wanted) {
+    fn record_more(&self, request: &Request, served: &Served, mut record: Record, wanted: DetailReasons) {
         let header = requests::header(request);
         let view = self.shared.view.load();
-        let situation = self.shared.situation(&view);
+        let routing = self.shared.routing(&view);
         match served.as_ref().map_err(|explained| &explained.error) {
             // Unauthenticated clients must not evict the records of real users.
             Err(ServiceError::Unauthenticated { .. }) => return,
@@ -61,11 +63,9 @@ impl Server {
             Err(
                 ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,
             ) => {}
-            Err(_) => {
-                record.shard = requests::route(&situation, request).map_or(ShardId(0), |(_, shard, _)| shard.id())
-            }
+            Err(_) => record.shard = requests::route(&routing, request).map_or(ShardId(0), |(_, shard, _)| shard.id()),
             Ok(_) if wanted.for_heat && header.hops == 0 => {
-                if let Ok((space, shard, keys)) = requests::route(&situation, request) {
+                if let Ok((space, shard, keys)) = requests::route(&routing, request) {
                     let first =
                         if let Keys::Scan { from, .. } = &keys { Some(from.as_ref()) } else { keys.iter().next() };
                     let part = match space.layout {
@@ -87,8 +87,12 @@ impl Server {
         if wanted.is_slow || trace.is_some() {
             let answered = served.as_ref().ok().and_then(|(response, _)| response.header());
             let stages = answered.map_or(Stages::Unknown, |answered| self.stages(request, &record, answered));
-            let detailed =
-                Detailed { trace, stages, is_copy: header.hops != 0, ..Detailed::new(wanted.number, record) };
+            let detailed = DetailedRecord {
+                trace,
+                stages,
+                is_copy: header.hops != 0,
+                ..DetailedRecord::new(wanted.number, record)
+            };
             self.shared.activity.detail(detailed, wanted);
         }
     }

@@ -18,11 +18,11 @@ impl Server {
     ) -> Result<ListRoutesResponse, ServiceError> {
         validate::list_routes(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
-        let standing = self.shared.authenticate(caller, &view)?;
-        let space = self.shared.situation(&view).space(validate::header_of(&request.header))?;
+        let permissions = self.shared.authenticate(caller, &view)?;
+        let space = self.shared.routing(&view).space(validate::header_of(&request.header))?;
         let shards = view.shards_of(space.id);
         let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-        let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &KeyScope::Some);
+        let may = |verb| permissions.may_touch(verb, (space.id.0, &keyspace), &KeyScope::Some);
         may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
         Ok(ListRoutesResponse {
             cluster_id: self.shared.cluster_id().to_owned(),

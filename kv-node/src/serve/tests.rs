@@ -9,7 +9,7 @@ use crate::catalog::Leaders;
 use crate::requests::scan::cursor;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate;
-use crate::router::Situation;
+use crate::router::RoutingState;
 
 /// Two keyspaces in key order: `ours`, and `theirs`, which is split at a key that tells something.
 fn view() -> CatalogView {
@@ -40,13 +40,13 @@ fn view() -> CatalogView {
 #[test]
 fn a_cursor_that_was_made_up_tells_nothing_of_another_keyspace() {
     let (view, leaders) = (view(), Leaders::default());
-    let situation = Situation { view: &view, leaders: &leaders, node: NodeId(1) };
+    let routing = RoutingState { view: &view, leaders: &leaders, node: NodeId(1) };
     let header = RequestHeader { keyspace: "ours".to_owned(), epoch: 9, ..Default::default() };
     let mut scan = ScanRequest { header: Some(header), page_size: 1, ..Default::default() };
-    let space = situation.space(validate::header_of(&scan.header)).unwrap();
+    let space = routing.space(validate::header_of(&scan.header)).unwrap();
     let fingerprint = Bounds::new(space.id, space.layout, &scan).fingerprint();
     let theirs = keys::encode(KeyspaceId(3), space.layout, b"salary");
     scan.cursor = cursor::encode(fingerprint, &theirs);
-    let refused = requests::route(&situation, &Request::Scan(scan)).map(|(_, shard, _)| shard.id());
+    let refused = requests::route(&routing, &Request::Scan(scan)).map(|(_, shard, _)| shard.id());
     assert_eq!(refused, Err(ServiceError::CursorMismatch));
 }

@@ -38,12 +38,12 @@ use super::admin::{AdminApi, AuditSubject, ForwardedCall, version_of};
 use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
 use crate::catalog::{CatalogView, Change, Records};
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::errors::overloaded;
-use crate::security::access::caller::{Caller, Standing, unknown};
+use crate::security::access::caller::{Caller, CallerPermissions, unknown};
 use crate::security::access::credentials::{
-    self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, Shown, hash_password, is_password,
-    is_password_hash,
+    self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
+    is_password, is_password_hash,
 };
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
@@ -204,7 +204,7 @@ fn public(mut user: User) -> User {
 #[tonic::async_trait]
 impl AccessService for AccessApi {
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<LoginResponse>, Status> {
-        if Peer::is_overheard(request.extensions().get()) {
+        if Peer::is_remote_plaintext(request.extensions().get()) {
             return Err(unknown("the password was sent without TLS: connect with TLS and change the password").into());
         }
         let from = Peer::origin(request.extensions().get());
@@ -229,18 +229,18 @@ impl AccessService for AccessApi {
         let view = self.admin.shared().view.load_full();
         let mode = view.access().mode;
         let kind = match &caller {
-            Caller::Anonymous | Caller::Nobody(_) => "anyone",
+            Caller::Anonymous | Caller::Rejected(_) => "anyone",
             Caller::Node => "node",
             Caller::Operator => "operator",
             Caller::User(_) => "user",
         };
         let mut response = GetCallerResponse { kind: kind.to_owned(), mode: mode.into(), ..Default::default() };
-        if let Caller::User(Shown::Token(claims)) = &caller {
+        if let Caller::User(UserCredential::Token(claims)) = &caller {
             response.expires_ms = claims.expires_ms;
         }
-        match caller.standing(view.access(), now_ms)? {
-            Standing::Free => response.grants = admin_role().grants,
-            Standing::Bound(principal) => {
+        match caller.permissions(view.access(), now_ms)? {
+            CallerPermissions::Free => response.grants = admin_role().grants,
+            CallerPermissions::Bound(principal) => {
                 response.name.clone_from(&principal.user.name);
                 response.roles.clone_from(&principal.user.roles);
                 let roles = &view.catalog().roles;
@@ -410,9 +410,9 @@ impl AccessService for AccessApi {
         };
         let authority = Authority::of(secret).map_err(|_| no_randomness())?.fingerprint().to_string();
         let expires_ms = now_ms().saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-        let invitation = JoinToken::draw(authority, expires_ms).ok_or_else(no_randomness)?;
+        let join_token = JoinToken::draw(authority, expires_ms).ok_or_else(no_randomness)?;
         self.record(&request, "CreateNodeToken", String::new()).await;
-        Ok(Response::new(CreateNodeTokenResponse { token: invitation.text(secret), expires_ms }))
+        Ok(Response::new(CreateNodeTokenResponse { token: join_token.text(secret), expires_ms }))
     }
 
     async fn query_audit(&self, request: Request<QueryAuditRequest>) -> Result<Response<QueryAuditResponse>, Status> {

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use crate::config::live;
 use crate::node::NodeShared;
 use crate::observe::activity::attempts;
-use crate::observe::activity::explain::{Witness, explain, window};
+use crate::observe::activity::explain::{NodeEvents, explain, window};
 use crate::observe::activity::record::RequestId;
 use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
 use crate::time::now_ms;
@@ -127,7 +127,7 @@ impl ActivityService for ActivityApi {
         let (answers, unreachable) = self.ask(is_witness, &ListEventsRequest { since_us, until_us }).await;
         unreached_node_ids.extend(unreachable);
         let witnesses: Vec<_> =
-            answers.into_iter().map(|(node, answer)| Witness { node, events: answer.events }).collect();
+            answers.into_iter().map(|(node, answer)| NodeEvents { node, events: answer.events }).collect();
         let slow = live::apply(&self.0.config, &view.catalog().settings).slow_request;
         Ok(Response::new(ExplainResponse { unreached_node_ids, ..explain(requests, &witnesses, slow) }))
     }

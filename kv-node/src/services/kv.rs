@@ -29,9 +29,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
 use crate::admission::Permit;
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::requests::validate::{self, GrpcTimeout};
-use crate::security::access::caller::{Caller, Standing};
+use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::serve::{PendingCall, RequestFuture, Served, Server, Write};
 use crate::services::malformed::described;
 use crate::time::now_ms;
@@ -196,12 +196,13 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let caller = caller(&request);
         let address = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
-        let anonymous_stream =
-            address.filter(|_| caller == Caller::Anonymous).map(|address| self.server.shared().strangers.open(address));
+        let anonymous_stream = address
+            .filter(|_| caller == Caller::Anonymous)
+            .map(|address| self.server.shared().anonymous_clients.open(address));
         let counted = self.server.shared().count_connection(&caller)?;
-        let user_id = match caller.standing(self.server.shared().view.load().access(), now_ms) {
-            Ok(Standing::Bound(principal)) => Some(principal.user.user_id),
-            Ok(Standing::Free) => Some(0),
+        let user_id = match caller.permissions(self.server.shared().view.load().access(), now_ms) {
+            Ok(CallerPermissions::Bound(principal)) => Some(principal.user.user_id),
+            Ok(CallerPermissions::Free) => Some(0),
             Err(_) => None,
         };
         let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));

@@ -30,15 +30,15 @@ use tonic::{Request, Response, Status};
 
 use crate::catalog::edits::nodes;
 use crate::catalog::{CatalogView, Records, ShardInfo};
-use crate::cluster::editor::{Limits, SentOn};
+use crate::cluster::editor::{EditOptions, ForwardError};
 use crate::cluster::host::report::replica_status;
 use crate::cluster::membership::members;
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
-use crate::security::tenants::ring::RingError;
+use crate::security::tenants::key_store::KeyStoreError;
 use crate::time::now_ms;
 
 /// Maximum duration of a long poll for a newer catalog.
@@ -84,15 +84,15 @@ impl PeerApi {
             let why = "a new node needs the cluster secret (cluster_secret_file) or a join token (`kvctl node token`)";
             return if is_let_in { Ok((Bytes::new(), false)) } else { Err(unknown(why)) };
         }
-        let invitation = JoinToken::open(&self.shared.keyring.secrets(), text);
-        let invitation = invitation.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
+        let join_token = JoinToken::open(&self.shared.keyring.secrets(), text);
+        let join_token = join_token.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
         let is_member = view.members().any(|node| node.instance_id == request.get_ref().instance_id);
-        let is_valid = invitation.expires_ms > now_ms();
+        let is_valid = join_token.expires_ms > now_ms();
         if !is_valid && !is_member {
             return Err(unknown("the join token has expired: create another with `kvctl node token`"));
         }
         let is_secured = request.extensions().get::<Peer>().is_some_and(|peer| peer.is_secured);
-        Ok((invitation.number.into(), is_valid && is_secured))
+        Ok((join_token.number.into(), is_valid && is_secured))
     }
 
     async fn admit_node(&self, asked: &Request<JoinRequest>) -> Result<JoinResponse, ServiceError> {
@@ -111,17 +111,20 @@ impl PeerApi {
         let send_on = |leader| {
             async move {
                 let onward = JoinRequest { hops: request.hops + 1, ..request.clone() };
-                let address = self.shared.peers.address(leader).map_err(SentOn::Failed)?;
+                let address = self.shared.peers.address(leader).map_err(ForwardError::Failed)?;
                 let answer = self.shared.peers.join(&address, onward, STEP_TIMEOUT).await;
                 // No retry here: the joining node retries by itself, also at other nodes.
-                let answer = answer.inspect_err(|_| self.shared.editor.forget(leader)).map_err(SentOn::Failed)?;
+                let answer = answer.inspect_err(|_| self.shared.editor.forget(leader)).map_err(ForwardError::Failed)?;
                 // Version 0 marks a join that another node committed.
                 Ok((answer, 0))
             }
             .boxed()
         };
-        let limits =
-            Limits { may_go_on: request.hops < JOIN_HOPS_MAX, until: Instant::now() + STEP_TIMEOUT, is_dry: false };
+        let limits = EditOptions {
+            may_forward: request.hops < JOIN_HOPS_MAX,
+            until: Instant::now() + STEP_TIMEOUT,
+            is_dry: false,
+        };
         let (mut response, version) =
             self.shared.editor.run_at_leader(&self.shared.view, limits, decide, send_on).await?;
         if sends_secret {
@@ -205,8 +208,8 @@ impl PeerApi {
         if let Some(Step::Check(step)) = &request.step {
             let outcome = replica.check(Duration::from_millis(step.wait_ms.into())).await;
             let view = self.shared.view.load();
-            let situation = self.shared.situation(&view);
-            let outcome = outcome.map_err(|error| crate::errors::propose(error, &situation, &info))?;
+            let routing = self.shared.routing(&view);
+            let outcome = outcome.map_err(|error| crate::errors::propose(error, &routing, &info))?;
             return Ok(ReplicaStepResponse { check: Some(check_shard(&outcome)), ..Default::default() });
         }
         let is_transfer = matches!(request.step, Some(Step::TransferLeader(_)));
@@ -312,7 +315,7 @@ fn check_secured<T>(request: &Request<T>) -> Result<(), ServiceError> {
     if is_node { Ok(()) } else { Err(unknown("tenant keys are available only to nodes that have the cluster secret")) }
 }
 
-fn key_store_error(error: RingError) -> ServiceError {
+fn key_store_error(error: KeyStoreError) -> ServiceError {
     ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied }
 }
 
@@ -377,7 +380,7 @@ impl PeerService for PeerApi {
         request: Request<KeepTenantKeysRequest>,
     ) -> Result<Response<KeepTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        self.shared.ring.keep(&request.get_ref().keys, &self.shared.keyring.secrets()).map_err(key_store_error)?;
+        self.shared.key_store.keep(&request.get_ref().keys, &self.shared.keyring.secrets()).map_err(key_store_error)?;
         Ok(Response::new(KeepTenantKeysResponse {}))
     }
 
@@ -386,7 +389,9 @@ impl PeerService for PeerApi {
         request: Request<FetchTenantKeysRequest>,
     ) -> Result<Response<FetchTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        Ok(Response::new(FetchTenantKeysResponse { keys: self.shared.ring.of_tenant(request.get_ref().tenant_id) }))
+        Ok(Response::new(FetchTenantKeysResponse {
+            keys: self.shared.key_store.of_tenant(request.get_ref().tenant_id),
+        }))
     }
 
     async fn drop_tenant_keys(
@@ -395,7 +400,7 @@ impl PeerService for PeerApi {
     ) -> Result<Response<DropTenantKeysResponse>, Status> {
         check_secured(&request)?;
         let tenant = request.get_ref().tenant_id;
-        self.shared.ring.drop_tenant(tenant, &self.shared.keyring.secrets()).map_err(key_store_error)?;
+        self.shared.key_store.drop_tenant(tenant, &self.shared.keyring.secrets()).map_err(key_store_error)?;
         Ok(Response::new(DropTenantKeysResponse {}))
     }
 

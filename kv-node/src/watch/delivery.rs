@@ -16,13 +16,13 @@ use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
 use kv_proto::positions::position;
 use kv_raft::blocking::spawn_blocking;
-use kv_raft::command::{Ends, Versioned};
+use kv_raft::command::{Lifetime, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
 
 use super::feed::ChangeBatch;
 use super::watcher::Watcher;
 use crate::errors::internal;
-use crate::security::tenants::sealer::Sealer;
+use crate::security::tenants::cipher::TenantCipher;
 
 /// Maximum size of a message, unless a single change is larger.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -57,7 +57,7 @@ impl Watcher {
         ChangeBatch { changes, reached }: ChangeBatch,
         history: Option<ReadView>,
     ) -> Result<(), ServiceError> {
-        let sealer = self.sealer()?;
+        let cipher = self.cipher()?;
         let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.options.takes(change)).collect();
         let mut message = WatchChanges::default();
         let mut bytes = 0;
@@ -73,14 +73,14 @@ impl Watcher {
             for (change, before) in left.drain(..before.len()).zip(before) {
                 let own = change.bytes() + before.as_ref().map_or(0, |before| before.value.len());
                 if bytes > 0 && bytes + own > MESSAGE_BYTES {
-                    message.goes_on = last == Some(change.place);
+                    message.goes_on = last == Some(change.position);
                     message.position = last.filter(|_| !message.goes_on).map(|last| position(range, last));
                     self.send(Response::Changes(std::mem::take(&mut message))).await;
                     bytes = 0;
                 }
-                bytes = bytes + own;
-                last = Some(change.place);
-                message.changes.extend(self.to_pb(change, before, sealer.as_deref())?);
+                bytes += own;
+                last = Some(change.position);
+                message.changes.extend(self.to_pb(change, before, cipher.as_deref())?);
             }
         }
         message.position = Some(position(range, reached));
@@ -91,13 +91,13 @@ impl Watcher {
 
     /// Decrypts and relays the messages that another node sent for one part.
     pub(super) async fn relay(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
-        if let Some(sealer) = self.sealer()? {
+        if let Some(cipher) = self.cipher()? {
             let told = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
                 let is_there = !change.deleted;
                 change.entry.iter_mut().filter(move |_| is_there).chain(&mut change.previous)
             });
             for entry in told {
-                entry.value = decrypt(&sealer, &entry.key, &entry.value)?;
+                entry.value = decrypt(&cipher, &entry.key, &entry.value)?;
             }
         }
         let _alone = self.send_lock.lock().await;
@@ -116,11 +116,11 @@ impl Watcher {
     }
 
     /// Returns the cipher if values must be decrypted. A forwarding node receives them encrypted.
-    fn sealer(&self) -> Result<Option<Arc<Sealer>>, ServiceError> {
+    fn cipher(&self) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
         if self.options.keys_only || self.header.hops > 0 {
             Ok(None)
         } else {
-            self.feeds.shared.sealer(self.space.id.0)
+            self.feeds.shared.cipher(self.space.id.0)
         }
     }
 
@@ -128,27 +128,27 @@ impl Watcher {
         &self,
         change: Change,
         before: Option<Versioned>,
-        sealer: Option<&Sealer>,
+        cipher: Option<&TenantCipher>,
     ) -> Result<Option<KeyChange>, ServiceError> {
         let Some(key) = keys::decode(self.space.layout, &change.key) else { return Ok(None) };
-        let place = change.place.0;
-        let previous = before.map(|before| self.entry(key.clone(), before, sealer)).transpose()?;
+        let place = change.position.0;
+        let previous = before.map(|before| self.entry(key.clone(), before, cipher)).transpose()?;
         let (entry, deleted) = match change.version {
-            Some(version) => (self.entry(key, version, sealer)?, false),
+            Some(version) => (self.entry(key, version, cipher)?, false),
             None => (KeyValue { key, commit_timestamp: change.commit.0, ..KeyValue::default() }, true),
         };
         Ok(Some(KeyChange { entry: Some(entry), deleted, place, previous }))
     }
 
-    fn entry(&self, key: Bytes, version: Versioned, sealer: Option<&Sealer>) -> Result<KeyValue, ServiceError> {
-        let value = match sealer {
+    fn entry(&self, key: Bytes, version: Versioned, cipher: Option<&TenantCipher>) -> Result<KeyValue, ServiceError> {
+        let value = match cipher {
             _ if self.options.keys_only => Bytes::new(),
-            Some(sealer) => decrypt(sealer, &key, &version.value)?,
+            Some(cipher) => decrypt(cipher, &key, &version.value)?,
             None => version.value,
         };
         let now_ms = || self.feeds.shared.clock.millis_or_wall();
         let ttl_ms = version.ends.at().map(|at| at.millis().saturating_sub(now_ms()));
-        let lease_id = if let Ends::With(lease) = version.ends { lease.0 } else { 0 };
+        let lease_id = if let Lifetime::With(lease) = version.ends { lease.0 } else { 0 };
         let expires_ms = version.ends.at().map_or(0, |at| at.millis());
         let lease_owner = version.ends.lease_owner();
         Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms, lease_owner })
@@ -167,8 +167,8 @@ async fn replaced(history: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<
     }
 }
 
-fn decrypt(sealer: &Sealer, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
-    sealer.decrypt(key, value).ok_or_else(|| {
+fn decrypt(cipher: &TenantCipher, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
+    cipher.decrypt(key, value).ok_or_else(|| {
         let why =
             format!("key {:?} was encrypted with a tenant key that no longer exists", key.escape_ascii().to_string());
         ServiceError::Refused { why, force: String::new() }

@@ -15,7 +15,7 @@ use kv_proto::keys::{self, Layout};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::blocking::spawn_blocking;
-use kv_raft::data_engine::{Change, Changes, DataEngine, DataError, Follower, Gap, ReadView};
+use kv_raft::data_engine::{Change, ChangeSubscription, Changes, DataEngine, DataError, Gap, ReadView};
 use kv_raft::types::LeaderInfo;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -149,7 +149,7 @@ impl State {
             let Some(key) = keys::decode(layout, &change.key) else { continue };
             self.index.find(&key, |id| {
                 let is_new = |subscriber: &Subscriber| {
-                    change.place > subscriber.joined_at && subscriber.range.contains(&change.key)
+                    change.position > subscriber.joined_at && subscriber.range.contains(&change.key)
                 };
                 let is_own = |subscriber: &Subscriber| subscriber.slots.is_none_or(|slots| slots.hold(&key));
                 if self.subscribers.get(&id).is_some_and(|subscriber| is_new(subscriber) && is_own(subscriber)) {
@@ -186,14 +186,14 @@ impl State {
 
 /// Distributes the changes of one local replica to its watches.
 pub(super) struct Feed {
-    follower: Follower,
+    follower: ChangeSubscription,
     data: DataEngine,
     layout: Layout,
     state: Mutex<State>,
 }
 
 impl Feed {
-    pub(super) fn new((data, follower): (DataEngine, Follower), layout: Layout) -> Self {
+    pub(super) fn new((data, follower): (DataEngine, ChangeSubscription), layout: Layout) -> Self {
         let state = State {
             position: follower.reached(),
             range: KeyRange::all(),

@@ -32,7 +32,7 @@ use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
 use crate::errors::overloaded;
 use crate::panics;
-use crate::requests::validate::{Faults, header_of};
+use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
 
 /// Maximum number of watches per stream. Each uses about 1 KiB.
@@ -62,10 +62,10 @@ impl KeySelector {
         }
     }
 
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, violations: &mut Violations) {
         let mut bound = |field: &str, bytes: &Bytes| {
             if bytes.len() > KEY_BYTES_MAX {
-                faults.at_most(field, bytes.len(), KEY_BYTES_MAX);
+                violations.at_most(field, bytes.len(), KEY_BYTES_MAX);
             }
         };
         match self {
@@ -75,12 +75,12 @@ impl KeySelector {
                 bound("start.range.start", start);
                 bound("start.range.end", end);
                 if !end.is_empty() && end <= start {
-                    faults.add("start.range.end", "must come after start");
+                    violations.add("start.range.end", "must come after start");
                 }
             }
         }
         if matches!(self, Self::Key(key) if key.is_empty()) {
-            faults.add("start.key", "is empty; name a prefix to watch many keys");
+            violations.add("start.key", "is empty; name a prefix to watch many keys");
         }
     }
 }
@@ -139,17 +139,17 @@ fn begin(
         header.hops = 0;
     }
     let selector = KeySelector::of(keys);
-    let mut faults = Faults::default();
-    selector.check(&mut faults);
+    let mut violations = Violations::default();
+    selector.check(&mut violations);
     let known = slots.and_then(Slots::from_pb);
     if slots.is_some() && known.is_none() {
-        faults.add("start.slots", format!("must be slots below {SLOTS}, in ascending order"));
+        violations.add("start.slots", format!("must be slots below {SLOTS}, in ascending order"));
     }
     if without_puts && without_deletes {
-        faults.add("start.without_deletes", "cannot be combined with without_puts");
+        violations.add("start.without_deletes", "cannot be combined with without_puts");
     }
     let view = shared.view.load_full();
-    let found = shared.situation(&view).space(&header).and_then(|space| {
+    let found = shared.routing(&view).space(&header).and_then(|space| {
         let missing = || ServiceError::KeyspaceNotFound { name: header.keyspace.clone() };
         Ok((space, view.keyspace_by_id(space.id).ok_or_else(missing)?))
     });
@@ -160,7 +160,7 @@ fn begin(
     {
         marker::check_predecessor(&header.cluster_id, keyspace)?;
     }
-    faults.finish_without_deadline(&header, shared.cluster_id())?;
+    violations.finish_without_deadline(&header, shared.cluster_id())?;
     let (space, keyspace) = found?;
     let level = shared.host.context().level();
     if level < LEASES && (previous || without_puts || without_deletes || slots.is_some()) {

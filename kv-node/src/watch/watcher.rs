@@ -129,8 +129,8 @@ impl Watcher {
     /// Checks that the keyspace still exists and that the caller may read the watched keys.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
-        let standing = self.feeds.shared.authenticate(&self.caller, &view)?;
-        let space = self.feeds.shared.situation(&view).space(&self.header)?;
+        let permissions = self.feeds.shared.authenticate(&self.caller, &view)?;
+        let space = self.feeds.shared.routing(&view).space(&self.header)?;
         let keyspace = view.keyspace_by_id(space.id);
         let name = keyspace.map_or("", |keyspace| keyspace.name.as_str());
         if space.id != self.space.id {
@@ -142,7 +142,7 @@ impl Watcher {
             KeySelector::Prefix(prefix) => range(below(prefix.clone())),
             KeySelector::Range(start, end) => range((start.clone(), end.clone())),
         };
-        standing.may_touch(Verb::Read, (space.id.0, name), &reach)?;
+        permissions.may_touch(Verb::Read, (space.id.0, name), &reach)?;
         // A node that forwards a watch ends it by its own catalog.
         let keyspace = keyspace.filter(|_| self.header.hops == 0);
         keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))
@@ -230,7 +230,7 @@ impl Watcher {
                         return Err(error);
                     }
                     left = Some(rest);
-                    tries = tries + 1;
+                    tries += 1;
                     sleep(OPEN_BACKOFF).await;
                 }
             }
@@ -270,7 +270,7 @@ impl Watcher {
         let position = if position == Timestamp(0) {
             let read = replica.read(self.start_mode());
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
-            let read = read.map_err(|error| errors::read(error, &shared.situation(&view), shard, 0))?;
+            let read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, 0))?;
             if !read.range().covers(&range) {
                 return Err(not_ready("its shards are changing"));
             }

@@ -29,7 +29,7 @@ use super::store::Store;
 
 /// The keys that changed at one timestamp, sorted.
 pub(super) struct JournalEntry {
-    pub(super) place: Timestamp,
+    pub(super) position: Timestamp,
     pub(super) keys: Vec<Vec<u8>>,
 }
 
@@ -69,9 +69,9 @@ impl<'s> JournalReader<'s> {
 
     /// Returns the next entry, or None at the end of the journal. Blocking.
     pub(super) fn next_entry(&mut self) -> Result<Option<JournalEntry>, DataError> {
-        let Some(&(_, place, _)) = self.heads.peek() else { return Ok(None) };
+        let Some(&(_, position, _)) = self.heads.peek() else { return Ok(None) };
         let mut keys = Vec::new();
-        while let Some(&(_, _, index)) = self.heads.peek().filter(|(_, head, _)| *head == place) {
+        while let Some(&(_, _, index)) = self.heads.peek().filter(|(_, head, _)| *head == position) {
             self.heads.pop();
             let Some(run) = self.runs.get_mut(index) else { continue };
             keys.extend(read_changed_keys(run.value().unwrap_or_default())?.into_iter().map(<[u8]>::to_vec));
@@ -85,19 +85,19 @@ impl<'s> JournalReader<'s> {
         // it.
         keys.sort_unstable();
         keys.dedup();
-        Ok(Some(JournalEntry { place, keys }))
+        Ok(Some(JournalEntry { position, keys }))
     }
 
     fn queue_head(&mut self, index: usize) -> Result<(), DataError> {
         let Some(run) = self.runs.get(index) else { return Ok(()) };
         let Some(key) = run.key() else { return self.store.checked(run.status()) };
-        let place =
+        let position =
             keys::carried_position(key).or_else(|| keys::change_commit(key)).ok_or_else(|| damaged("journal key"))?;
         let priority = match self.direction {
-            Direction::Forward => !place.0,
-            Direction::Reverse => place.0,
+            Direction::Forward => !position.0,
+            Direction::Reverse => position.0,
         };
-        self.heads.push((priority, place, index));
+        self.heads.push((priority, position, index));
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use kv_proto::ids::LeaseId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::command::Ends;
+use crate::command::Lifetime;
 
 /// Hints beyond this number (8 MiB) are dropped.
 const HINTS_MAX: usize = 1 << 20;
@@ -24,8 +24,8 @@ pub struct LeaseEnds {
 
 impl LeaseEnds {
     /// Records the leases among applied changes whose key was deleted or replaced.
-    pub(crate) fn record(&self, changes: &[(Bytes, Ends)]) {
-        let removed = changes.iter().filter(|(_, ends)| *ends == Ends::Never);
+    pub(crate) fn record(&self, changes: &[(Bytes, Lifetime)]) {
+        let removed = changes.iter().filter(|(_, ends)| *ends == Lifetime::Never);
         let mut leases = removed.filter_map(|(key, _)| LeaseId::of_key_suffix(key)).peekable();
         if leases.peek().is_none() {
             return;
@@ -57,9 +57,9 @@ mod tests {
     fn only_the_removal_of_a_lease_key_is_a_hint() {
         let encoded = |lease| Bytes::from([&b"space"[..], &LeaseId(lease).key()[..]].concat());
         let ends = LeaseEnds::default();
-        ends.record(&[(encoded(1), Ends::With(LeaseId(2))), (Bytes::from("session/1"), Ends::Never)]);
+        ends.record(&[(encoded(1), Lifetime::With(LeaseId(2))), (Bytes::from("session/1"), Lifetime::Never)]);
         assert!(ends.added().now_or_never().is_none());
-        ends.record(&[(encoded(3), Ends::Never)]);
+        ends.record(&[(encoded(3), Lifetime::Never)]);
         assert!(ends.added().now_or_never().is_some());
         assert_eq!(ends.take(), [LeaseId(3)]);
         assert!(ends.take().is_empty());

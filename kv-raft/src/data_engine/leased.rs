@@ -20,7 +20,7 @@ use super::layout::parts::RowKind;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::{damaged, read_version};
-use crate::command::{Ends, LEASED, NO_OWNER};
+use crate::command::{LEASED, Lifetime, NO_OWNER};
 
 /// A shard's leases and attached keys. It is `None` on followers, and on a leader that has not started loading it.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct LeaseMaps {
 }
 
 impl LeaseMaps {
-    fn came(&mut self, key: Bytes, ends: Ends) {
+    fn came(&mut self, key: Bytes, ends: Lifetime) {
         if let Some(meanwhile) = &mut self.meanwhile {
             meanwhile.insert(key.clone());
         }
@@ -53,21 +53,21 @@ impl LeaseMaps {
             }
         }
         match ends {
-            Ends::Lease { until, .. } => {
+            Lifetime::Lease { until, .. } => {
                 self.leases.insert(key, until);
             }
-            Ends::With(lease) => {
+            Lifetime::With(lease) => {
                 self.kept.entry(lease).or_default().insert(key.clone());
                 self.with.insert(key, lease);
             }
-            Ends::Never | Ends::At(_) => {}
+            Lifetime::Never | Lifetime::At(_) => {}
         }
     }
 }
 
 impl LeaseIndex {
     /// Records the new expiry of each key.
-    pub(crate) fn came(&self, keys: Vec<(Bytes, Ends)>) {
+    pub(crate) fn came(&self, keys: Vec<(Bytes, Lifetime)>) {
         if keys.is_empty() {
             return;
         }
@@ -82,7 +82,7 @@ impl LeaseIndex {
     }
 
     /// Adds the keys loaded since [`LeaseIndex::begin`]. Writes tracked during the load take precedence.
-    pub(crate) fn found(&self, keys: Vec<(Bytes, Ends)>) {
+    pub(crate) fn found(&self, keys: Vec<(Bytes, Lifetime)>) {
         let mut known = self.0.lock();
         let Some(known) = known.as_mut() else { return };
         let meanwhile = known.meanwhile.take().unwrap_or_default();
@@ -137,7 +137,7 @@ impl LeaseIndex {
 
 impl ReadView {
     /// Loads all leases and attached keys. A stale index entry is reported as an expired lease. Blocking.
-    pub(crate) fn leased(&self) -> Result<Vec<(Bytes, Ends)>, DataError> {
+    pub(crate) fn leased(&self) -> Result<Vec<(Bytes, Lifetime)>, DataError> {
         let snapshot = self.snapshot()?;
         let mut leased = Vec::new();
         for extent in self.areas().extents() {
@@ -157,10 +157,10 @@ impl ReadView {
         Ok(leased)
     }
 
-    fn ends_by_lease(&self, snapshot: &rocksdb::Snapshot<'_>, key: &[u8]) -> Result<Ends, DataError> {
+    fn ends_by_lease(&self, snapshot: &rocksdb::Snapshot<'_>, key: &[u8]) -> Result<Lifetime, DataError> {
         let latest = keys::latest(self.areas().of(key), key);
         let row = self.store().checked(snapshot.get_pinned_cf(self.store().table(Table::Latest), latest))?;
         let ends = row.map(|row| read_version(&row).map(|(stamp, _)| stamp.ends)).transpose()?;
-        Ok(ends.filter(|ends| ends.marked() == Some(LEASED)).unwrap_or(Ends::Lease { until: 0, owner: NO_OWNER }))
+        Ok(ends.filter(|ends| ends.marked() == Some(LEASED)).unwrap_or(Lifetime::Lease { until: 0, owner: NO_OWNER }))
     }
 }

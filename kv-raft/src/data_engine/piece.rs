@@ -111,19 +111,19 @@ impl DataEngine {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut keys_read = 0;
-        while let Some(JournalEntry { place, keys }) = journal.next_entry()? {
+        while let Some(JournalEntry { position, keys }) = journal.next_entry()? {
             let mut row = Vec::new();
             keys.iter().filter(|key| range.contains(key)).for_each(|key| write_changed_key(&mut row, key));
-            let is_carried = !row.is_empty() && place <= last_commit;
+            let is_carried = !row.is_empty() && position <= last_commit;
             if is_carried {
                 bytes += row.len() + JOURNAL_ENTRY_OVERHEAD;
             }
             keys_read += keys.len();
             if bytes > bytes_max || keys_read > JOURNAL_KEYS_MAX {
-                complete_after = place;
+                complete_after = position;
                 break;
             }
-            entries.extend(is_carried.then_some((place.0, row)));
+            entries.extend(is_carried.then_some((position.0, row)));
         }
         Ok(PieceJournal { complete_after: complete_after.min(last_commit).0, entries })
     }

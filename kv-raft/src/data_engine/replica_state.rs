@@ -66,7 +66,7 @@ pub struct ReplicaRecord {
 
 impl ReplicaRecord {
     /// Returns whether this is a split child that has applied no entry, and so may have no log yet.
-    pub(crate) fn is_newborn(&self) -> bool {
+    pub(crate) fn is_new_split_child(&self) -> bool {
         self.birth.is_some() && self.applied == Some(BIRTH)
     }
 }
@@ -106,8 +106,8 @@ impl Progress {
             .collect()
     }
 
-    /// See [`ReplicaRecord::is_newborn`].
-    pub(crate) fn is_newborn(&self) -> bool {
+    /// See [`ReplicaRecord::is_new_split_child`].
+    pub(crate) fn is_new_split_child(&self) -> bool {
         self.birth.is_some() && self.applied == Some(BIRTH)
     }
 

@@ -146,10 +146,10 @@ mod tests {
     use kv_proto::timestamp::Timestamp;
 
     use super::*;
-    use crate::command::Ends;
+    use crate::command::Lifetime;
 
     fn row(commit: u64, bytes: usize) -> Versioned {
-        Versioned { commit: Timestamp(commit), value: Bytes::from(vec![b'v'; bytes]), ends: Ends::Never }
+        Versioned { commit: Timestamp(commit), value: Bytes::from(vec![b'v'; bytes]), ends: Lifetime::Never }
     }
 
     fn commit(cache: &RowCache, key: &[u8]) -> Option<u64> {

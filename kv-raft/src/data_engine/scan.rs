@@ -61,7 +61,7 @@ pub struct ScanPage {
 
 /// A scan filter's decision about one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum ScanAction {
     /// Includes the key.
     Take,
     /// Omits the key.
@@ -78,12 +78,16 @@ pub enum Turn {
 impl ReadView {
     /// Returns one page of the range.
     pub fn scan(&self, spec: &ScanSpec) -> Result<ScanPage, DataError> {
-        self.scan_some(spec, &mut |_| Turn::Take)
+        self.scan_some(spec, &mut |_| ScanAction::Take)
     }
 
     /// Returns one page of the keys that `turn` accepts. It is called in scan order, possibly also for keys that are
     /// not visible.
-    pub fn scan_some(&self, spec: &ScanSpec, turn: &mut dyn FnMut(&Bytes) -> Turn) -> Result<ScanPage, DataError> {
+    pub fn scan_some(
+        &self,
+        spec: &ScanSpec,
+        turn: &mut dyn FnMut(&Bytes) -> ScanAction,
+    ) -> Result<ScanPage, DataError> {
         let Some(range) = spec.range.intersection(self.range()) else { return Ok(ScanPage::default()) };
         let snapshot = self.snapshot()?;
         let mut page = Page { spec, turn, bytes: 0, page: ScanPage::default() };
@@ -306,7 +310,7 @@ enum Move {
 /// A page being filled.
 struct Page<'a> {
     spec: &'a ScanSpec,
-    turn: &'a mut dyn FnMut(&Bytes) -> Turn,
+    turn: &'a mut dyn FnMut(&Bytes) -> ScanAction,
     bytes: usize,
     page: ScanPage,
 }
@@ -316,16 +320,16 @@ impl Page<'_> {
     fn turn(&mut self, key: &Bytes) -> ControlFlow<(), Move> {
         let reverse = self.spec.reverse;
         match (self.turn)(key) {
-            Turn::Take if self.is_full() => self.end(if reverse { after(key) } else { key.clone() }),
-            Turn::Take => ControlFlow::Continue(Move::Add),
-            Turn::Leave => ControlFlow::Continue(Move::Pass),
-            Turn::Skip(to) if self.is_full() => self.end(to),
-            Turn::Skip(to) => {
+            ScanAction::Take if self.is_full() => self.end(if reverse { after(key) } else { key.clone() }),
+            ScanAction::Take => ControlFlow::Continue(Move::Add),
+            ScanAction::Leave => ControlFlow::Continue(Move::Pass),
+            ScanAction::Skip(to) if self.is_full() => self.end(to),
+            ScanAction::Skip(to) => {
                 assert!(if reverse { to <= *key } else { to > *key }, "a scan must advance");
                 ControlFlow::Continue(Move::To(to))
             }
-            Turn::Pause(at) => self.end(at),
-            Turn::End => ControlFlow::Break(()),
+            ScanAction::Pause(at) => self.end(at),
+            ScanAction::End => ControlFlow::Break(()),
         }
     }
 

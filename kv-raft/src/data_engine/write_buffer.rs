@@ -31,7 +31,7 @@ use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::VersionHeader;
 use super::store::Store;
 use super::{keys, rows};
-use crate::command::{Ends, LEASED};
+use crate::command::{LEASED, Lifetime};
 
 /// The bytes per row besides its key and value: its hash slot, allocator rounding and its slot during sorting.
 const ROW_OVERHEAD: usize = 144;
@@ -147,7 +147,7 @@ pub(crate) struct ChunkWrites {
     /// The earliest expiry time among the written keys.
     pub(crate) first_expiry: Option<Timestamp>,
     /// The changed leases and attached keys, with their new expiry.
-    pub(crate) leased: Vec<(Bytes, Ends)>,
+    pub(crate) leased: Vec<(Bytes, Lifetime)>,
     /// The changed sessions. `None` deletes the session.
     pub(crate) sessions: Vec<(ClientId, Option<Vec<u8>>)>,
     /// Whether the membership changed.
@@ -158,7 +158,7 @@ pub(crate) struct ChunkWrites {
 
 impl ChunkWrites {
     /// Records a written key if it is a lease or attached to one.
-    pub(crate) fn note_leased(&mut self, key: &[u8], ends: Ends) {
+    pub(crate) fn note_leased(&mut self, key: &[u8], ends: Lifetime) {
         if ends.marked() == Some(LEASED) {
             self.leased.push((Bytes::copy_from_slice(key), ends));
         }

@@ -84,7 +84,7 @@ pub(super) struct Shared {
 
 /// The level of free space on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum DiskSpace {
     /// There is enough space.
     Plenty,
     /// The node should not lead any shard, and reports this to its peers.
@@ -249,9 +249,9 @@ impl RaftContext {
     }
 
     /// Sets the level of free disk space, which takes effect immediately for replicas and peers.
-    pub fn set_room(&self, room: Room) {
-        self.shared.transport.set_full(room != Room::Plenty);
-        self.shared.refuses_entries.store(room == Room::None, Ordering::Release);
+    pub fn set_room(&self, room: DiskSpace) {
+        self.shared.transport.set_full(room != DiskSpace::Plenty);
+        self.shared.refuses_entries.store(room == DiskSpace::None, Ordering::Release);
     }
 
     /// Whether followers here refuse entries because the disk is full.

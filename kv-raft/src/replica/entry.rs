@@ -19,7 +19,7 @@ use super::{ProposeError, ReadError, Replica};
 use crate::command::{CommandBatch, EncodedCommand, Reply};
 use crate::failpoint;
 use crate::metrics::Stage;
-use crate::timeline::Passage;
+use crate::timeline::EntryTiming;
 use crate::types::ShardRaft;
 
 impl Replica {
@@ -85,7 +85,7 @@ impl Replica {
             let shard = self.shard;
             let last_commit = self.last_commit();
             metrics.observe_duration(Stage::Commit, committed - begun);
-            metrics.timeline.passed(Passage {
+            metrics.timeline.passed(EntryTiming {
                 shard,
                 last_commit,
                 proposed: begun,

@@ -10,8 +10,8 @@ use kv_proto::timestamp::Timestamp;
 
 use super::{ReadError, Replica};
 use crate::command::Command;
-use crate::data_engine::{Among, ReadView, Waits, accesses, ranges};
-use crate::transaction::{TransactionId, Unfinished};
+use crate::data_engine::{ReadKeys, ReadView, WaiterGuard, accesses, ranges};
+use crate::transaction::{TransactionId, UnresolvedTransaction};
 
 impl Replica {
     /// Returns whether the shard has no unresolved cross-shard transactions.
@@ -21,7 +21,7 @@ impl Replica {
     }
 
     /// Waits for the transactions that may affect a read at `at` (or of the latest state), and returns a new view.
-    pub async fn settled(&self, among: Among<'_>, at: Option<Timestamp>) -> Result<ReadView, ReadError> {
+    pub async fn settled(&self, among: ReadKeys<'_>, at: Option<Timestamp>) -> Result<ReadView, ReadError> {
         let writers = self.locks.writers(among, at);
         if !writers.is_empty() {
             self.released(&writers).await;
@@ -32,13 +32,13 @@ impl Replica {
 
     /// Returns the shard's unresolved transactions.
     #[must_use]
-    pub fn unfinished(&self) -> Vec<Unfinished> {
+    pub fn unfinished(&self) -> Vec<UnresolvedTransaction> {
         self.locks.unfinished()
     }
 
     /// Returns the transactions that conflict with `command`, other than its own.
     #[must_use]
-    pub fn holders(&self, command: &Command<'_>) -> Vec<Unfinished> {
+    pub fn holders(&self, command: &Command<'_>) -> Vec<UnresolvedTransaction> {
         if self.is_unlocked() {
             return Vec::new();
         }
@@ -62,7 +62,7 @@ impl Replica {
 
     /// Gives a multi-key read priority: new prepares wait until the guard is dropped.
     #[must_use]
-    pub fn read_first(&self) -> Waits<'_> {
+    pub fn read_first(&self) -> WaiterGuard<'_> {
         self.locks.read_first()
     }
 

@@ -73,7 +73,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults};
-pub use self::context::{ContextParts, RaftContext, Room};
+pub use self::context::{ContextParts, DiskSpace, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::reads::ReadMode;
 
@@ -168,7 +168,7 @@ impl Replica {
         let (record, created) = open_data(&shared.data, &spec).await?;
         failpoint!("replica.data_opened");
         // A new replica has never voted or granted a leader lease.
-        let is_new = created || (record.is_newborn() && !shared.log.shards().contains_key(&shard));
+        let is_new = created || (record.is_new_split_child() && !shared.log.shards().contains_key(&shard));
         let store = open_log(&shared.log, &record).await?;
         let wait = Arc::new(shared.log.log_wait(shard)?);
         let data = shared.data.clone();
@@ -446,7 +446,7 @@ async fn open_log(log: &LogEngine, record: &ReplicaRecord) -> Result<LogStore, S
     if found != Some(replica) {
         // Applied data implies a log, except in a new split child: it came from entries, or from a snapshot after a
         // saved vote. Replica ids only increase on a node, so a higher replica's log is not a leftover.
-        let had_log = record.applied.is_some() && !record.is_newborn();
+        let had_log = record.applied.is_some() && !record.is_new_split_child();
         if had_log || found.is_some_and(|found| found > replica) {
             let folder = log.dir().to_owned();
             return Err(StartError::LogLost { shard, replica, folder, found });

@@ -36,8 +36,8 @@ impl Replica {
 
     /// Returns whether this is a split child that has applied no entry yet.
     #[must_use]
-    pub fn is_newborn(&self) -> bool {
-        self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().is_newborn())
+    pub fn is_new_split_child(&self) -> bool {
+        self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().is_new_split_child())
     }
 
     /// A key that has half of the shard's data on either side, or nearly; None if there are fewer than two keys.

@@ -26,7 +26,7 @@ use crate::log_store::{LogEngine, LogMetrics, LogOptions};
 use crate::metrics::RaftMetrics;
 use crate::timing::Timing;
 use crate::transport::{
-    Directory, Inbound as _, Origin, Past, Registry, Transport, TransportConfig, decode_agreement,
+    Directory, Inbound as _, KnownStarts, Origin, Registry, Transport, TransportConfig, decode_agreement,
     decode_vote_response, encode_vote_alone, encode_vote_request,
 };
 use crate::types::{LeaderId, LogId, Role, Vote};
@@ -62,7 +62,7 @@ fn context_at((log, data): &(LogEngine, DataEngine), timing: &Timing, clock: Clo
         node: NodeId(1),
         address: String::new(),
         incarnation: 1,
-        past: Past::default(),
+        past: KnownStarts::default(),
         timing: timing.clone(),
         tls: Connector::default(),
     };

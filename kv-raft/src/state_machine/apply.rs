@@ -22,7 +22,7 @@ use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
-use crate::command::{Command, Ends, LEASED, Operation, Replies, Reply};
+use crate::command::{Command, LEASED, Lifetime, Operation, Replies, Reply};
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{
     Areas, ChunkChanges, ChunkWrites, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind, Store,
@@ -331,7 +331,7 @@ fn put<'a>(
             }
             Edit::Unmark { key, expires } => {
                 if expires == LEASED {
-                    changed.leased.push((Bytes::copy_from_slice(key), Ends::Never));
+                    changed.leased.push((Bytes::copy_from_slice(key), Lifetime::Never));
                 }
                 changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), None));
             }

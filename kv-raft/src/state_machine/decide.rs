@@ -23,8 +23,8 @@ use super::session::{Admission, Outcome, Sessions, StoredReply};
 use super::steps;
 use super::transactions::Transactions;
 use crate::command::{
-    Command, Condition, Ends, Expected, Expiry, FINGERPRINT_BYTES, LEASED, NO_OWNER, Operation, Reply, SessionTag,
-    Versioned, seal_mark,
+    Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag,
+    Versioned, encrypted_fingerprint,
 };
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{Access, TransactionRecord};
@@ -63,7 +63,7 @@ pub(crate) enum Edit<'a> {
     /// Moves the version that this commit replaces to the history.
     Keep { key: &'a [u8], stamp: VersionHeader, value: Vec<u8> },
     /// Writes a key.
-    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends },
+    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime },
     /// Extends a lease without creating a new version.
     Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: VersionHeader },
     /// Deletes a key that exists.
@@ -135,7 +135,7 @@ pub(super) fn snapshot_pin<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
         .iter()
         .find_map(|operation| if let Operation::Since { at } = operation { Some(*at) } else { None });
     command.operations.iter().find_map(|operation| {
-        if let Operation::Cut { keep_ms } = operation {
+        if let Operation::PinSnapshot { keep_ms } = operation {
             Some(Edit::PinSnapshot { keep_ms: *keep_ms, since })
         } else {
             None
@@ -200,7 +200,7 @@ pub(super) fn operate<'a, V: View>(
     let mut deleted = 0;
     for operation in operations {
         match *operation {
-            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Ends::Never)?,
+            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Lifetime::Never)?,
             Operation::PutUntil { key, value, expiry } => {
                 changes.unmark(key)?;
                 changes.put(key, Cow::Borrowed(value), changes.ends(expiry))?;
@@ -214,7 +214,7 @@ pub(super) fn operate<'a, V: View>(
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
-            Operation::Step(_) | Operation::Cut { .. } | Operation::Since { .. } | Operation::Otherwise => {}
+            Operation::Step(_) | Operation::PinSnapshot { .. } | Operation::Since { .. } | Operation::Otherwise => {}
         }
     }
     Ok((changes.edits, deleted))
@@ -226,8 +226,8 @@ fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<
         Expected::Value(value) => {
             view.version(condition.key)?.is_some_and(|version| version.stamp.is_alive(at) && version.value == value)
         }
-        Expected::SealedAs(marks) => view.version(condition.key)?.is_some_and(|version| {
-            let mark = seal_mark(&version.value).filter(|_| version.stamp.is_alive(at));
+        Expected::EncryptedAs(marks) => view.version(condition.key)?.is_some_and(|version| {
+            let mark = encrypted_fingerprint(&version.value).filter(|_| version.stamp.is_alive(at));
             mark.is_some_and(|mark| marks.chunks(FINGERPRINT_BYTES).any(|one| one == mark))
         }),
         Expected::WrittenAt(commit) => stamp()?.map(|stamp| stamp.commit) == Some(commit),
@@ -279,13 +279,15 @@ struct EditBuilder<'a, 'v, V> {
 
 impl<'a, V: View> EditBuilder<'a, '_, V> {
     /// Resolves a requested expiry against the current time.
-    fn ends(&self, expiry: Expiry) -> Ends {
+    fn ends(&self, expiry: Expiry) -> Lifetime {
         match expiry {
-            Expiry::After(ms) => Ends::At(within_time(self.commit.millis().saturating_add(ms))),
-            Expiry::At(ms) => Ends::At(within_time(ms)),
-            Expiry::Lease(ms) => Ends::Lease { until: self.session_time().saturating_add(ms), owner: NO_OWNER },
-            Expiry::OwnedLease { ms, owner } => Ends::Lease { until: self.session_time().saturating_add(ms), owner },
-            Expiry::With(lease) => Ends::With(lease),
+            Expiry::After(ms) => Lifetime::At(within_time(self.commit.millis().saturating_add(ms))),
+            Expiry::At(ms) => Lifetime::At(within_time(ms)),
+            Expiry::Lease(ms) => Lifetime::Lease { until: self.session_time().saturating_add(ms), owner: NO_OWNER },
+            Expiry::OwnedLease { ms, owner } => {
+                Lifetime::Lease { until: self.session_time().saturating_add(ms), owner }
+            }
+            Expiry::With(lease) => Lifetime::With(lease),
         }
     }
 
@@ -309,7 +311,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
 
-    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends) -> Result<(), V::Error> {
+    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime) -> Result<(), V::Error> {
         self.keep(key)?;
         self.touch(key, Some(VersionHeader { commit: self.commit, ends }));
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
@@ -327,7 +329,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         Ok(found.is_alive(self.commit))
     }
 
-    fn expire(&mut self, key: &'a [u8], ends: Ends) -> Result<(), V::Error> {
+    fn expire(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
         let Some(found) = self.found(key)?.filter(|found| found.is_alive(self.commit)) else { return Ok(()) };
         let written = self.edits.iter().rev().find_map(|edit| {
             let Edit::Put { key: written, value, .. } = edit else { return None };
@@ -338,11 +340,11 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
             None => self.view.version(key)?.map(|version| Cow::Owned(version.value.into_owned())),
         };
         let Some(value) = value else { return Ok(()) };
-        if let (Ends::Lease { until: before, owner }, Ends::Lease { until, owner: user }) = (found.ends, ends) {
+        if let (Lifetime::Lease { until: before, owner }, Lifetime::Lease { until, owner: user }) = (found.ends, ends) {
             // A renewal never changes the owner, and one user cannot use it to end the lease of another.
             let is_foreign = owner != NO_OWNER && user != NO_OWNER && user != owner;
             let until = if is_foreign { until.max(before) } else { until };
-            let stamp = VersionHeader { ends: Ends::Lease { until, owner }, ..found };
+            let stamp = VersionHeader { ends: Lifetime::Lease { until, owner }, ..found };
             self.touch(key, Some(stamp));
             self.edits.push(Edit::Renew { key, value, stamp });
             return Ok(());
@@ -356,10 +358,10 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
     fn collect(&mut self, key: &'a [u8], expired: Timestamp, ended: Option<LeaseId>) -> Result<(), V::Error> {
         let ends = self.found(key)?.map(|found| found.ends).unwrap_or_default();
         let is_over = match ends {
-            Ends::Never => false,
-            Ends::At(at) => at <= self.commit,
-            Ends::Lease { until, .. } => until <= self.session_time(),
-            Ends::With(lease) => ended == Some(lease),
+            Lifetime::Never => false,
+            Lifetime::At(at) => at <= self.commit,
+            Lifetime::Lease { until, .. } => until <= self.session_time(),
+            Lifetime::With(lease) => ended == Some(lease),
         };
         if ends.marked() != Some(expired) {
             self.edits.push(Edit::Unmark { key, expires: expired });

@@ -17,7 +17,7 @@ use rocksdb::WriteBatch;
 
 use super::apply::Core;
 use crate::admin_command::{MergePiece, PieceJournal};
-use crate::command::Ends;
+use crate::command::Lifetime;
 use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
 use crate::data_engine::{DataError, PinnedSnapshots, Progress, RowKind, Table, keys};
@@ -78,10 +78,10 @@ impl Core {
         for (key, row) in &piece.latest {
             let latest = RowKind::Latest.under(extent.id().0, key);
             let (stamp, value) = read_version(row)?;
-            if let Ends::Lease { until, owner } = stamp.ends {
+            if let Lifetime::Lease { until, owner } = stamp.ends {
                 // Translate the lease's remaining time to this shard's session clock.
                 let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
-                let ends = Ends::Lease { until, owner };
+                let ends = Lifetime::Lease { until, owner };
                 batch.put_cf(store.table(Table::Latest), latest, version(VersionHeader { ends, ..stamp }, value));
             } else {
                 batch.put_cf(store.table(Table::Latest), latest, row);

@@ -56,7 +56,7 @@ use crate::failpoint;
 use crate::log_store;
 use crate::metrics::{RaftMetrics, Stage};
 use crate::pins::PinSet;
-use crate::transaction::Unfinished;
+use crate::transaction::UnresolvedTransaction;
 use crate::types::{LeaderId, LogId, Member, ShardRaft, SnapshotMeta, StoredMembership};
 
 /// The maximum entries per chunk: enough to amortize a write, and few enough not to delay replies.
@@ -121,7 +121,7 @@ impl DataEngine {
     }
 
     /// Returns the unresolved transactions of a replica whose state machine is not running. Blocking.
-    pub(crate) fn unfinished(&self, shard: ShardId) -> Result<Vec<Unfinished>, DataError> {
+    pub(crate) fn unfinished(&self, shard: ShardId) -> Result<Vec<UnresolvedTransaction>, DataError> {
         let replica_state = self.replica_state(shard)?;
         load_transactions(self.store(), &replica_state, &replica_state.progress())?;
         Ok(replica_state.locks.unfinished())

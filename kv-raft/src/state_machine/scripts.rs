@@ -34,7 +34,7 @@ use super::decide::{Decision, Edit, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
-use crate::command::{Command, Condition, Ends, Expected, Expiry, LEASED, NO_OWNER, Operation, Reply, SessionTag};
+use crate::command::{Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag};
 use crate::data_engine::TransactionRecord;
 use crate::data_engine::rows::VersionHeader;
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
@@ -92,13 +92,13 @@ fn mark(expires: Timestamp) -> String {
     if expires == LEASED { "its lease".to_owned() } else { stamp(expires) }
 }
 
-fn until(ends: Ends) -> String {
+fn until(ends: Lifetime) -> String {
     match ends {
-        Ends::Never => String::new(),
-        Ends::At(at) => format!(" until {}", stamp(at)),
-        Ends::Lease { until, owner: NO_OWNER } => format!(" unless renewed until {until}"),
-        Ends::Lease { until, owner } => format!(" of user {owner} unless renewed until {until}"),
-        Ends::With(lease) => format!(" as long as lease {lease}"),
+        Lifetime::Never => String::new(),
+        Lifetime::At(at) => format!(" until {}", stamp(at)),
+        Lifetime::Lease { until, owner: NO_OWNER } => format!(" unless renewed until {until}"),
+        Lifetime::Lease { until, owner } => format!(" of user {owner} unless renewed until {until}"),
+        Lifetime::With(lease) => format!(" as long as lease {lease}"),
     }
 }
 
@@ -149,7 +149,7 @@ impl Model {
                 }
                 "otherwise" => command.operations.push(Operation::Otherwise),
                 "since" => command.operations.push(Operation::Since { at: parse_stamp(value)? }),
-                "cut" => command.operations.push(Operation::Cut { keep_ms: value.parse()? }),
+                "cut" => command.operations.push(Operation::PinSnapshot { keep_ms: value.parse()? }),
                 "delete" => command.operations.push(Operation::Delete { key }),
                 "is" => command.conditions.push(condition(Expected::Value(value.as_bytes()))),
                 "at" => command.conditions.push(condition(Expected::WrittenAt(parse_stamp(value)?))),

@@ -63,7 +63,7 @@ impl SnapshotView {
         failpoint!("snapshot.view");
         let (pinned, progress, held) = engine.pin(replica_state)?;
         // A new split child needs no flush, because replaying the split entry recreates its state.
-        if !progress.is_newborn() {
+        if !progress.is_new_split_child() {
             engine.flush_through(replica_state, progress.applied)?;
         }
         let quarantined = replica_state.is_quarantined();

@@ -64,7 +64,7 @@ pub use self::peers::{Alive, PeerState};
 pub use self::registry::Registry;
 pub(crate) use self::registry::{Inbound, Origin};
 pub use self::service::Service;
-pub use self::starts::{GIVEN_UP, Memory, Past};
+pub use self::starts::{GIVEN_UP, KnownStarts, StartStore};
 
 use self::handshake::RecentRefusals;
 use self::link::Link;
@@ -114,7 +114,7 @@ pub struct TransportConfig {
     /// Identifies this process start: a random number, or the start time.
     pub incarnation: u64,
     /// The history of process starts on this node and its peers.
-    pub past: Past,
+    pub past: KnownStarts,
     /// The highest feature level that this process supports.
     pub known_level: u32,
     /// Heartbeats and time limits.

@@ -25,7 +25,7 @@ pub const GIVEN_UP: Start = Start { number: u64::MAX, incarnation: 0, position: 
 
 /// The start history of this node and its peers. The default is empty, like that of builds without such a history.
 #[derive(Clone, Debug, Default)]
-pub struct Past {
+pub struct KnownStarts {
     /// The latest starts on this data directory, with the current one last.
     pub starts: Vec<Start>,
     /// The durable position of this node's log.
@@ -33,11 +33,11 @@ pub struct Past {
     /// The newest persisted start of each peer.
     pub known: BTreeMap<NodeId, Start>,
     /// The store that persists `known`.
-    pub memory: Option<Arc<dyn Memory>>,
+    pub memory: Option<Arc<dyn StartStore>>,
 }
 
 /// Persists the peers' newest starts across restarts.
-pub trait Memory: Debug + Send + Sync + 'static {
+pub trait StartStore: Debug + Send + Sync + 'static {
     /// Stores `known`, and returns true once it is durable. The implementation reports its own errors.
     fn keep(&self, known: BTreeMap<NodeId, Start>) -> BoxFuture<'static, bool>;
 }
@@ -47,7 +47,7 @@ pub trait Memory: Debug + Send + Sync + 'static {
 pub(super) struct Starts {
     own: Vec<Start>,
     position: Arc<AtomicU64>,
-    memory: Option<Arc<dyn Memory>>,
+    memory: Option<Arc<dyn StartStore>>,
     known: Mutex<PeerStarts>,
     /// Serializes saves, so that the last one has the newest state.
     keeping: tokio::sync::Mutex<()>,
@@ -61,8 +61,8 @@ struct PeerStarts {
 }
 
 impl Starts {
-    pub(super) fn new(past: Past) -> Self {
-        let Past { starts: own, position, known, memory } = past;
+    pub(super) fn new(past: KnownStarts) -> Self {
+        let KnownStarts { starts: own, position, known, memory } = past;
         let known = Mutex::new(PeerStarts { newest: known, is_news: false });
         Self { own, position, memory, known, keeping: tokio::sync::Mutex::default() }
     }
@@ -215,7 +215,7 @@ mod tests {
     /// levels.
     #[tokio::test]
     async fn a_build_that_keeps_no_list_is_the_node_only_until_a_newer_one_was() {
-        let known = Starts::new(Past::default());
+        let known = Starts::new(KnownStarts::default());
         let first_release = Hello::default();
         known.check_starts(NODE, &first_release).unwrap();
         known.meet(NODE, &starts("1 11 0"), 0).await.unwrap();
@@ -225,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn of_two_copies_the_first_that_is_met_is_the_node_from_then_on() {
-        let known = Starts::new(Past::default());
+        let known = Starts::new(KnownStarts::default());
         let [one, other] = ["1 11 0, 2 22 300", "1 11 0, 2 99 300"].map(starts);
         known.check_starts(NODE, &hello(&other)).unwrap();
         known.meet(NODE, &one, 300).await.unwrap();

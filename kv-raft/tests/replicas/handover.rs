@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::support::{self, Cluster, SHARD, awake, eventually, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
-use kv_raft::replica::{MembershipError, Replica, Room};
+use kv_raft::replica::{DiskSpace, MembershipError, Replica};
 
 /// The leader, and another voter that has all it has.
 async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>) {
@@ -60,7 +60,7 @@ async fn leadership_goes_to_nobody_who_cannot_use_it() {
     assert!(matches!(to_a_learner, Err(MembershipError::Refused(_))), "{to_a_learner:?}");
 
     let full = NodeId(successor.replica().0);
-    cluster.nodes[&full].context.set_room(Room::Low);
+    cluster.nodes[&full].context.set_room(DiskSpace::Low);
     eventually("its disk is known to be full", || (!transport.has_room(full)).then_some(())).await;
     let to_a_full_node = leader.transfer_leader(successor.replica()).await;
     assert!(matches!(to_a_full_node, Err(MembershipError::Refused(_))), "{to_a_full_node:?}");
@@ -88,7 +88,7 @@ async fn a_former_leader_with_a_full_disk_that_alone_has_every_entry_is_elected(
     cluster.timing = awake();
     cluster.restart(behind, ReplicaId(behind.0)).await;
     cluster.start_node(led).await;
-    cluster.nodes[&led].context.set_room(Room::Low);
+    cluster.nodes[&led].context.set_room(DiskSpace::Low);
     let replica = cluster.start_replica(led, ReplicaId(led.0), None).await;
     replica.set_may_lead(false);
     eventually("somebody leads", || cluster.nodes.values().any(|node| node.replicas[&SHARD].is_leader()).then_some(()))

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_backup::archiving::{Told, archive};
+use kv_backup::archiving::{ArchiveEvent, archive};
 use kv_backup::create::{self, create};
-use kv_backup::listing::{Wanted, find};
+use kv_backup::listing::{BackupSelector, find};
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, restore};
 use kv_backup::target::Target;
@@ -78,7 +78,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let begun = Instant::now();
     create(&client, &target, &options, &Progress::default()).await?;
     let copied = begun.elapsed();
-    let manifest = find(&target, Wanted { keyspaces: &only, ..Wanted::default() }).await?;
+    let manifest = find(&target, BackupSelector { keyspaces: &only, ..BackupSelector::default() }).await?;
     let renamed = [(NAME.to_owned(), "again".to_owned())].into();
     let asked = restore::Options { keyspaces: only, renamed, ..restore::Options::default() };
     let begun = Instant::now();
@@ -148,8 +148,8 @@ async fn load(keyspace: &Keyspace) -> Result<Duration> {
 /// Archives changes. Returns the archive's lag in seconds just before each advance.
 async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let behind = std::cell::RefCell::new((None, Vec::new()));
-    let told = |told: Told<'_>| {
-        if let Told::Reached(at) = told {
+    let told = |told: ArchiveEvent<'_>| {
+        if let ArchiveEvent::Reached(at) = told {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
             let (last, found) = &mut *behind.borrow_mut();
             found.extend(last.map(|last: f64| now - last));

@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 40_000;
 /// Shorter than the wait that a full tenant is asked for, so that the refusal comes at once.
 const NO_RETRY: Duration = Duration::from_secs(8);
 
-const FULL: &str = "space of tenant";
+const FULL: &str = "exceeded its storage quota";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_at_its_space_quota_can_do_everything_but_add_data() -> Result<()> {
@@ -138,7 +138,7 @@ async fn a_rate_limit_counts_a_redis_command_once_and_only_slows_a_restore() -> 
     wait::until("a burst of commands to meet the limit", HANG_TIMEOUT, || async {
         let burst = join_all((0..4 * rate).map(|_| execute(&impatient, "LLEN list"))).await;
         let errors: Vec<String> = burst.into_iter().filter_map(|result| refusal(result).ok()).collect();
-        ensure!(errors.iter().any(|error| error.contains("operations a second")), "{errors:?}");
+        ensure!(errors.iter().any(|error| error.contains("operations/s")), "{errors:?}");
         Ok(())
     })
     .await?;

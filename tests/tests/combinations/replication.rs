@@ -98,7 +98,7 @@ async fn unreadable_and_encrypted_sources_are_refused(pair: &Pair, reader: &User
     ensure!(content(&pair.standby, "order/").await?.is_empty(), "a part of the keyspace was replicated");
     pair.source.run("tenant create acme --sealed").await?;
     pair.source.keyspace("secrets", "--tenant acme --shards 1").await?;
-    pair.target.refuses(Some(writer), &pair.replicate(reader, "secrets")?, "sealed").await
+    pair.target.refuses(Some(writer), &pair.replicate(reader, "secrets")?, "encrypted").await
 }
 
 async fn both_sides_split_and_merge(pair: &Pair) -> Result<()> {
@@ -138,7 +138,10 @@ async fn a_full_standby_waits(pair: &Pair) -> Result<()> {
     wait::until("the standby to refuse a replicated write", HANG_TIMEOUT, || async {
         pair.write("while the standby fills").await?;
         tokio::time::sleep(POLL_INTERVAL).await;
-        ensure!(pair.target.run("-o json audit query writer").await?.contains("space of tenant"), "it has not");
+        ensure!(
+            pair.target.run("-o json audit query writer").await?.contains("exceeded its storage quota"),
+            "it has not"
+        );
         Ok(())
     })
     .await?;

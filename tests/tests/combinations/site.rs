@@ -26,7 +26,7 @@ pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const SECRET: &str = "plaintext-that-must-not-be-found";
 
 /// Part of the refusal of a merge after which a snapshot would be unreadable.
-pub(super) const SNAPSHOT_PREVENTS_MERGE: &str = "reads a moment that only one of them still has";
+pub(super) const SNAPSHOT_PREVENTS_MERGE: &str = "reads a snapshot that only one of the shards still has";
 
 pub(super) struct Site {
     pub(super) cluster: Cluster,

@@ -75,6 +75,6 @@ async fn the_archiver_outlasts_a_node_that_does_not_know_its_key_and_ends_withou
     rules.end(fault);
     site.cluster.ready().await?;
     site.run(&["user", "update", "archiver", "--remove-role", "archiving"]).await?;
-    archive.fails_with("right to observe").await?;
+    archive.fails_with("permission to observe").await?;
     site.cluster.finish().await
 }

@@ -14,13 +14,13 @@ use clap::Subcommand;
 use kv_backup::create::{self, create};
 use kv_backup::error::BackupError;
 use kv_backup::key_counts::KeyCounts;
-use kv_backup::listing::{self, Listed, Wanted, chain, elsewhere, find};
+use kv_backup::listing::{self, BackupSelector, Listed, chain, elsewhere, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
 use kv_backup::restore::{self, At, Report, restore_with_report};
 use kv_backup::target::{Startup, Target};
-use kv_backup::users::{Returned, Users};
+use kv_backup::users::{RestoredUsers, Users};
 use kv_backup::verify::verify;
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
@@ -277,8 +277,12 @@ impl Context {
         let target = self.open_target(&args.target, false)?;
         let progress = Progress::new(None);
         let keyspaces = self.chosen(&args.only)?;
-        let wanted =
-            Wanted { id: args.backup.as_deref(), keyspaces: &keyspaces, of_any_cluster: true, ..Wanted::default() };
+        let wanted = BackupSelector {
+            id: args.backup.as_deref(),
+            keyspaces: &keyspaces,
+            of_any_cluster: true,
+            ..BackupSelector::default()
+        };
         let manifest = find(&target, wanted).await.map_err(failed)?;
         let id = manifest.id.clone();
         let chain = chain(&target, manifest).await.map_err(failed)?;
@@ -293,7 +297,8 @@ impl Context {
         let progress = Progress::new(args.rate);
         let keyspaces = self.chosen(&args.only)?;
         let before = if let At::Moment(at) = args.at { Some(at) } else { None };
-        let wanted = Wanted { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
+        let wanted =
+            BackupSelector { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
         let manifest = find(&target, wanted).await.map_err(failed)?;
         let id = manifest.id.clone();
         let users = if args.users { Some(Users::read(&target, &manifest).await.map_err(failed)?) } else { None };
@@ -319,7 +324,7 @@ impl Context {
                 let returned = users.restore(&self.client, &names, args.overwrite).await;
                 returned.map_err(|error| failed(error).or_advise(OVERWRITE_HINT))?
             }
-            None => Returned::default(),
+            None => RestoredUsers::default(),
         };
         let json = json!({
             "backup": id,

@@ -221,7 +221,7 @@ fn no_quorum(cluster: &ClusterState<'_>, shards: &AffectedShards, missing: &[u64
         false => format!("bring {needed} of them back, for example this one"),
     };
     finding(Severity::Critical, "no-quorum", shards.subject(), what).help(back, start).help(
-        shards.each("only if they are permanently lost; this may lose the latest writes (docs/operations.md)"),
+        shards.each("only if they are permanently lost; this may lose the latest writes (docs/troubleshooting.md)"),
         format!("kv-node unsafe-recover-shard --shard {} --accept-data-loss --data-dir DIR", shards.first()),
     )
 }

@@ -45,10 +45,10 @@ fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
     let recreate = "or stop the keyspace's writers and recreate it";
     // Commands without the tenant would store an encrypted keyspace in plaintext, and its name is not among the facts.
     if keyspace.tenant_id != 0 || keyspace.link.is_some() {
-        let when = format!("{recreate} as docs/operations.md describes, with the same tenant and replication");
+        let when = format!("{recreate} as docs/troubleshooting.md describes, with the same tenant and replication");
         return Some(found.help(when, "kvctl -o json keyspace list"));
     }
-    let when = format!("{recreate}, then restore its grants and placement settings (docs/operations.md)");
+    let when = format!("{recreate}, then restore its grants and placement settings (docs/troubleshooting.md)");
     Some(found.help(when, recreate_commands(keyspace)))
 }
 

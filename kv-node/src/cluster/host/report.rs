@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{OldestLock, ReplicaLag, ReplicaLoad, ReplicaStatus};
-use kv_raft::transaction::Unfinished;
+use kv_raft::transaction::UnresolvedTransaction;
 use kv_raft::types::{self, ReplicaState};
 
 /// Converts a replica's recent load.
@@ -24,7 +24,7 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         matched_index: follower.matched,
         lag: follower.lag,
     };
-    let oldest_lock = |(lock, age): &(Unfinished, Duration)| OldestLock {
+    let oldest_lock = |(lock, age): &(UnresolvedTransaction, Duration)| OldestLock {
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         shard_ids: lock.participants.iter().map(|shard| shard.0).collect(),
         client_id: lock.id.client.to_bytes().to_vec().into(),

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
-use crate::connections::{incoming, places};
+use crate::connections::{incoming, limits};
 use crate::observe::readiness::Readiness;
 
 /// Retry hint for clients: the node may be admitted at any time.
@@ -46,7 +46,7 @@ impl StartupServer {
         let routes = Routes::new(PeerServiceServer::new(waits))
             .into_axum_router()
             .fallback(async move || Status::from(not_ready(&readiness)).into_http::<axum::body::Body>())
-            .layer(axum::middleware::from_fn(places::admit));
+            .layer(axum::middleware::from_fn(limits::admit));
         let stop = serving.stop().clone();
         let server = Server::builder()
             .max_concurrent_streams(config.connection_requests_max)

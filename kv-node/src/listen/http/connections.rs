@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
 
-use crate::connections::places::{ConnectionLimiter, ConnectionPermit, Peer};
+use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::{Stream, begins};
 
 /// Idle timeout. It exceeds the longest request, and the idle timeouts of common HTTP client pools.
@@ -35,7 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 pub(super) struct LimitedListener {
     pub(super) listener: TcpListener,
     pub(super) tls: Arc<Acceptor>,
-    pub(super) places: Arc<Semaphore>,
+    pub(super) limits: Arc<Semaphore>,
     /// Lifetime of a connection that never moves to the client pool.
     pub(super) life: Duration,
 }
@@ -52,7 +52,7 @@ struct State {
     is_secured: bool,
     until: Instant,
     probe_permit: Option<OwnedSemaphorePermit>,
-    place: Option<Arc<ConnectionPermit>>,
+    permit: Option<Arc<ConnectionPermit>>,
 }
 
 impl ConnectionHandle {
@@ -61,14 +61,14 @@ impl ConnectionHandle {
     }
 
     /// Moves the connection to the client pool and returns its peer, or `None` if the pool is exhausted.
-    pub(super) fn client(&self, places: &ConnectionLimiter) -> Option<Peer> {
+    pub(super) fn client(&self, limits: &ConnectionLimiter) -> Option<Peer> {
         let mut state = self.state.lock();
-        let place = state.place.clone().or_else(|| Some(places.take()).filter(|place| !place.is_late()))?;
+        let permit = state.permit.clone().or_else(|| Some(limits.take()).filter(|permit| !permit.is_overflow()))?;
         state.probe_permit = None;
-        state.place = Some(Arc::clone(&place));
+        state.permit = Some(Arc::clone(&permit));
         state.until = Instant::now() + IDLE_TIMEOUT;
         // Ignore client certificates, because a browser would present one on behalf of any web page.
-        Some(Peer { place, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
+        Some(Peer { permit, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
     }
 }
 
@@ -98,13 +98,13 @@ impl axum::serve::Listener for LimitedListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TimedConnection, SocketAddr) {
-        let probe_permit = Arc::clone(&self.places).acquire_owned().await.ok();
+        let probe_permit = Arc::clone(&self.limits).acquire_owned().await.ok();
         let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
         let tls = Arc::clone(&self.tls);
         let until = Instant::now() + self.life;
         let stream =
             HandshakeState::Handshaking(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
-        let state = Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, place: None }));
+        let state = Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, permit: None }));
         (TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
     }
 
@@ -157,7 +157,7 @@ impl AsyncWrite for TimedConnection {
         };
         let written = ready!(Pin::new(stream).poll_write_vectored(cx, bufs));
         let mut state = self.state.lock();
-        if state.place.is_some() {
+        if state.permit.is_some() {
             state.until = Instant::now() + IDLE_TIMEOUT;
         }
         Poll::Ready(written)

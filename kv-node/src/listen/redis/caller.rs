@@ -17,12 +17,12 @@ use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_redis::node;
 use tonic::Request;
 
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::listen::gate;
-use crate::node::shared::Counted;
+use crate::node::shared::TenantConnection;
 use crate::redis::{NOTIFICATIONS, Redis};
-use crate::security::access::caller::{Caller, Standing, unknown};
-use crate::security::access::credentials::Shown;
+use crate::security::access::caller::{Caller, CallerPermissions, unknown};
+use crate::security::access::credentials::UserCredential;
 use crate::services::admin::AdminApi;
 use crate::time::now_ms;
 
@@ -32,7 +32,7 @@ pub(super) struct ConnectionCaller {
     routes: Router,
     peer: Peer,
     caller: Caller,
-    _counted: Option<Counted>,
+    _counted: Option<TenantConnection>,
 }
 
 impl ConnectionCaller {
@@ -40,7 +40,7 @@ impl ConnectionCaller {
         let caller = gate::proven(&peer).unwrap_or_default();
         let (caller, _counted) = match redis.shared().count_connection(&caller) {
             Ok(counted) => (caller, counted),
-            Err(full) => (Caller::Nobody(full.to_string()), None),
+            Err(full) => (Caller::Rejected(full.to_string()), None),
         };
         Self { redis, routes, peer, caller, _counted }
     }
@@ -58,7 +58,7 @@ impl ConnectionCaller {
         gate::shown(
             self.redis.shared(),
             &HeaderMap::from_iter([(AUTHORIZATION, header)]),
-            Peer::is_overheard(Some(&self.peer)),
+            Peer::is_remote_plaintext(Some(&self.peer)),
         )
     }
 
@@ -67,15 +67,15 @@ impl ConnectionCaller {
         let given = AccessServiceClient::new(self.routes.clone()).login(request).await;
         let mut caller =
             self.by_token(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
-        if let Caller::User(Shown::Token(claims)) = &mut caller {
+        if let Caller::User(UserCredential::Token(claims)) = &mut caller {
             // The login must not expire, because Redis clients never reauthenticate a connection.
             claims.expires_ms = u64::MAX;
         }
         Ok(caller)
     }
 
-    fn current_permissions(&self) -> Result<Standing, ServiceError> {
-        self.caller.standing(self.redis.shared().view.load().access(), now_ms)
+    fn current_permissions(&self) -> Result<CallerPermissions, ServiceError> {
+        self.caller.permissions(self.redis.shared().view.load().access(), now_ms)
     }
 }
 
@@ -83,8 +83,8 @@ impl ConnectionCaller {
 impl node::Caller for ConnectionCaller {
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn node::Caller>, ServiceError> {
         let is_named = |caller: &Caller| {
-            let standing = caller.standing(self.redis.shared().view.load().access(), now_ms);
-            matches!(standing, Ok(Standing::Bound(principal)) if principal.user.name == user)
+            let permissions = caller.permissions(self.redis.shared().view.load().access(), now_ms);
+            matches!(permissions, Ok(CallerPermissions::Bound(principal)) if principal.user.name == user)
         };
         let caller = match self.by_token(secret.trim()) {
             Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => caller,
@@ -100,14 +100,14 @@ impl node::Caller for ConnectionCaller {
     }
 
     fn identity(&self) -> Result<node::Identity, ServiceError> {
-        let standing = self.current_permissions()?;
-        let (user, user_id, roles) = match &standing {
-            Standing::Free => ("default".to_owned(), 0, Vec::new()),
-            Standing::Bound(principal) => {
+        let permissions = self.current_permissions()?;
+        let (user, user_id, roles) = match &permissions {
+            CallerPermissions::Free => ("default".to_owned(), 0, Vec::new()),
+            CallerPermissions::Bound(principal) => {
                 (principal.user.name.clone(), principal.user.user_id, principal.user.roles.clone())
             }
         };
-        let [may_observe, may_operate] = [Verb::Observe, Verb::Operate].map(|verb| standing.may(verb, "").is_ok());
+        let [may_observe, may_operate] = [Verb::Observe, Verb::Operate].map(|verb| permissions.may(verb, "").is_ok());
         Ok(node::Identity { user, user_id, roles, may_observe, may_operate })
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kv_proto::pb::admin::v1::{RequestRecord, RequestStage};
 use kv_raft::timeline::keep;
 
-use super::record::{Detailed, Record, Stages};
+use super::record::{DetailedRecord, Record, Stages};
 
 /// The only stage of a record that stands for several attempts.
 pub const STAGE: &str = "attempts";
@@ -37,14 +37,14 @@ pub(super) fn awaited(failure: &str) -> Option<&'static str> {
 /// The attempts of the requests that clients retried at this node.
 #[derive(Default)]
 pub(super) struct RetriedRequests {
-    open: BTreeMap<(u128, &'static str), Vec<Detailed>>,
+    open: BTreeMap<(u128, &'static str), Vec<DetailedRecord>>,
     /// Completed requests; only slow ones are kept.
-    ended: VecDeque<Vec<Detailed>>,
+    ended: VecDeque<Vec<DetailedRecord>>,
 }
 
 impl RetriedRequests {
     /// Records an attempt with this trace id.
-    pub(super) fn note(&mut self, id: u128, attempt: Detailed, slow_us: u64) {
+    pub(super) fn note(&mut self, id: u128, attempt: DetailedRecord, slow_us: u64) {
         let name = (id, attempt.record.call);
         let goes_on = awaited(attempt.record.failure).is_some();
         let mut attempts = self.open.remove(&name).unwrap_or_default();
@@ -74,31 +74,31 @@ impl RetriedRequests {
         }
     }
 
-    fn end(&mut self, attempts: Vec<Detailed>, slow_us: u64) {
+    fn end(&mut self, attempts: Vec<DetailedRecord>, slow_us: u64) {
         if as_one(&attempts).is_some_and(|whole| u64::from(whole.record.took_us) >= slow_us) {
             keep(&mut self.ended, attempts, REQUESTS_MAX);
         }
     }
 
-    pub(super) fn attempts(&self) -> impl Iterator<Item = &Detailed> {
+    pub(super) fn attempts(&self) -> impl Iterator<Item = &DetailedRecord> {
         self.ended.iter().chain(self.open.values()).flatten()
     }
 
     /// Returns one record per request, from the start of its first attempt to the end of its last.
-    pub(super) fn requests(&self) -> impl Iterator<Item = Detailed> {
+    pub(super) fn requests(&self) -> impl Iterator<Item = DetailedRecord> {
         self.ended.iter().chain(self.open.values()).filter_map(|attempts| as_one(attempts))
     }
 }
 
-fn is_given_up(attempts: &[Detailed], now_us: u64) -> bool {
+fn is_given_up(attempts: &[DetailedRecord], now_us: u64) -> bool {
     attempts.last().is_some_and(|last| now_us.saturating_sub(last.ended_us()) > CLIENT_BACKOFF_MAX_US)
 }
 
-fn as_one(attempts: &[Detailed]) -> Option<Detailed> {
+fn as_one(attempts: &[DetailedRecord]) -> Option<DetailedRecord> {
     let [first, .., last] = attempts else { return None };
     let took_us = u32::try_from(last.ended_us().saturating_sub(first.began_us)).unwrap_or(u32::MAX);
     let record = Record { arrived: first.record.arrived, took_us, ..last.record };
-    Some(Detailed { record, began_us: first.began_us, stages: Stages::One(STAGE), ..*last })
+    Some(DetailedRecord { record, began_us: first.began_us, stages: Stages::One(STAGE), ..*last })
 }
 
 pub(super) fn ended_us(record: &RequestRecord) -> u64 {

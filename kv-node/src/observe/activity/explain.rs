@@ -23,7 +23,7 @@ const ATTEMPTS_SHOWN: usize = 20;
 const CAUSES_MAX: usize = 8;
 
 /// The events on one node that hosts a shard of the request.
-pub struct Witness {
+pub struct NodeEvents {
     /// The node's id.
     pub node: u64,
     /// The node's events within [`window`].
@@ -47,7 +47,7 @@ fn time(micros: u64) -> String {
 
 /// Builds the explanation. `slow` is the `slow_request` threshold.
 #[must_use]
-pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Duration) -> ExplainResponse {
+pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[NodeEvents], slow: Duration) -> ExplainResponse {
     let requests = Request::all(&records);
     let Some(request) = requests.first() else {
         let summary = format!(
@@ -124,11 +124,11 @@ fn at_node(record: &RequestRecord) -> String {
     text + "."
 }
 
-fn seen(witnesses: &[Witness]) -> impl Iterator<Item = (u64, &Event)> {
+fn seen(witnesses: &[NodeEvents]) -> impl Iterator<Item = (u64, &Event)> {
     witnesses.iter().flat_map(|witness| witness.events.iter().map(|event| (witness.node, event)))
 }
 
-fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
+fn elections(records: &[RequestRecord], witnesses: &[NodeEvents]) -> Vec<Cause> {
     let (began, _) = span(records);
     let is_ours = |event: &Event| {
         event.kind() == EventKind::Election && records.iter().any(|record| record.shard_id == event.subject)
@@ -148,7 +148,7 @@ fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
     seen(witnesses).filter(|(_, event)| is_ours(event)).map(cause).collect()
 }
 
-fn stalls(request: &RequestRecord, witnesses: &[Witness]) -> Vec<Cause> {
+fn stalls(request: &RequestRecord, witnesses: &[NodeEvents]) -> Vec<Cause> {
     let matters = |event: &Event| {
         let is_meanwhile =
             event.ended_us.saturating_add(CLOCK_SKEW_US) >= request.began_us && event.began_us <= ended_us(request);
@@ -206,7 +206,7 @@ mod tests {
     fn causes(events: &[(u64, EventKind, u64, u64, u64)]) -> Vec<String> {
         let record =
             RequestRecord { node_id: 1, shard_id: 7, began_us: 5_000_000, took_us: 100_000, ..Default::default() };
-        let mut witnesses = [1, 2, 3].map(|node| Witness { node, events: Vec::new() });
+        let mut witnesses = [1, 2, 3].map(|node| NodeEvents { node, events: Vec::new() });
         for &(node, kind, subject, began, long) in events {
             let (began_us, longest_us) = (began * 1000, long * 1000);
             witnesses[node as usize - 1].events.push(Event {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_proto::ids::NodeId;
 use prost::Message;
 
-use super::record::Detailed;
+use super::record::DetailedRecord;
 use crate::catalog::CatalogView;
 use crate::version::VERSION;
 
@@ -99,7 +99,7 @@ fn attribute(key: &'static str, value: impl ToString) -> Attribute {
 
 /// Builds a span for each request, with a child span for each of its stages.
 #[must_use]
-pub fn export(requests: &[Detailed], node: NodeId, view: &CatalogView) -> Export {
+pub fn export(requests: &[DetailedRecord], node: NodeId, view: &CatalogView) -> Export {
     let mut scope_spans = Vec::new();
     for request in requests {
         write_spans(request, view, &mut scope_spans);
@@ -113,7 +113,7 @@ pub fn export(requests: &[Detailed], node: NodeId, view: &CatalogView) -> Export
     Export { resource_spans: ResourceSpans { resource: Resource { attributes }, scope_spans } }
 }
 
-fn write_spans(request: &Detailed, view: &CatalogView, out: &mut Vec<u8>) {
+fn write_spans(request: &DetailedRecord, view: &CatalogView, out: &mut Vec<u8>) {
     let trace = request.trace.unwrap_or_default();
     let record = &request.record;
     let id = rand::random_range(1..u64::MAX / 2);

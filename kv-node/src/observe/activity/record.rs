@@ -8,7 +8,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::admin::v1::{RequestRecord, RequestStage};
 use kv_proto::pb::v1::TraceContext;
-use kv_raft::timeline::{Passage, micros, now_us};
+use kv_raft::timeline::{EntryTiming, micros, now_us};
 
 use crate::catalog::CatalogView;
 
@@ -31,7 +31,7 @@ const _: () = assert!(size_of::<Record>() <= 64);
 
 /// The detailed record of a slow or traced request.
 #[derive(Clone, Copy, Debug)]
-pub struct Detailed {
+pub struct DetailedRecord {
     /// The record's sequence number on its node.
     pub number: u64,
     /// The short record.
@@ -54,10 +54,10 @@ pub enum Stages {
     /// All time was spent in the named stage.
     One(&'static str),
     /// The request was a write, with these times of its Raft log entry.
-    Written(Passage),
+    Written(EntryTiming),
 }
 
-impl Detailed {
+impl DetailedRecord {
     /// Wraps a short record, without trace context or stages.
     #[must_use]
     pub fn new(number: u64, record: Record) -> Self {
@@ -78,7 +78,7 @@ impl Detailed {
         match self.stages {
             Stages::Unknown => Vec::new(),
             Stages::One(name) => vec![(name, took)],
-            Stages::Written(Passage { proposed, committed, applied, .. }) => {
+            Stages::Written(EntryTiming { proposed, committed, applied, .. }) => {
                 let [proposed, committed, applied] =
                     [proposed, committed, applied].map(|at| micros(at - self.record.arrived).min(took));
                 vec![

@@ -27,7 +27,7 @@ const BUCKET_SHIFT: u32 = 20;
 
 /// The counter that a request adds to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counted {
+pub enum RequestClass {
     /// A successful read.
     Read,
     /// A request that went through the Raft log.
@@ -52,12 +52,12 @@ impl Default for Tally {
 
 impl Tally {
     #[inline]
-    pub(super) fn count(&mut self, counted: Counted, took_us: u32) {
+    pub(super) fn count(&mut self, counted: RequestClass, took_us: u32) {
         match counted {
-            Counted::Read => self.point.reads += 1,
-            Counted::Write => self.point.writes += 1,
-            Counted::Failure => self.point.failures += 1,
-            Counted::Elsewhere => return,
+            RequestClass::Read => self.point.reads += 1,
+            RequestClass::Write => self.point.writes += 1,
+            RequestClass::Failure => self.point.failures += 1,
+            RequestClass::Elsewhere => return,
         }
         let bucket = (took_us as f32).to_bits().saturating_sub(1_f32.to_bits()) >> BUCKET_SHIFT;
         if let Some(count) = self.buckets.get_mut(bucket as usize) {
@@ -200,9 +200,9 @@ mod tests {
     #[test]
     fn ticks_and_nodes_add_up_and_one_outlier_in_a_hundred_is_above_the_p99() {
         let (mut series, mut tally) = (Series::default(), Tally::default());
-        (0..99).for_each(|_| tally.count(Counted::Read, 1000));
-        tally.count(Counted::Write, 500_000);
-        tally.count(Counted::Elsewhere, 500_000);
+        (0..99).for_each(|_| tally.count(RequestClass::Read, 1000));
+        tally.count(RequestClass::Write, 500_000);
+        tally.count(RequestClass::Elsewhere, 500_000);
         for tick in [1, 997, 998, 999, 1000] {
             series.sample(KeyspaceId(2), Part::of(Slot::new(600).unwrap()));
             series.sample(KeyspaceId(3), Part::Shard(ShardId(9)));

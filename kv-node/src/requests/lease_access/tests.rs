@@ -9,7 +9,7 @@ use kv_proto::pb::v1::{
 use super::*;
 use crate::requests::header;
 use crate::security::access::caller::Caller;
-use crate::security::access::credentials::Shown;
+use crate::security::access::credentials::UserCredential;
 
 const SPACE: u32 = 3;
 const LEASE: LeaseId = LeaseId(0xa7);
@@ -40,8 +40,8 @@ fn access() -> Access {
 type Permitted = Result<(Option<LeaseCaller>, Option<Box<LeaseCheck>>), ServiceError>;
 
 fn permit_at(check_level: CheckLevel<'_>, user: &str, mut request: Request) -> Permitted {
-    let standing = Standing::Bound(Arc::clone(access().user_by_name(user).unwrap()));
-    let check = permit_user(&mut request, &standing, (SPACE, "x"), check_level)?;
+    let permissions = CallerPermissions::Bound(Arc::clone(access().user_by_name(user).unwrap()));
+    let check = permit_user(&mut request, &permissions, (SPACE, "x"), check_level)?;
     Ok((header(&request).lease_caller.as_deref().cloned(), check))
 }
 
@@ -106,9 +106,9 @@ fn a_grant_renews_any_lease_but_not_together_with_other_operations() {
 fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
     let access = access();
     let is_unconditional = |user, owner| {
-        let standing = Standing::Bound(Arc::clone(access.user_by_name(user).unwrap()));
+        let permissions = CallerPermissions::Bound(Arc::clone(access.user_by_name(user).unwrap()));
         let mut request = revoke();
-        let check = permit_user(&mut request, &standing, (SPACE, "x"), &|| Ok(())).unwrap().unwrap();
+        let check = permit_user(&mut request, &permissions, (SPACE, "x"), &|| Ok(())).unwrap().unwrap();
         check.check_owners(&mut request, &BTreeMap::from([(LEASE, owner)]), &access).unwrap();
         let caller = header(&request).lease_caller.as_ref().unwrap();
         caller.own.is_empty() && caller.own_or_unowned.is_empty()
@@ -124,9 +124,9 @@ fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
 fn a_jwt_or_certificate_owns_leases_as_its_user_or_with_roles_as_its_subject() {
     let owner = |name: &str, roles: &[&str]| {
         let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-        let caller = Caller::User(Shown::Named { name: name.to_owned(), roles, expires_ms: 0 });
+        let caller = Caller::User(UserCredential::Named { name: name.to_owned(), roles, expires_ms: 0 });
         let mut request = grant();
-        permit_user(&mut request, &caller.standing(&access(), || 0).unwrap(), (SPACE, "x"), &|| Ok(())).unwrap();
+        permit_user(&mut request, &caller.permissions(&access(), || 0).unwrap(), (SPACE, "x"), &|| Ok(())).unwrap();
         header(&request).lease_caller.as_ref().unwrap().user
     };
     assert_eq!(owner("web", &[]), 1);

@@ -14,8 +14,8 @@ use kv_proto::limits::PAGE_BYTES_MAX;
 use kv_proto::pb::v1::{KeyValue, ResponseHeader, ScanResponse};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::Ends;
-use kv_raft::data_engine::{DataError, ReadView, ScanEntry, ScanPage, ScanSpec, Turn};
+use kv_raft::command::Lifetime;
+use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanPage, ScanSpec};
 
 use super::super::key_value;
 use super::cursor;
@@ -74,7 +74,7 @@ impl Job {
     fn run_with(
         &self,
         clock: &Clock,
-        scan: impl FnOnce(&ScanSpec, &mut dyn FnMut(&Bytes) -> Turn) -> Result<ScanPage, DataError>,
+        scan: impl FnOnce(&ScanSpec, &mut dyn FnMut(&Bytes) -> ScanAction) -> Result<ScanPage, DataError>,
     ) -> Result<Page, DataError> {
         let Some((first, range)) = self.bounds.ranges_from(&self.from, &self.within) else {
             return Ok(Page::default());
@@ -94,7 +94,7 @@ impl Job {
         let mut leases = Vec::new();
         for ScanEntry { key, versioned } in page.entries {
             let Some(key) = keys::decode(self.layout, &key) else { continue };
-            if let Ends::Lease { until, .. } = versioned.ends {
+            if let Lifetime::Lease { until, .. } = versioned.ends {
                 leases.push((entries.len(), until));
             }
             entries.push(key_value(key, versioned, clock));
@@ -114,24 +114,24 @@ struct Ranges<'a> {
 impl Ranges<'_> {
     /// Decides how the iterator handles `key`. The first key is always consumed, so that even a late page makes
     /// progress.
-    fn turn(&mut self, key: &Bytes) -> Turn {
+    fn turn(&mut self, key: &Bytes) -> ScanAction {
         self.asked += 1;
         let is_late = || Instant::now() >= self.job.deadline;
         if self.range.contains(key) {
             let late = self.asked.is_multiple_of(KEYS_PER_DEADLINE_CHECK) && is_late();
             return match () {
-                () if late || self.asked > KEYS_MAX => Turn::Pause(key.clone()),
-                () if self.job.bounds.takes(key) => Turn::Take,
-                () => Turn::Leave,
+                () if late || self.asked > KEYS_MAX => ScanAction::Pause(key.clone()),
+                () if self.job.bounds.takes(key) => ScanAction::Take,
+                () => ScanAction::Leave,
             };
         }
-        let Some(range) = self.job.bounds.next_range(key, &self.job.within) else { return Turn::End };
+        let Some(range) = self.job.bounds.next_range(key, &self.job.within) else { return ScanAction::End };
         if self.moves >= MOVES_MAX || is_late() {
-            return Turn::Pause(range.start().clone());
+            return ScanAction::Pause(range.start().clone());
         }
         self.moves += 1;
         self.range = range;
-        if self.range.contains(key) { Turn::Take } else { Turn::Skip(self.range.start().clone()) }
+        if self.range.contains(key) { ScanAction::Take } else { ScanAction::Skip(self.range.start().clone()) }
     }
 }
 
@@ -159,31 +159,31 @@ mod tests {
     const KEYSPACE: KeyspaceId = KeyspaceId(7);
 
     /// A model of a replica's data.
-    fn scan(data: &BTreeMap<Bytes, Bytes>, spec: &ScanSpec, turn: &mut dyn FnMut(&Bytes) -> Turn) -> ScanPage {
+    fn scan(data: &BTreeMap<Bytes, Bytes>, spec: &ScanSpec, turn: &mut dyn FnMut(&Bytes) -> ScanAction) -> ScanPage {
         let (mut page, mut bytes, mut from) = (ScanPage::default(), 0, Bytes::new());
         for (key, value) in data.iter().filter(|(key, _)| spec.range.contains(key)) {
             if *key < from {
                 continue;
             }
             match turn(key) {
-                Turn::Take => {}
-                Turn::Leave => continue,
-                Turn::Skip(to) => {
+                ScanAction::Take => {}
+                ScanAction::Leave => continue,
+                ScanAction::Skip(to) => {
                     assert!(to > *key, "a scan moves on");
                     from = to;
                     continue;
                 }
-                Turn::Pause(at) => {
+                ScanAction::Pause(at) => {
                     assert!(at >= *key, "the next page begins no earlier");
                     return ScanPage { next: Some(at), ..page };
                 }
-                Turn::End => return page,
+                ScanAction::End => return page,
             }
             if page.entries.len() >= spec.limit_entries || bytes >= spec.limit_bytes {
                 return ScanPage { next: Some(key.clone()), ..page };
             }
             bytes += key.len() + value.len();
-            let versioned = Versioned { commit: Timestamp(1), value: value.clone(), ends: Ends::Never };
+            let versioned = Versioned { commit: Timestamp(1), value: value.clone(), ends: Lifetime::Never };
             page.entries.push(ScanEntry { key: key.clone(), versioned });
         }
         page

@@ -12,8 +12,8 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::Verb;
 
 use crate::catalog::access::{Access, Principal};
-use crate::catalog::rights::Rights;
-use crate::security::access::credentials::{Shown, is_same};
+use crate::catalog::rights::Permissions;
+use crate::security::access::credentials::{UserCredential, is_same};
 
 /// The identity of a request's sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,18 +22,18 @@ pub enum Caller {
     #[default]
     Anonymous,
     /// A client whose credentials were rejected for this reason.
-    Nobody(String),
+    Rejected(String),
     /// Another node of the cluster.
     Node,
     /// An administrator who holds the cluster secret.
     Operator,
     /// A user.
-    User(Shown),
+    User(UserCredential),
 }
 
 /// A caller's permissions under one version of the catalog.
 #[derive(Clone, Debug)]
-pub enum Standing {
+pub enum CallerPermissions {
     /// Every operation is allowed.
     Free,
     /// Only operations that the user's roles grant are allowed.
@@ -56,7 +56,7 @@ pub enum KeyScope<'a> {
 impl KeyScope<'_> {
     /// Whether `rights` allow `verb` on these keys. A grant on a prefix includes the locks and consumer groups whose names begin with it.
     #[must_use]
-    pub fn is_granted(&self, rights: &Rights, verb: Verb, keyspace: u32) -> bool {
+    pub fn is_granted(&self, rights: &Permissions, verb: Verb, keyspace: u32) -> bool {
         let allows = |reach: &KeyScope<'_>| match reach {
             KeyScope::Key(key) => rights.allow_key(verb, keyspace, key),
             KeyScope::Range(range) => rights.allow_range(verb, keyspace, range),
@@ -91,25 +91,25 @@ impl Caller {
     #[must_use]
     pub fn name(&self, access: &Access) -> String {
         let user = match self {
-            Self::Anonymous | Self::Nobody(_) => return "anyone".to_owned(),
+            Self::Anonymous | Self::Rejected(_) => return "anyone".to_owned(),
             Self::Node => return "node".to_owned(),
             Self::Operator => return "operator".to_owned(),
-            Self::User(Shown::Token(claims)) => access.user(claims.user_id),
-            Self::User(Shown::Key { id, .. }) => access.key(id).map(|(user, _)| user),
-            Self::User(Shown::Named { name, roles, .. }) => return access.audit_name(name, !roles.is_empty()),
+            Self::User(UserCredential::Token(claims)) => access.user(claims.user_id),
+            Self::User(UserCredential::Key { id, .. }) => access.key(id).map(|(user, _)| user),
+            Self::User(UserCredential::Named { name, roles, .. }) => return access.audit_name(name, !roles.is_empty()),
         };
         user.map_or_else(|| "a user that is gone".to_owned(), |principal| format!("user {}", principal.user.name))
     }
 
     /// Returns the caller's permissions under this version of the catalog. Fails if its credentials are missing or no
     /// longer valid.
-    pub fn standing(&self, access: &Access, now_ms: fn() -> u64) -> Result<Standing, ServiceError> {
+    pub fn permissions(&self, access: &Access, now_ms: fn() -> u64) -> Result<CallerPermissions, ServiceError> {
         match self {
-            Self::Node | Self::Operator => Ok(Standing::Free),
-            Self::Nobody(why) => Err(unknown(why)),
+            Self::Node | Self::Operator => Ok(CallerPermissions::Free),
+            Self::Rejected(why) => Err(unknown(why)),
             Self::Anonymous if access.is_required() => Err(unknown(AUTHENTICATION_REQUIRED)),
-            Self::Anonymous => Ok(Standing::Free),
-            Self::User(credential) => user(credential, access, now_ms).map(Standing::Bound),
+            Self::Anonymous => Ok(CallerPermissions::Free),
+            Self::User(credential) => user(credential, access, now_ms).map(CallerPermissions::Bound),
         }
     }
 
@@ -117,19 +117,21 @@ impl Caller {
     #[must_use]
     pub fn may_be_newer_than(&self, access: &Access) -> bool {
         match self {
-            Self::Anonymous | Self::Nobody(_) | Self::Node | Self::Operator => false,
-            Self::User(Shown::Token(claims)) => {
+            Self::Anonymous | Self::Rejected(_) | Self::Node | Self::Operator => false,
+            Self::User(UserCredential::Token(claims)) => {
                 access.user(claims.user_id).is_none_or(|known| known.user.password_version < claims.password_version)
             }
-            Self::User(Shown::Named { name, roles, .. }) => roles.is_empty() && access.user_by_name(name).is_none(),
-            Self::User(Shown::Key { id, .. }) => access.key(id).is_none(),
+            Self::User(UserCredential::Named { name, roles, .. }) => {
+                roles.is_empty() && access.user_by_name(name).is_none()
+            }
+            Self::User(UserCredential::Key { id, .. }) => access.key(id).is_none(),
         }
     }
 }
 
-fn user(credential: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
+fn user(credential: &UserCredential, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
     match credential {
-        Shown::Token(claims) => {
+        UserCredential::Token(claims) => {
             let principal = access.user(claims.user_id).ok_or_else(|| unknown("the user of this token was deleted"))?;
             if principal.user.password_version != claims.password_version {
                 return Err(unknown("the password has changed since this token was issued: log in again"));
@@ -140,7 +142,7 @@ fn user(credential: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<
             Ok(Arc::clone(principal))
         }
         // An external issuer has authenticated the user, but this cluster's roles define its permissions.
-        Shown::Named { name, roles, expires_ms } => {
+        UserCredential::Named { name, roles, expires_ms } => {
             if *expires_ms != 0 && *expires_ms <= now_ms() {
                 return Err(unknown("the token has expired: get a new one"));
             }
@@ -155,7 +157,7 @@ fn user(credential: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<
                 Some(_) | None => Ok(Arc::new(Principal::named(name, roles, access))),
             }
         }
-        Shown::Key { id, hash } => {
+        UserCredential::Key { id, hash } => {
             let found = access.key(id).filter(|(_, key)| is_same(&key.hash, hash));
             let (principal, key) = found.ok_or_else(|| unknown("the API key does not exist or was deleted"))?;
             if key.expires_ms != 0 && key.expires_ms <= now_ms() {
@@ -166,7 +168,7 @@ fn user(credential: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<
     }
 }
 
-impl Standing {
+impl CallerPermissions {
     /// Returns the caller's name for error messages.
     #[must_use]
     pub fn name(&self) -> String {
@@ -236,32 +238,37 @@ mod tests {
     #[test]
     fn who_says_nothing_may_everything_until_the_cluster_asks() {
         for mode in [SecurityMode::Unspecified, SecurityMode::Open, SecurityMode::Started] {
-            assert!(matches!(Caller::Anonymous.standing(&access(mode, ann()), || 0), Ok(Standing::Free)));
+            assert!(matches!(Caller::Anonymous.permissions(&access(mode, ann()), || 0), Ok(CallerPermissions::Free)));
         }
         let closed = access(SecurityMode::Required, ann());
-        assert!(matches!(Caller::Anonymous.standing(&closed, || 0), Err(ServiceError::Unauthenticated { .. })));
-        assert!(matches!(Caller::Node.standing(&closed, || 0), Ok(Standing::Free)));
+        assert!(matches!(Caller::Anonymous.permissions(&closed, || 0), Err(ServiceError::Unauthenticated { .. })));
+        assert!(matches!(Caller::Node.permissions(&closed, || 0), Ok(CallerPermissions::Free)));
     }
 
     #[test]
     fn a_token_ends_with_its_password_and_its_user() {
-        let credential =
-            |password_version| Caller::User(Shown::Token(Claims { user_id: 7, password_version, expires_ms: 10 }));
+        let credential = |password_version| {
+            Caller::User(UserCredential::Token(Claims { user_id: 7, password_version, expires_ms: 10 }))
+        };
         let closed = access(SecurityMode::Required, ann());
-        let standing = credential(2).standing(&closed, || 5).unwrap();
-        assert!(standing.may_touch(Verb::Read, (3, "x"), &KeyScope::Key(b"a:1")).is_ok());
-        let refused = standing.may_touch(Verb::Write, (3, "x"), &KeyScope::Key(b"a:1")).unwrap_err();
+        let permissions = credential(2).permissions(&closed, || 5).unwrap();
+        assert!(permissions.may_touch(Verb::Read, (3, "x"), &KeyScope::Key(b"a:1")).is_ok());
+        let refused = permissions.may_touch(Verb::Write, (3, "x"), &KeyScope::Key(b"a:1")).unwrap_err();
         assert_eq!(refused.to_string(), "user \"ann\" may not write key \"a:1\" of keyspace \"x\"");
-        assert!(standing.may(Verb::Manage, "make users").is_err());
-        assert!(credential(1).standing(&closed, || 5).is_err() && credential(2).standing(&closed, || 10).is_err());
-        assert!(credential(2).standing(&access(SecurityMode::Required, User { user_id: 8, ..ann() }), || 5).is_err());
+        assert!(permissions.may(Verb::Manage, "make users").is_err());
+        assert!(
+            credential(1).permissions(&closed, || 5).is_err() && credential(2).permissions(&closed, || 10).is_err()
+        );
+        assert!(
+            credential(2).permissions(&access(SecurityMode::Required, User { user_id: 8, ..ann() }), || 5).is_err()
+        );
     }
 
     #[test]
     fn a_prefix_includes_the_locks_and_consumers_named_under_it() {
         let access = access(SecurityMode::Required, ann());
-        let standing = Standing::Bound(Arc::clone(access.user(7).unwrap()));
-        let may = |verb, reach: KeyScope<'_>| standing.may_touch(verb, (3, "x"), &reach);
+        let permissions = CallerPermissions::Bound(Arc::clone(access.user(7).unwrap()));
+        let may = |verb, reach: KeyScope<'_>| permissions.may_touch(verb, (3, "x"), &reach);
         let range = |start: &'static str, end: &'static str| KeyScope::Range(KeyRange::new(start, end).unwrap());
         for key in ["lock:{a:job}", "lock:{a:job}:7", "consumer:{a:mails}:part:0"] {
             assert!(may(Verb::Read, KeyScope::Key(key.as_bytes())).is_ok(), "{key}");
@@ -284,16 +291,18 @@ mod tests {
         let access = access(SecurityMode::Required, User { tenant_id: 4, ..ann() });
         let caller = |name: &str, roles: &[&str]| {
             let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-            Caller::User(Shown::Named { name: name.to_owned(), roles, expires_ms: 10 })
+            Caller::User(UserCredential::Named { name: name.to_owned(), roles, expires_ms: 10 })
         };
         let external = caller("ann", &["unknown-here"]);
-        let Ok(Standing::Bound(principal)) = external.standing(&access, || 5) else { panic!("it is not bound") };
+        let Ok(CallerPermissions::Bound(principal)) = external.permissions(&access, || 5) else {
+            panic!("it is not bound")
+        };
         assert!(principal.is_external() && principal.user.roles.is_empty() && principal.user.tenant_id == 0);
         assert_eq!(external.name(&access), "external user ann");
         assert_eq!(caller("ann", &[]).name(&access), "user ann");
         assert_eq!(caller("operator", &["reads"]).name(&access), "user operator");
         for name in ["Ann", "ann ", "7", "node", "operator", "kv:operator", "default"] {
-            assert!(caller(name, &[]).standing(&access, || 5).is_err(), "{name}");
+            assert!(caller(name, &[]).permissions(&access, || 5).is_err(), "{name}");
         }
     }
 
@@ -302,11 +311,11 @@ mod tests {
         let NewApiKey { id, hash, .. } = NewApiKey::draw().unwrap();
         let key = Key { key_id: id.clone(), hash: hash.clone().into(), expires_ms: 10, ..Key::default() };
         let closed = access(SecurityMode::Required, User { keys: vec![key], ..ann() });
-        let caller = Caller::User(Shown::Key { id: id.clone(), hash });
-        assert!(caller.standing(&closed, || 9).is_ok());
-        assert!(caller.standing(&closed, || 10).unwrap_err().to_string().contains("has expired"));
-        assert!(caller.standing(&access(SecurityMode::Required, ann()), || 9).is_err());
-        let other = Caller::User(Shown::Key { id, hash: vec![0; 32] });
-        assert!(other.standing(&closed, || 9).is_err(), "its id is no secret");
+        let caller = Caller::User(UserCredential::Key { id: id.clone(), hash });
+        assert!(caller.permissions(&closed, || 9).is_ok());
+        assert!(caller.permissions(&closed, || 10).unwrap_err().to_string().contains("has expired"));
+        assert!(caller.permissions(&access(SecurityMode::Required, ann()), || 9).is_err());
+        let other = Caller::User(UserCredential::Key { id, hash: vec![0; 32] });
+        assert!(other.permissions(&closed, || 9).is_err(), "its id is no secret");
     }
 }

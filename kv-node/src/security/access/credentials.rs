@@ -42,7 +42,7 @@ pub struct Claims {
 
 /// The credential that a user presented.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum UserCredential {
     /// A login token, issued in exchange for a password.
     Token(Claims),
     /// An API key.
@@ -154,12 +154,12 @@ pub fn is_one(text: &str) -> bool {
 
 /// Parses a bearer credential. Returns `None` for an unknown format, or a token that none of `secrets` signed.
 #[must_use]
-pub fn read(secrets: &[ClusterSecret], text: &str) -> Option<Shown> {
+pub fn read(secrets: &[ClusterSecret], text: &str) -> Option<UserCredential> {
     if let Some(rest) = text.strip_prefix(KEY) {
         let (id, secret) = rest.split_once('-')?;
-        return Some(Shown::Key { id: id.to_owned(), hash: hash(secret) });
+        return Some(UserCredential::Key { id: id.to_owned(), hash: hash(secret) });
     }
-    TOKENS.open(secrets, text).map(Shown::Token)
+    TOKENS.open(secrets, text).map(UserCredential::Token)
 }
 
 fn hash(secret: &str) -> Vec<u8> {
@@ -232,7 +232,7 @@ mod tests {
         let (ours, other) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
         let claims = Claims { user_id: 7, password_version: 2, expires_ms: 1_000 };
         let text = token(&ours, claims);
-        assert_eq!(read(&[other.clone(), ours.clone()], &text), Some(Shown::Token(claims)));
+        assert_eq!(read(&[other.clone(), ours.clone()], &text), Some(UserCredential::Token(claims)));
         assert_eq!(read(&[other], &text), None);
         let forged = token(&ClusterSecret::generate().unwrap(), Claims { user_id: 1, ..claims });
         let (claims, _) = forged.split_once('.').unwrap();
@@ -243,10 +243,10 @@ mod tests {
     #[test]
     fn an_invitation_is_no_token() {
         let secret = ClusterSecret::generate().unwrap();
-        let invitation = JoinToken::draw("sha256:00".into(), 7).unwrap();
-        let text = invitation.text(&secret);
-        assert_eq!(JoinToken::read(&text), Some(invitation.clone()));
-        assert_eq!(JoinToken::open(std::slice::from_ref(&secret), &text), Some(invitation));
+        let join_token = JoinToken::draw("sha256:00".into(), 7).unwrap();
+        let text = join_token.text(&secret);
+        assert_eq!(JoinToken::read(&text), Some(join_token.clone()));
+        assert_eq!(JoinToken::open(std::slice::from_ref(&secret), &text), Some(join_token));
         assert_eq!(JoinToken::open(&[ClusterSecret::generate().unwrap()], &text), None);
         assert_eq!(read(&[secret], &text.replace("kvjoin-", TOKEN)), None);
     }
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_key_is_known_by_its_hash() {
         let key = NewApiKey::draw().unwrap();
-        let Some(Shown::Key { id, hash }) = read(&[], &key.text) else { panic!("it is a key") };
+        let Some(UserCredential::Key { id, hash }) = read(&[], &key.text) else { panic!("it is a key") };
         assert!(id == key.id && is_same(&hash, &key.hash));
         let other = NewApiKey::draw().unwrap();
         assert!(!is_same(&other.hash, &key.hash));

@@ -16,7 +16,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation, decode};
 use serde_json::Value;
 
 use self::key_set::{KeySet, SUPPORTED};
-use super::credentials::Shown;
+use super::credentials::UserCredential;
 
 /// Tolerated clock skew between the identity provider and the node.
 const LEEWAY_SECONDS: f64 = 30.0;
@@ -65,15 +65,15 @@ impl Provider {
     }
 
     /// The subject of a token with its roles, or why the token is refused.
-    pub fn read(&self, text: &str) -> Result<Shown, String> {
+    pub fn read(&self, text: &str) -> Result<UserCredential, String> {
         self.read_at(text.trim(), Duration::from_millis(crate::time::now_ms()).as_secs_f64())
     }
 
-    fn read_at(&self, token: &str, now_seconds: f64) -> Result<Shown, String> {
+    fn read_at(&self, token: &str, now_seconds: f64) -> Result<UserCredential, String> {
         let claims = self.verify(token)?;
         let name = claims.get("sub").and_then(Value::as_str).ok_or("the token has no subject (sub)")?.to_owned();
         let expires_ms = valid_until_ms(&claims, now_seconds)?;
-        Ok(Shown::Named { name, roles: roles(&claims, &self.roles), expires_ms })
+        Ok(UserCredential::Named { name, roles: roles(&claims, &self.roles), expires_ms })
     }
 
     /// The claims of a token whose signature, issuer and audience are right.
@@ -214,7 +214,8 @@ mod tests {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
         let claims =
             json!({ "iss": "https://id.example", "aud": "kv", "sub": "ann", "exp": now + 60, "groups": ["app"] });
-        let Ok(Shown::Named { name, roles, .. }) = provider.read(&token(header.clone(), claims.clone())) else {
+        let Ok(UserCredential::Named { name, roles, .. }) = provider.read(&token(header.clone(), claims.clone()))
+        else {
             panic!("it holds")
         };
         assert_eq!((name.as_str(), roles), ("ann", vec!["app".to_owned()]));
@@ -227,7 +228,10 @@ mod tests {
             [with("iss", json!("x")), with("aud", json!("x")), with("exp", json!(now - 60)), with("sub", json!(7))];
         for exp in [json!(u64::MAX), json!(1e300), json!(now as f64 + 60.5)] {
             let credential = provider.read(&token(header.clone(), with("exp", exp.clone())));
-            assert!(matches!(credential, Ok(Shown::Named { expires_ms, .. }) if expires_ms > now * 1000), "{exp}");
+            assert!(
+                matches!(credential, Ok(UserCredential::Named { expires_ms, .. }) if expires_ms > now * 1000),
+                "{exp}"
+            );
         }
         for claims in wrong.into_iter().chain([with("nbf", json!(now + 86_400)), with("exp", Value::Null)]) {
             assert!(provider.read(&token(header.clone(), claims.clone())).is_err(), "{claims}");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{SecurityMode, Verb};
 
-use super::caller::{Standing, unknown};
+use super::caller::{CallerPermissions, unknown};
 use crate::catalog::access::Access;
 use crate::catalog::{Change, RecordKey, Records};
 
@@ -47,7 +47,8 @@ impl PermissionGuard {
         let roles: Vec<_> = records.roles.values().filter(|role| user.roles.contains(&role.name)).cloned().collect();
         let access = Access::new(SecurityMode::Required, std::slice::from_ref(user), &roles);
         let principal = access.user(self.user_id).ok_or_else(gone)?;
-        Standing::Bound(Arc::clone(principal)).may(self.verb, "make this change: the permission was revoked")?;
+        CallerPermissions::Bound(Arc::clone(principal))
+            .may(self.verb, "make this change: the permission was revoked")?;
         change.watch(RecordKey::User(self.user_id));
         roles.iter().for_each(|role| _ = change.watch(RecordKey::Role(role.role_id)));
         Ok(())

@@ -23,7 +23,7 @@ use kv_proto::pb::v1::{
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
-use kv_raft::transaction::{TransactionId, Unfinished, encode_participants};
+use kv_raft::transaction::{TransactionId, UnresolvedTransaction, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::resolve::Resolution;
@@ -59,8 +59,8 @@ impl TransactionRef {
     }
 }
 
-impl From<&Unfinished> for TransactionRef {
-    fn from(unfinished: &Unfinished) -> Self {
+impl From<&UnresolvedTransaction> for TransactionRef {
+    fn from(unfinished: &UnresolvedTransaction) -> Self {
         let TransactionId { client, sequence } = unfinished.id;
         let client_id = client.to_bytes().to_vec().into();
         // The state of the client's other writes is unknown here.
@@ -117,13 +117,13 @@ impl Server {
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let view = self.shared.view.load_full();
-        let situation = self.shared.situation(&view);
-        let space = situation.space(header)?;
+        let routing = self.shared.routing(&view);
+        let space = routing.space(header)?;
         if let Request::TakeSnapshot(wanted) = request {
-            let parts = parts_of_snapshot(wanted, &situation, &space);
+            let parts = parts_of_snapshot(wanted, &routing, &space);
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
-        let parts = parts(request, &situation, &space)?;
+        let parts = parts(request, &routing, &space)?;
         let PrepareOutcome { verdict, transaction, began, seen } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;

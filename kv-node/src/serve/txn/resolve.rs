@@ -20,7 +20,7 @@ use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState
 use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_raft::transaction::{Commit, TransactionId, Unfinished};
+use kv_raft::transaction::{Commit, TransactionId, UnresolvedTransaction};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -116,7 +116,7 @@ impl Server {
 
     /// Returns how long `holder` may keep its locks before a waiter of any age resolves it. It has held them for
     /// `waited` so far.
-    pub(super) fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
+    pub(super) fn grace(&self, holder: &UnresolvedTransaction, waited: Duration) -> Duration {
         if holder.is_snapshot {
             snapshot_grace(self.time_since(holder.began).saturating_sub(waited))
         } else {
@@ -128,7 +128,7 @@ impl Server {
         Duration::from_millis(self.shared.clock.millis().unwrap_or(0).saturating_sub(began.millis()))
     }
 
-    pub(super) fn spawn_recovery(&self, unfinished: &Unfinished) {
+    pub(super) fn spawn_recovery(&self, unfinished: &UnresolvedTransaction) {
         self.metrics.transactions_ended.inc();
         let unknown = if unfinished.is_snapshot { Resolution::Abort } else { Resolution::Query };
         self.spawn_resolution(unfinished.into(), unfinished.committed.map_or(unknown, Resolution::Commit));

@@ -18,7 +18,7 @@ use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Command;
-use kv_raft::transaction::Unfinished;
+use kv_raft::transaction::UnresolvedTransaction;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::resolve::snapshot_grace;
@@ -192,7 +192,8 @@ impl Server {
                 return Err(errors::locked(target.shard.id()));
             }
             let waited = since.elapsed();
-            let is_overdue = |holder: &Unfinished| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
+            let is_overdue =
+                |holder: &UnresolvedTransaction| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
             let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
             to_end.for_each(|holder| self.spawn_recovery(holder));
         }
@@ -222,13 +223,13 @@ fn whole_shard(shard: ShardId) -> [u8; 16] {
 }
 
 /// Returns the prepared transactions whose locks block a write.
-fn holders(target: &LocalTarget, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
+fn holders(target: &LocalTarget, request: &Request, keys: &Keys) -> Result<Vec<UnresolvedTransaction>, ServiceError> {
     let session = validate::session_tag(requests::header(request));
     let (conditions, operations) = requests::changes(request, keys)?;
     Ok(target.replica.holders(&Command { session, conditions, operations }))
 }
 
 /// Returns whether the request prepares a transaction that is older than `other`.
-fn is_older(request: &Request, other: &Unfinished) -> bool {
+fn is_older(request: &Request, other: &UnresolvedTransaction) -> bool {
     age(request).is_some_and(|age| age < (other.began.0, Some(other.id)))
 }

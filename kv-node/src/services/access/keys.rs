@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::tenants::refused;
 use super::{AccessApi, no_randomness};
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 use crate::security::tenants::exported::{self, TenantExport};
 use crate::services::admin::refuse_dry;
@@ -33,10 +33,10 @@ impl AccessApi {
         request: &Request<CreateDataKeyRequest>,
     ) -> Result<CreateDataKeyResponse, ServiceError> {
         require_tls(request)?;
-        let sealer = self.admin.shared().sealer_of_files(&*self.encrypted_tenant(&request.get_ref().tenant)?)?;
+        let cipher = self.admin.shared().data_key_cipher(&*self.encrypted_tenant(&request.get_ref().tenant)?)?;
         let mut key = vec![0; 32];
         rand::fill(&mut key).map_err(|_| no_randomness())?;
-        let sealed_key = sealer.wrap_data_key(&key).ok_or_else(no_randomness)?;
+        let sealed_key = cipher.wrap_data_key(&key).ok_or_else(no_randomness)?;
         Ok(CreateDataKeyResponse { key: key.into(), sealed_key })
     }
 
@@ -46,14 +46,14 @@ impl AccessApi {
     ) -> Result<OpenDataKeyResponse, ServiceError> {
         require_tls(request)?;
         let OpenDataKeyRequest { tenant: name, sealed_key } = request.get_ref();
-        let sealer = self.admin.shared().sealer_of_files(&*self.encrypted_tenant(name)?)?;
+        let cipher = self.admin.shared().data_key_cipher(&*self.encrypted_tenant(name)?)?;
         let none = || {
             refused(format!(
                 "the data was encrypted with a key of tenant {name:?} that this cluster does not have: import \
                  the original cluster's keys with `kvctl tenant keys import`"
             ))
         };
-        let key = sealer.open_data_key(sealed_key).ok_or_else(none)?;
+        let key = cipher.open_data_key(sealed_key).ok_or_else(none)?;
         self.record(request, "OpenDataKey", format!("tenant={name:?}")).await;
         Ok(OpenDataKeyResponse { key })
     }
@@ -72,8 +72,8 @@ impl AccessApi {
         let tenant = self.encrypted_tenant(&name)?;
         let shared = self.admin.shared();
         // Fails if this node lacks one of the keys, or the tenant was erased.
-        shared.sealer_of_files(&tenant)?;
-        let mut keys = shared.ring.of_tenant(tenant.tenant_id);
+        shared.data_key_cipher(&tenant)?;
+        let mut keys = shared.key_store.of_tenant(tenant.tenant_id);
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| no_randomness())?;
@@ -107,7 +107,7 @@ impl AccessApi {
             Err(ServiceError::NotFound { .. }) => self.recreate_tenant(&request, &old).await?,
             known => (*known?).clone(),
         };
-        self.admin.shared().sealer_of_files(&tenant)?;
+        self.admin.shared().data_key_cipher(&tenant)?;
         let id = tenant.tenant_id;
         let mut unreached = Vec::new();
         let new: Vec<TenantKey> = keys.into_iter().filter(|key| !tenant.key_ids.contains(&key.key_id)).collect();
@@ -159,7 +159,7 @@ fn with_same_caller<M, N>(request: &Request<M>, message: N) -> Request<N> {
 
 /// Rejects a request for secrets that crosses the network in plaintext.
 pub(super) fn require_tls<M>(request: &Request<M>) -> Result<(), ServiceError> {
-    if Peer::is_overheard(request.extensions().get()) {
+    if Peer::is_remote_plaintext(request.extensions().get()) {
         return Err(refused("keys are sent only over TLS: connect with TLS".to_owned()));
     }
     Ok(())

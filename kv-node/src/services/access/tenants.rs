@@ -23,7 +23,7 @@ use super::{AccessApi, client, no_randomness, with};
 use crate::catalog::Records;
 use crate::catalog::edits::tenants;
 use crate::cluster::peers::Peers;
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::security::access::caller::Caller;
 use crate::services::admin::refuse_dry;
 
@@ -110,7 +110,7 @@ impl AccessApi {
         let found = view.policies().tenants().find(|tenant| tenant.name == message.name).cloned();
         let missing = || ServiceError::NotFound { what: "tenant".into(), name: message.name.clone() };
         let tenant = found.ok_or_else(missing)?;
-        if message.key_id != 0 && !shared.ring.has(tenant.tenant_id, &[message.key_id]) {
+        if message.key_id != 0 && !shared.key_store.has(tenant.tenant_id, &[message.key_id]) {
             return Err(refused("only nodes set key_id, after every node has stored that key".to_owned()).into());
         }
         if message.key_id == 0 {
@@ -136,7 +136,7 @@ impl AccessApi {
     /// Stores keys on every node.
     pub(super) async fn keep(&self, keys: Vec<TenantKey>) -> Result<(), ServiceError> {
         let shared = self.admin.shared();
-        shared.ring.keep(&keys, &shared.keyring.secrets()).map_err(|error| refused(error.to_string()))?;
+        shared.key_store.keep(&keys, &shared.keyring.secrets()).map_err(|error| refused(error.to_string()))?;
         let keep = |peers: Peers, node| {
             let keys = keys.clone();
             async move { peers.keep_tenant_keys(node, keys).await }.boxed()
@@ -166,7 +166,7 @@ impl AccessApi {
         let answer = erased.get_mut();
         let tenant = answer.tenant.as_ref().map_or(0, |tenant| tenant.tenant_id);
         let shared = self.admin.shared();
-        let own = shared.ring.drop_tenant(tenant, &shared.keyring.secrets()).is_ok();
+        let own = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets()).is_ok();
         let destroy = |peers: Peers, node| async move { peers.drop_tenant_keys(node, tenant).await }.boxed();
         let mut lacking = self.on_all_peers(destroy).await;
         lacking.extend((!own).then_some(shared.node().0));

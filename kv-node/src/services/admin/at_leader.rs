@@ -24,9 +24,9 @@ use tonic::{Code, Request, Response, Status};
 use super::subjects::AuditSubject;
 use super::{AdminApi, RETRY_DELAY};
 use crate::catalog::{Change, Records};
-use crate::cluster::editor::{Limits, SentOn};
+use crate::cluster::editor::{EditOptions, ForwardError};
 use crate::cluster::peers::timed;
-use crate::connections::places::Peer;
+use crate::connections::limits::Peer;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
 use crate::security::access::caller::Caller;
 use crate::security::access::permission_guard::PermissionGuard;
@@ -199,11 +199,11 @@ impl AdminApi {
         let send_on = |leader| {
             let call = &call;
             async move {
-                let address = self.shared.peers.address(leader).map_err(SentOn::Failed)?;
+                let address = self.shared.peers.address(leader).map_err(ForwardError::Failed)?;
                 let within = context.until.saturating_duration_since(Instant::now());
                 let channel = self.shared.peers.channel(&address, within).await.map_err(|error| {
                     self.shared.editor.forget(leader);
-                    SentOn::NotMade(error)
+                    ForwardError::NotApplied(error)
                 })?;
                 match call(channel, context.onward(message.clone())).await {
                     Ok(response) => {
@@ -215,7 +215,7 @@ impl AdminApi {
             }
             .boxed()
         };
-        let limits = Limits { may_go_on: context.hops < HOPS_MAX, until: context.until, is_dry: context.is_dry };
+        let limits = EditOptions { may_forward: context.hops < HOPS_MAX, until: context.until, is_dry: context.is_dry };
         let decide = |records: &Records| {
             let (mut change, answer) = decide(records, message)?;
             if let Some(guard) = context.guard {
@@ -227,17 +227,17 @@ impl AdminApi {
     }
 
     /// Classifies the error of a forwarded request as retryable or final.
-    fn refused(&self, leader: NodeId, status: &Status) -> SentOn {
+    fn refused(&self, leader: NodeId, status: &Status) -> ForwardError {
         let error = ServiceError::from_status(status);
         if matches!(error, ServiceError::NoLeader { .. } | ServiceError::NotReady { .. }) {
-            return SentOn::NotMade(error);
+            return ForwardError::NotApplied(error);
         }
-        let ServiceError::Foreign { code, .. } = error else { return SentOn::Failed(error) };
+        let ServiceError::Foreign { code, .. } = error else { return ForwardError::Failed(error) };
         if code == Code::Unimplemented {
-            return SentOn::Failed(too_old(leader));
+            return ForwardError::Failed(too_old(leader));
         }
         self.shared.editor.forget(leader);
-        SentOn::Failed(outcome_unknown(status))
+        ForwardError::Failed(outcome_unknown(status))
     }
 
     /// Delays a response until this node's view includes the change, so that the client can read its own write.

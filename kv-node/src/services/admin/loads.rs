@@ -21,7 +21,7 @@ use crate::catalog::CatalogView;
 use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::node::loads::by_load;
-use crate::security::access::caller::{KeyScope, Standing};
+use crate::security::access::caller::{CallerPermissions, KeyScope};
 
 /// Default number of shards in a response.
 const SHARDS: u32 = 20;
@@ -33,7 +33,7 @@ const HOT_KEY_SHARE: f64 = 0.5;
 pub(super) async fn list(
     shared: &Arc<NodeShared>,
     request: &ListLoadsRequest,
-    standing: &Standing,
+    permissions: &CallerPermissions,
 ) -> Result<Vec<ShardLoad>, ServiceError> {
     let view = shared.view.load_full();
     let missing = || ServiceError::KeyspaceNotFound { name: request.keyspace.clone() };
@@ -49,7 +49,7 @@ pub(super) async fn list(
         stream::iter(members).map(ask).buffer_unordered(CONCURRENT_QUERIES).collect().await;
     let mut shards = busiest(answers.into_iter().flatten().flatten().collect(), asked.limit);
     for shard in &mut shards {
-        explain(shard, &view, standing);
+        explain(shard, &view, permissions);
     }
     Ok(shards)
 }
@@ -64,22 +64,22 @@ fn busiest(mut shards: Vec<ShardLoad>, limit: u32) -> Vec<ShardLoad> {
 }
 
 /// Adds the keyspace name and advice to a leader's report, and removes keys that the caller may not read.
-fn explain(shard: &mut ShardLoad, view: &CatalogView, standing: &Standing) {
+fn explain(shard: &mut ShardLoad, view: &CatalogView, permissions: &CallerPermissions) {
     shard.advice = advice(shard).unwrap_or_default();
     let encoded = std::mem::take(&mut shard.keys);
     let info = view.shard(ShardId(shard.shard_id));
     let Some(keyspace) = info.and_then(|info| view.keyspace_by_id(info.keyspace())) else { return };
     shard.keyspace.clone_from(&keyspace.name);
-    shard.keys = encoded.into_iter().filter_map(|load| named(load, keyspace, standing)).collect();
+    shard.keys = encoded.into_iter().filter_map(|load| named(load, keyspace, permissions)).collect();
 }
 
 /// Decodes a hot key, if the caller may read it.
-fn named(load: KeyLoad, keyspace: &Keyspace, standing: &Standing) -> Option<KeyLoad> {
+fn named(load: KeyLoad, keyspace: &Keyspace, permissions: &CallerPermissions) -> Option<KeyLoad> {
     if keyspace.keyspace_id == SYSTEM_KEYSPACE.0 {
         return None;
     }
     let key = keys::decode(layout(keyspace), &load.key)?;
-    let may = standing.may_touch(Verb::Read, (keyspace.keyspace_id, &keyspace.name), &KeyScope::Key(&key));
+    let may = permissions.may_touch(Verb::Read, (keyspace.keyspace_id, &keyspace.name), &KeyScope::Key(&key));
     may.is_ok().then_some(KeyLoad { key, share: load.share })
 }
 
@@ -134,8 +134,8 @@ mod tests {
         ShardLoad { shard_id: shard, load, keys: keys.iter().map(key).collect(), ..ShardLoad::default() }
     }
 
-    fn reported(standing: &Standing, mut shard: ShardLoad) -> Vec<String> {
-        explain(&mut shard, &view(), standing);
+    fn reported(permissions: &CallerPermissions, mut shard: ShardLoad) -> Vec<String> {
+        explain(&mut shard, &view(), permissions);
         shard.keys.iter().map(|load| load.key.escape_ascii().to_string()).collect()
     }
 
@@ -159,19 +159,19 @@ mod tests {
         let user = User { name: "ann".into(), user_id: 7, roles: vec!["role".into()], ..User::default() };
         let bound = |grant: Grant| {
             let access = Access::new(SecurityMode::Required, std::slice::from_ref(&user), &[role(grant)]);
-            Standing::Bound(Arc::clone(access.user(7).unwrap()))
+            CallerPermissions::Bound(Arc::clone(access.user(7).unwrap()))
         };
         let busy = || load(12, 1.0, &[(b"a:1", 0.3), (b"b:1", 0.2)]);
-        assert_eq!(reported(&Standing::Free, busy()), ["a:1", "b:1"]);
+        assert_eq!(reported(&CallerPermissions::Free, busy()), ["a:1", "b:1"]);
         assert_eq!(reported(&bound(grants(Verb::Read, "a:")), busy()), ["a:1"]);
         assert!(reported(&bound(grants(Verb::Observe, "")), busy()).is_empty());
-        assert!(reported(&Standing::Free, load(1, 1.0, &[(b"user/1", 0.9)])).is_empty());
+        assert!(reported(&CallerPermissions::Free, load(1, 1.0, &[(b"user/1", 0.9)])).is_empty());
     }
 
     #[test]
     fn advice_is_given_where_one_key_has_half_also_to_who_may_not_read_it() {
         let mut hot = load(12, 1.0, &[(b"a", 0.71), (b"b", 0.2)]);
-        explain(&mut hot, &view(), &Standing::Free);
+        explain(&mut hot, &view(), &CallerPermissions::Free);
         assert_eq!(
             (hot.keyspace.as_str(), hot.advice.as_str()),
             ("users", "one key takes 71 % of shard 12: spread it over several keys")

@@ -79,15 +79,15 @@ impl AdminApi {
     }
 
     pub(super) async fn loads(&self, request: Request<ListLoadsRequest>) -> RpcResult<ListLoadsResponse> {
-        let standing = self.standing(&request)?;
-        let shards = loads::list(&self.shared, request.get_ref(), &standing).await;
+        let permissions = self.permissions(&request)?;
+        let shards = loads::list(&self.shared, request.get_ref(), &permissions).await;
         Ok(Response::new(ListLoadsResponse { shards: shards.map_err(|error| self.explained(error))? }))
     }
 
     pub(super) async fn balance(&self, request: Request<GetBalanceRequest>) -> RpcResult<GetBalanceResponse> {
-        let sight = &self.shared().sight;
+        let observation = &self.shared().observation;
         let decide = |records: &Records, _: &GetBalanceRequest| {
-            Ok((Change::default(), outlook(records, sight.load().as_deref())))
+            Ok((Change::default(), outlook(records, observation.load().as_deref())))
         };
         self.dry_run(request, decide, |leader, request| {
             async move { AdminServiceClient::new(leader).get_balance(request).await }.boxed()

@@ -15,7 +15,7 @@ use tonic::Request;
 
 use super::{AdminApi, gather};
 use crate::catalog::view::is_member;
-use crate::security::access::caller::{Caller, Standing};
+use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
 
 /// Maximum wait for a catalog change to reach all nodes. It normally takes a few round trips.
@@ -28,13 +28,13 @@ const FORCE_UNKNOWN: &str = "unknown-callers";
 impl AdminApi {
     /// Returns whether the caller may see node status. Any authenticated caller may see the node's identity.
     pub(super) fn may_observe<T>(&self, request: &Request<T>) -> Result<bool, ServiceError> {
-        Ok(self.standing(request)?.may(Verb::Observe, "").is_ok())
+        Ok(self.permissions(request)?.may(Verb::Observe, "").is_ok())
     }
 
     /// Returns the caller's permissions.
-    pub(super) fn standing<T>(&self, request: &Request<T>) -> Result<Standing, ServiceError> {
+    pub(super) fn permissions<T>(&self, request: &Request<T>) -> Result<CallerPermissions, ServiceError> {
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        caller.standing(self.shared.view.load().access(), now_ms)
+        caller.permissions(self.shared.view.load().access(), now_ms)
     }
 
     /// Waits for every node to reach a catalog version. Returns the nodes that did not confirm it in time.

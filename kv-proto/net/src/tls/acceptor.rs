@@ -14,7 +14,7 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::ahead::ReadAhead;
-use super::authority::Proven;
+use super::authority::PeerIdentity;
 use super::connector::{SetupError, Trust, VERSION_1, is_version_1};
 use super::fingerprint::Fingerprint;
 use super::trust::ClusterTrust;
@@ -74,7 +74,7 @@ impl Certified {
 pub struct Acceptor {
     parts: ArcSwapOption<AcceptorConfig>,
     /// Whether TLS is required for everything except health checks.
-    is_closed: AtomicBool,
+    is_tls_required: AtomicBool,
     /// Increases whenever a change may invalidate established connections.
     version: AtomicU64,
 }
@@ -138,19 +138,19 @@ impl Acceptor {
     }
 
     /// Sets whether TLS is required for everything except health checks.
-    pub fn set_closed(&self, is_closed: bool) {
-        if self.is_closed.swap(is_closed, Ordering::Relaxed) != is_closed && is_closed {
+    pub fn set_tls_required(&self, is_tls_required: bool) {
+        if self.is_tls_required.swap(is_tls_required, Ordering::Relaxed) != is_tls_required && is_tls_required {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Returns whether TLS is required for everything except health checks.
     #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
+    pub fn is_tls_required(&self) -> bool {
+        self.is_tls_required.load(Ordering::Relaxed)
     }
 
-    /// Returns a counter that changes when established connections must be rechecked with [`Acceptor::goes_on`].
+    /// Returns a counter that changes when established connections must be rechecked with [`Acceptor::still_allows`].
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Relaxed)
@@ -158,17 +158,17 @@ impl Acceptor {
 
     /// Returns whether an established connection is still allowed, given whether it uses TLS and the peer's identity.
     #[must_use]
-    pub fn goes_on(&self, is_secured: bool, proven: Option<&Proven>) -> bool {
+    pub fn still_allows(&self, is_secured: bool, proven: Option<&PeerIdentity>) -> bool {
         let authority = proven.and_then(|proven| proven.authority);
         let is_trusted = |authority| self.parts.load().as_ref().is_some_and(|parts| parts.trust.trusts(authority));
-        (is_secured || !self.is_closed()) && authority.is_none_or(is_trusted)
+        (is_secured || !self.is_tls_required()) && authority.is_none_or(is_trusted)
     }
 
     /// Performs the handshake. Returns the stream, and the peer's identity if it presented a certificate.
     ///
     /// # Errors
     /// Fails if the peer does not use TLS or presents an untrusted certificate.
-    pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Option<Proven>)>
+    pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Option<PeerIdentity>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -283,18 +283,24 @@ mod tests {
     #[test]
     fn who_was_let_in_goes_on_until_the_authority_is_gone_or_the_cluster_is_closed() {
         let (old, new) = (authority(), authority());
-        let of = |authority: &Authority| Proven { holder: Holder::Node, authority: Some(authority.fingerprint()) };
+        let of =
+            |authority: &Authority| PeerIdentity { holder: Holder::Node, authority: Some(authority.fingerprint()) };
         let trusted = |authorities: &[&Authority]| (authorities.iter().map(|one| one.fingerprint()).collect(), None);
         let acceptor = Acceptor::new(node(&old, &[]), None, trusted(&[&old])).unwrap();
         acceptor.renew(node(&new, &[]), None, trusted(&[&new, &old])).unwrap();
-        assert_eq!((acceptor.version(), acceptor.goes_on(true, Some(&of(&old)))), (0, true));
+        assert_eq!((acceptor.version(), acceptor.still_allows(true, Some(&of(&old)))), (0, true));
         acceptor.renew(node(&new, &[]), None, trusted(&[&new])).unwrap();
-        assert_eq!((acceptor.version(), acceptor.goes_on(true, Some(&of(&old)))), (1, false));
+        assert_eq!((acceptor.version(), acceptor.still_allows(true, Some(&of(&old)))), (1, false));
         assert!(
-            acceptor.goes_on(true, Some(&of(&new))) && acceptor.goes_on(true, None) && acceptor.goes_on(false, None)
+            acceptor.still_allows(true, Some(&of(&new)))
+                && acceptor.still_allows(true, None)
+                && acceptor.still_allows(false, None)
         );
-        acceptor.set_closed(true);
-        assert_eq!((acceptor.version(), acceptor.goes_on(false, None), acceptor.goes_on(true, None)), (2, false, true));
+        acceptor.set_tls_required(true);
+        assert_eq!(
+            (acceptor.version(), acceptor.still_allows(false, None), acceptor.still_allows(true, None)),
+            (2, false, true)
+        );
     }
 
     #[tokio::test]

@@ -48,7 +48,7 @@ impl Holder {
 
 /// The identity that a peer proved with its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proven {
+pub struct PeerIdentity {
     /// The certificate's subject.
     pub holder: Holder,
     /// The cluster CA that issued the certificate, or `None` for an external CA.

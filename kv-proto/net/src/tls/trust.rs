@@ -13,7 +13,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 use webpki::{EndEntityCert, Error as WebPkiError, KeyUsage};
 
-use super::authority::{Holder, Proven};
+use super::authority::{Holder, PeerIdentity};
 use super::fingerprint::Fingerprint;
 use super::provider;
 
@@ -53,17 +53,17 @@ impl ClusterTrust {
     }
 
     /// Returns the identity in a certificate chain that has already been verified.
-    pub(super) fn proven(&self, chain: &[CertificateDer<'_>]) -> Option<Proven> {
+    pub(super) fn proven(&self, chain: &[CertificateDer<'_>]) -> Option<PeerIdentity> {
         let (first, others) = chain.split_first()?;
         let Some(authority) = self.authority_in(others) else {
             let (_, certificate) = x509_parser::parse_x509_certificate(first).ok()?;
             let name = certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-            return Some(Proven { holder: Holder::Named(name), authority: None });
+            return Some(PeerIdentity { holder: Holder::Named(name), authority: None });
         };
         let certificate = EndEntityCert::try_from(first).ok()?;
         let mut names = certificate.valid_uri_names();
         let holder = names.find_map(|name| Holder::OWN.into_iter().find(|holder| holder.uri() == name))?;
-        Some(Proven { holder, authority: Fingerprint::of(authority) })
+        Some(PeerIdentity { holder, authority: Fingerprint::of(authority) })
     }
 
     /// Finds the certificate of a cluster CA in `others`.

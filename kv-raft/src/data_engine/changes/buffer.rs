@@ -39,7 +39,7 @@ const CHANGE_OVERHEAD: usize = 96;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     /// The command's position in the change stream.
-    pub place: Timestamp,
+    pub position: Timestamp,
     /// The encoded key.
     pub key: Bytes,
     /// The new version, or `None` if the key was deleted or has expired.
@@ -162,18 +162,18 @@ impl BufferState {
     }
 
     /// Fails if changes to the range after the position may be missing.
-    fn check(&self, range: Option<&KeyRange>, place: Timestamp) -> Result<(), Gap> {
+    fn check(&self, range: Option<&KeyRange>, position: Timestamp) -> Result<(), Gap> {
         let concerns = |taken: &&MergedRange| {
-            taken.at > place && range.is_none_or(|range| taken.keys.intersection(range).is_some())
+            taken.at > position && range.is_none_or(|range| taken.keys.intersection(range).is_some())
         };
         let taken: Vec<&MergedRange> = self.taken.iter().filter(concerns).collect();
-        if let Some(from) = taken.iter().map(|taken| taken.from).filter(|from| place < *from).max() {
+        if let Some(from) = taken.iter().map(|taken| taken.from).filter(|from| position < *from).max() {
             return Err(Gap::Since(from));
         }
         // This shard made no changes to those keys before the merge.
         let is_all_taken = range.is_some_and(|range| taken.iter().any(|taken| taken.keys.covers(range)));
-        let place = taken.iter().map(|taken| taken.at).min().filter(|_| is_all_taken).unwrap_or(place);
-        if place < self.since { Err(Gap::Since(self.since)) } else { Ok(()) }
+        let position = taken.iter().map(|taken| taken.at).min().filter(|_| is_all_taken).unwrap_or(position);
+        if position < self.since { Err(Gap::Since(self.since)) } else { Ok(()) }
     }
 }
 
@@ -302,36 +302,36 @@ impl ChangeBuffer {
         }
     }
 
-    fn after(&self, place: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
+    fn after(&self, position: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
         let (chunks, reached, range) = {
             let state = self.state.lock();
             let state = state.as_ref().ok_or(Gap::Ended)?;
-            state.check(range, place)?;
-            let first = state.chunks.partition_point(|chunk| chunk.last <= place);
+            state.check(range, position)?;
+            let first = state.chunks.partition_point(|chunk| chunk.last <= position);
             // Applying waits for this lock, so copy only enough for one page.
             let mut chunks = Vec::new();
             let mut bytes = 0;
             let mut reached = state.reached;
             for chunk in state.chunks.range(first..) {
                 if bytes > bytes_max {
-                    reached = chunks.last().map_or(place, |last: &BufferedChunk| last.last);
+                    reached = chunks.last().map_or(position, |last: &BufferedChunk| last.last);
                     break;
                 }
                 bytes += chunk.bytes;
                 chunks.push(chunk.clone());
             }
             // A watcher that resumes from another replica may be ahead of this one.
-            (chunks, reached.max(place), state.range.clone())
+            (chunks, reached.max(position), state.range.clone())
         };
         let mut found = Changes { changes: Vec::new(), reached, range };
         let mut bytes = 0;
-        for (own, row) in chunks.iter().flat_map(|chunk| chunk.rows.iter()).filter(|(own, _)| *own > place) {
+        for (own, row) in chunks.iter().flat_map(|chunk| chunk.rows.iter()).filter(|(own, _)| *own > position) {
             // End the page only between commands.
             if bytes >= bytes_max
                 && let Some(last) = found.changes.last()
-                && last.place != *own
+                && last.position != *own
             {
-                found.reached = last.place;
+                found.reached = last.position;
                 break;
             }
             bytes += row.bytes();
@@ -349,42 +349,42 @@ impl ChunkChanges {
     pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)]) -> Self {
         let mut noted = Vec::with_capacity(rows.len());
         let mut begin = 0;
-        for (place, end) in ends {
+        for (position, end) in ends {
             let own = rows.get(begin..*end).unwrap_or_default();
             begin = *end;
             if let [row] = own {
-                noted.extend((!row.is_renewed()).then(|| (*place, row.clone())));
+                noted.extend((!row.is_renewed()).then(|| (*position, row.clone())));
                 continue;
             }
             // Keep only the command's last change to each key.
             let mut seen = HashSet::with_capacity(own.len());
             let mut last: Vec<_> = own.iter().rev().filter(|row| !row.is_renewed() && seen.insert(row.key())).collect();
             last.reverse();
-            noted.extend(last.into_iter().map(|row| (*place, row.clone())));
+            noted.extend(last.into_iter().map(|row| (*position, row.clone())));
         }
         let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).sum();
-        let last = noted.last().map(|(place, _)| *place);
+        let last = noted.last().map(|(position, _)| *position);
         Self(last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now() }))
     }
 }
 
 impl LatestRow {
-    fn change(&self, place: Timestamp) -> Change {
+    fn change(&self, position: Timestamp) -> Change {
         let version = self.shared_row().map(rows::to_shared).and_then(Result::ok);
-        let commit = version.as_ref().map(|version| version.commit).or_else(|| self.deleted_at()).unwrap_or(place);
-        Change { place, key: self.shared_key().slice(ID_BYTES..), version, commit }
+        let commit = version.as_ref().map(|version| version.commit).or_else(|| self.deleted_at()).unwrap_or(position);
+        Change { position, key: self.shared_key().slice(ID_BYTES..), version, commit }
     }
 }
 
 /// A subscription to a replica's changes. They are buffered while it exists, and for a short time afterwards.
-pub struct Follower {
+pub struct ChangeSubscription {
     shard: ShardId,
     /// Refers only to the buffer, so that a stalled watcher cannot keep the replica's data alive.
     change_buffer: Arc<ChangeBuffer>,
     news: watch::Receiver<u64>,
 }
 
-impl Follower {
+impl ChangeSubscription {
     /// The replica's shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
@@ -399,13 +399,13 @@ impl Follower {
 
     /// Returns about `bytes_max` of changes after a position. With a `range`, it fails only on gaps that affect that
     /// range.
-    pub fn after(&self, place: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
-        self.change_buffer.after(place, range, bytes_max)
+    pub fn after(&self, position: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
+        self.change_buffer.after(position, range, bytes_max)
     }
 
     /// Fails if changes to the range after the position may be missing.
-    pub fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Gap> {
-        self.change_buffer.state.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), place)
+    pub fn knows(&self, position: Timestamp, range: &KeyRange) -> Result<(), Gap> {
+        self.change_buffer.state.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), position)
     }
 
     /// Waits until the buffer has changed since the last call.
@@ -415,14 +415,14 @@ impl Follower {
     }
 }
 
-impl Clone for Follower {
+impl Clone for ChangeSubscription {
     fn clone(&self) -> Self {
         self.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
         Self { shard: self.shard, change_buffer: Arc::clone(&self.change_buffer), news: self.news.clone() }
     }
 }
 
-impl Drop for Follower {
+impl Drop for ChangeSubscription {
     fn drop(&mut self) {
         let change_buffer = &self.change_buffer;
         if change_buffer.followers.fetch_sub(1, Ordering::AcqRel) == 1
@@ -435,11 +435,11 @@ impl Drop for Follower {
 
 impl DataEngine {
     /// Subscribes to a replica's future changes. Blocks until the current chunk is applied.
-    pub fn follow(&self, shard: ShardId) -> Result<Follower, DataError> {
+    pub fn follow(&self, shard: ShardId) -> Result<ChangeSubscription, DataError> {
         let replica_state = self.replica_state(shard)?;
         let news = replica_state.change_buffer.news.subscribe();
         replica_state.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
-        let follower = Follower { shard, change_buffer: Arc::clone(&replica_state.change_buffer), news };
+        let follower = ChangeSubscription { shard, change_buffer: Arc::clone(&replica_state.change_buffer), news };
         self.keep_changes(&replica_state)?;
         Ok(follower)
     }

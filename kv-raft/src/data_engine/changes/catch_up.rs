@@ -26,19 +26,19 @@ const SCANNED_KEYS_MAX: usize = 1 << 16;
 impl ReadView {
     /// Returns about `bytes_max` of changes to `range` after a position. Fails with [`DataError::TooOld`] if changes
     /// may be missing. Blocking.
-    pub fn changes_after(&self, place: Timestamp, range: &KeyRange, bytes_max: usize) -> Result<Changes, DataError> {
-        self.journal_complete_since(place)?;
+    pub fn changes_after(&self, position: Timestamp, range: &KeyRange, bytes_max: usize) -> Result<Changes, DataError> {
+        self.journal_complete_since(position)?;
         let snapshot = self.snapshot()?;
         let own = self.range().intersection(range);
         let mut changes = Vec::new();
         let mut bytes = 0;
         let mut scanned = 0;
-        let mut passed = place;
-        let mut reached = self.last_commit().max(place);
-        let mut journal = JournalReader::new(self.store(), &snapshot, self.progress(), place, Direction::Forward)?;
-        while let Some(JournalEntry { place, keys }) = journal.next_entry()? {
+        let mut passed = position;
+        let mut reached = self.last_commit().max(position);
+        let mut journal = JournalReader::new(self.store(), &snapshot, self.progress(), position, Direction::Forward)?;
+        while let Some(JournalEntry { position, keys }) = journal.next_entry()? {
             // Leave changes that are newer than this view for the next page.
-            if place > reached {
+            if position > reached {
                 break;
             }
             if bytes >= bytes_max || scanned >= SCANNED_KEYS_MAX {
@@ -47,19 +47,19 @@ impl ReadView {
             }
             scanned += keys.len();
             for key in keys.into_iter().filter(|key| own.as_ref().is_some_and(|own| own.contains(key))) {
-                let version = self.version_at(&snapshot, &key, place)?;
+                let version = self.version_at(&snapshot, &key, position)?;
                 let commit = match &version {
                     Some(version) => version.commit,
-                    None => self.ended_by(&snapshot, &key, place)?.unwrap_or(place),
+                    None => self.ended_by(&snapshot, &key, position)?.unwrap_or(position),
                 };
-                let change = Change { place, key: key.into(), version, commit };
+                let change = Change { position, key: key.into(), version, commit };
                 bytes += change.bytes();
                 changes.push(change);
             }
-            passed = place;
+            passed = position;
         }
         // Check that garbage collection removed nothing during the read.
-        self.journal_complete_since(place)?;
+        self.journal_complete_since(position)?;
         Ok(Changes { changes, reached, range: self.range().clone() })
     }
 
@@ -83,21 +83,26 @@ impl ReadView {
     fn replaced_by(&self, snapshot: &Snapshot<'_>, change: &Change) -> Result<Option<Versioned>, DataError> {
         // A put ends the previous version at its own commit. A delete ends the last version.
         let written = change.version.as_ref().map(|version| version.commit);
-        let rows = self.history_until(snapshot, &change.key, written.unwrap_or(change.place))?;
+        let rows = self.history_until(snapshot, &change.key, written.unwrap_or(change.position))?;
         let found = rows.key().zip(rows.value()).and_then(|(key, row)| Some((keys::history_end(key)?, row)));
         let ended = written.or_else(|| found.map(|(end, _)| end));
         // Versions that ended at or before the safepoint may have been collected.
         let oldest = self.replica_state().floor();
         if ended.is_none_or(|ended| ended <= oldest) {
-            return Err(DataError::TooOld { asked: change.place, oldest });
+            return Err(DataError::TooOld { asked: change.position, oldest });
         }
         let before = found.filter(|(end, _)| Some(*end) == ended).map(|(_, row)| to_versioned(row)).transpose()?;
         Ok(before.filter(|before| written.is_none_or(|written| before.ends.is_alive(written))))
     }
 
     /// Returns the latest end timestamp, up to a position, among the retained versions of a key.
-    fn ended_by(&self, snapshot: &Snapshot<'_>, key: &[u8], place: Timestamp) -> Result<Option<Timestamp>, DataError> {
-        Ok(self.history_until(snapshot, key, place)?.key().and_then(keys::history_end))
+    fn ended_by(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        position: Timestamp,
+    ) -> Result<Option<Timestamp>, DataError> {
+        Ok(self.history_until(snapshot, key, position)?.key().and_then(keys::history_end))
     }
 
     /// Returns an iterator at the key's last version that ended by `until`. The iterator is invalid if there is none.
@@ -123,8 +128,8 @@ impl ReadView {
     }
 
     /// Fails unless the journal holds all changes after the position.
-    pub fn journal_complete_since(&self, place: Timestamp) -> Result<(), DataError> {
+    pub fn journal_complete_since(&self, position: Timestamp) -> Result<(), DataError> {
         let oldest = self.progress().joined_at;
-        if place < oldest { Err(DataError::TooOld { asked: place, oldest }) } else { self.readable(place) }
+        if position < oldest { Err(DataError::TooOld { asked: position, oldest }) } else { self.readable(position) }
     }
 }

@@ -29,7 +29,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
-use crate::command::{Ends, NO_OWNER, Versioned};
+use crate::command::{Lifetime, NO_OWNER, Versioned};
 use crate::data_engine::error::DataError;
 use crate::data_engine::session_clock::SessionClock;
 use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
@@ -51,7 +51,7 @@ const OWNER_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VersionHeader {
     pub(crate) commit: Timestamp,
-    pub(crate) ends: Ends,
+    pub(crate) ends: Lifetime,
 }
 
 impl VersionHeader {
@@ -70,9 +70,9 @@ pub(crate) fn version(stamp: VersionHeader, value: &[u8]) -> Vec<u8> {
 
 pub(crate) fn version_bytes(stamp: VersionHeader, value: &[u8]) -> usize {
     let attributes = match stamp.ends {
-        Ends::Never => 0,
-        Ends::At(_) | Ends::Lease { owner: NO_OWNER, .. } | Ends::With(_) => ATTRIBUTES_BYTES,
-        Ends::Lease { .. } => ATTRIBUTES_BYTES + OWNER_BYTES,
+        Lifetime::Never => 0,
+        Lifetime::At(_) | Lifetime::Lease { owner: NO_OWNER, .. } | Lifetime::With(_) => ATTRIBUTES_BYTES,
+        Lifetime::Lease { .. } => ATTRIBUTES_BYTES + OWNER_BYTES,
     };
     VERSION_BYTES + attributes + value.len()
 }
@@ -80,11 +80,11 @@ pub(crate) fn version_bytes(stamp: VersionHeader, value: &[u8]) -> usize {
 pub(crate) fn write_version(out: &mut Vec<u8>, VersionHeader { commit, ends }: VersionHeader, value: &[u8]) {
     out.extend_from_slice(&commit.0.to_be_bytes());
     match ends {
-        Ends::Never => out.push(0),
-        Ends::At(at) => write_attributes(out, EXPIRES, &[at.0]),
-        Ends::Lease { until, owner: NO_OWNER } => write_attributes(out, LEASE, &[until]),
-        Ends::Lease { until, owner } => write_attributes(out, OWNED_LEASE, &[until, owner]),
-        Ends::With(lease) => write_attributes(out, WITH, &[lease.0]),
+        Lifetime::Never => out.push(0),
+        Lifetime::At(at) => write_attributes(out, EXPIRES, &[at.0]),
+        Lifetime::Lease { until, owner: NO_OWNER } => write_attributes(out, LEASE, &[until]),
+        Lifetime::Lease { until, owner } => write_attributes(out, OWNED_LEASE, &[until, owner]),
+        Lifetime::With(lease) => write_attributes(out, WITH, &[lease.0]),
     }
     out.extend_from_slice(value);
 }
@@ -105,18 +105,18 @@ pub(crate) fn read_version(bytes: &[u8]) -> Result<(VersionHeader, &[u8]), DataE
     let (flags, rest) = rest.split_first().ok_or_else(version)?;
     let commit = Timestamp(u64::from_be_bytes(*commit));
     if *flags == 0 {
-        return Ok((VersionHeader { commit, ends: Ends::Never }, rest));
+        return Ok((VersionHeader { commit, ends: Lifetime::Never }, rest));
     }
     let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
     let attribute = attributes.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(version)?;
     let (ends, value) = match *flags {
-        EXPIRES => (Ends::At(Timestamp(attribute)), value),
-        LEASE => (Ends::Lease { until: attribute, owner: NO_OWNER }, value),
+        EXPIRES => (Lifetime::At(Timestamp(attribute)), value),
+        LEASE => (Lifetime::Lease { until: attribute, owner: NO_OWNER }, value),
         OWNED_LEASE => {
             let (owner, value) = value.split_first_chunk::<OWNER_BYTES>().ok_or_else(version)?;
-            (Ends::Lease { until: attribute, owner: u64::from_be_bytes(*owner) }, value)
+            (Lifetime::Lease { until: attribute, owner: u64::from_be_bytes(*owner) }, value)
         }
-        WITH => (Ends::With(LeaseId(attribute)), value),
+        WITH => (Lifetime::With(LeaseId(attribute)), value),
         _ => return Err(damaged("version's flags")),
     };
     Ok((VersionHeader { commit, ends }, value))
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn only_a_lease_with_an_owner_is_stored_in_a_new_form() {
-        let stamp = |owner| VersionHeader { commit: Timestamp(1), ends: Ends::Lease { until: 5, owner } };
+        let stamp = |owner| VersionHeader { commit: Timestamp(1), ends: Lifetime::Lease { until: 5, owner } };
         assert_eq!(version(stamp(NO_OWNER), b"v"), b"\0\0\0\0\0\0\0\x01\x02\0\x08\0\0\0\0\0\0\0\x05v");
         for owner in [NO_OWNER, 7, u64::MAX] {
             let row = version(stamp(owner), b"v");

@@ -14,7 +14,7 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-use crate::transaction::{TransactionId, Unfinished};
+use crate::transaction::{TransactionId, UnresolvedTransaction};
 
 /// The maximum number of unresolved transactions per replica, because they are kept in memory.
 const TRANSACTIONS_MAX: usize = 16_384;
@@ -33,7 +33,7 @@ pub(crate) enum Access {
 
 /// The locks of one transaction.
 pub(crate) struct Locked {
-    pub(crate) transaction: Unfinished,
+    pub(crate) transaction: UnresolvedTransaction,
     /// The earliest possible commit timestamp.
     pub(crate) commit: Timestamp,
     pub(crate) keys: Vec<(Vec<u8>, Access)>,
@@ -68,16 +68,16 @@ pub(crate) struct Locks {
 }
 
 /// Counts a waiter until it is dropped.
-pub struct Waits<'a>(&'a AtomicUsize);
+pub struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waits<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -85,7 +85,7 @@ impl Drop for Waits<'_> {
 
 /// The encoded keys that a read covers.
 #[derive(Clone, Copy, Debug)]
-pub enum Among<'a> {
+pub enum ReadKeys<'a> {
     /// Individual keys.
     Keys(&'a [&'a [u8]]),
     /// A key range.
@@ -149,8 +149,8 @@ impl Locks {
     }
 
     /// Delays new prepares until the guard is dropped, so that a multi-key read of busy keys does not starve.
-    pub(crate) fn read_first(&self) -> Waits<'_> {
-        Waits::new(&self.readers)
+    pub(crate) fn read_first(&self) -> WaiterGuard<'_> {
+        WaiterGuard::new(&self.readers)
     }
 
     /// Returns whether a task is waiting for a transaction.
@@ -170,12 +170,12 @@ impl Locks {
     }
 
     /// Returns the unresolved transactions.
-    pub(crate) fn unfinished(&self) -> Vec<Unfinished> {
+    pub(crate) fn unfinished(&self) -> Vec<UnresolvedTransaction> {
         self.table.read().transactions.values().map(|locked| locked.transaction.clone()).collect()
     }
 
     /// Returns the oldest transaction that still holds locks.
-    pub(crate) fn oldest(&self) -> Option<Unfinished> {
+    pub(crate) fn oldest(&self) -> Option<UnresolvedTransaction> {
         if self.is_idle() {
             return None;
         }
@@ -200,7 +200,7 @@ impl Locks {
         &self,
         keys: impl Iterator<Item = (&'k [u8], Access)>,
         ranges: impl Iterator<Item = KeyRange>,
-    ) -> Vec<Unfinished> {
+    ) -> Vec<UnresolvedTransaction> {
         let table = self.table.read();
         let mut ids: Vec<_> = keys.flat_map(|(key, access)| table.holders(key, access)).collect();
         ranges.for_each(|range| ids.extend(table.writers(&range)));
@@ -210,11 +210,11 @@ impl Locks {
     }
 
     /// Returns the transactions whose writes may be visible to a read at `at`, or to a read of the latest state.
-    pub(crate) fn writers(&self, among: Among<'_>, at: Option<Timestamp>) -> Vec<TransactionId> {
+    pub(crate) fn writers(&self, among: ReadKeys<'_>, at: Option<Timestamp>) -> Vec<TransactionId> {
         let table = self.table.read();
         let mut ids: Vec<TransactionId> = match among {
-            Among::Keys(keys) => keys.iter().flat_map(|key| table.holders(key, Access::Read)).collect(),
-            Among::Range(range) => table.writers(range).collect(),
+            ReadKeys::Keys(keys) => keys.iter().flat_map(|key| table.holders(key, Access::Read)).collect(),
+            ReadKeys::Range(range) => table.writers(range).collect(),
         };
         ids.retain(|id| at.is_none_or(|at| table.transactions.get(id).is_some_and(|locked| locked.commit <= at)));
         ids
@@ -222,7 +222,7 @@ impl Locks {
 
     /// Waits until these transactions hold no locks.
     pub(crate) async fn released(&self, ids: &[TransactionId]) {
-        let _waits = Waits::new(&self.waiting);
+        let _waits = WaiterGuard::new(&self.waiting);
         loop {
             // Subscribe before checking, so that no notification is missed.
             let released = self.released.notified();

@@ -12,7 +12,9 @@ use super::locks::{Access, Locked};
 use crate::command::{Command, Condition, Expected, Operation};
 use crate::data_engine::error::DataError;
 use crate::data_engine::rows;
-use crate::transaction::{Commit, Prepared, Step, TransactionId, Unfinished, decode_participants, encode_participants};
+use crate::transaction::{
+    Commit, Prepared, Step, TransactionId, UnresolvedTransaction, decode_participants, encode_participants,
+};
 
 /// A shard's record of one cross-shard transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +98,7 @@ impl TransactionRecord {
                 let participants = participants.clone();
                 let began = *began;
                 let committed = Some(*commit);
-                let transaction = Unfinished { id, participants, began, committed, is_snapshot: false };
+                let transaction = UnresolvedTransaction { id, participants, began, committed, is_snapshot: false };
                 Ok(Locked { transaction, commit: commit.at, keys: Vec::new(), ranges: Vec::new(), bytes: 0 })
             }
             Self::Prepared { command, prepared, expiring } => {
@@ -115,8 +117,13 @@ impl TransactionRecord {
                     keys.push((condition.key.to_vec(), Access::Write));
                 }
                 let ranges = ranges(&command).collect();
-                let transaction =
-                    Unfinished { id, participants, began, committed: None, is_snapshot: pins_snapshot(&command) };
+                let transaction = UnresolvedTransaction {
+                    id,
+                    participants,
+                    began,
+                    committed: None,
+                    is_snapshot: pins_snapshot(&command),
+                };
                 Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes })
             }
         }
@@ -135,7 +142,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         Operation::Collect { .. }
         | Operation::Release { .. }
         | Operation::Step(_)
-        | Operation::Cut { .. }
+        | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
         | Operation::Otherwise => None,
     });
@@ -148,7 +155,7 @@ pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
     let asked = command.conditions.iter().filter_map(move |condition| match condition.expected {
         Expected::NoOthers(before) => KeyRange::new(copy(condition.key), copy(before)),
         Expected::Value(_)
-        | Expected::SealedAs(_)
+        | Expected::EncryptedAs(_)
         | Expected::WrittenAt(_)
         | Expected::Exists(_)
         | Expected::OwnedBy { .. } => None,
@@ -157,5 +164,5 @@ pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
 }
 
 fn pins_snapshot(command: &Command<'_>) -> bool {
-    command.operations.iter().any(|operation| matches!(operation, Operation::Cut { .. }))
+    command.operations.iter().any(|operation| matches!(operation, Operation::PinSnapshot { .. }))
 }

@@ -10,7 +10,7 @@ use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, cut, order};
 use super::*;
 use crate::admin_command::{AdminCommand, Split};
-use crate::command::Ends;
+use crate::command::Lifetime;
 use crate::data_engine::{Changes, DataError};
 use crate::state_machine::SnapshotData;
 
@@ -18,19 +18,20 @@ pub(super) type Versions = BTreeMap<(Timestamp, Bytes), Option<Bytes>>;
 
 /// By place and key.
 fn versions(changes: Changes, into: &mut Versions) -> Timestamp {
-    let version =
-        |change: crate::data_engine::Change| ((change.place, change.key), change.version.map(|version| version.value));
+    let version = |change: crate::data_engine::Change| {
+        ((change.position, change.key), change.version.map(|version| version.value))
+    };
     into.extend(changes.changes.into_iter().map(version));
     changes.reached
 }
 
 /// All after a place, in small pages.
-pub(super) fn noted(engine: &DataEngine, shard: ShardId, mut place: Timestamp) -> Versions {
+pub(super) fn noted(engine: &DataEngine, shard: ShardId, mut position: Timestamp) -> Versions {
     let (view, mut all) = (engine.view(shard).unwrap(), Versions::new());
-    while place < view.last_commit() {
-        let page = view.changes_after(place, &KeyRange::all(), 300).unwrap();
-        assert!(page.reached > place, "a page moves on");
-        place = versions(page, &mut all);
+    while position < view.last_commit() {
+        let page = view.changes_after(position, &KeyRange::all(), 300).unwrap();
+        assert!(page.reached > position, "a page moves on");
+        position = versions(page, &mut all);
     }
     all
 }
@@ -44,7 +45,7 @@ pub(super) fn cut_with_past(seed: u64, count: u64) -> Vec<Entry> {
 }
 
 fn of(range: &KeyRange, mut all: Versions, after: Timestamp) -> Versions {
-    all.retain(|(place, key), _| range.contains(key) && *place > after);
+    all.retain(|(position, key), _| range.contains(key) && *position > after);
     all
 }
 
@@ -59,7 +60,7 @@ async fn the_disk_tells_what_memory_told_also_after_a_split_and_to_another_node(
         let mut told = Versions::new();
         versions(follower.after(Timestamp(0), None, usize::MAX).unwrap(), &mut told);
         assert_eq!(noted(&engine, SHARD, Timestamp(0)), told, "seed {seed}");
-        let middle = *told.keys().nth(told.len() / 2).map(|(place, _)| place).unwrap();
+        let middle = *told.keys().nth(told.len() / 2).map(|(position, _)| position).unwrap();
         apply(&mut whole, &entries[200..]).await;
 
         let mut half = machine(&engine, CHILD);
@@ -102,7 +103,7 @@ async fn what_is_not_noted_is_said_to_be_gone() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(88, 60)).await;
-    let gone = |shard, place| match engine.view(shard).unwrap().changes_after(place, &KeyRange::all(), 1) {
+    let gone = |shard, position| match engine.view(shard).unwrap().changes_after(position, &KeyRange::all(), 1) {
         Err(DataError::TooOld { oldest, .. }) => Some(oldest),
         found => found.map(|_| None).unwrap(),
     };
@@ -185,6 +186,6 @@ async fn what_is_deleted_or_written_again_is_no_more_kept_for_a_lease() {
     reply_to(&machine, &batch(4, Timestamp(4), &[with(b"d", Expiry::With(lease))]));
     let delete = Command { operations: vec![Operation::Delete { key: b"d" }], ..put(b"d", b"") };
     reply_to(&machine, &batch(5, Timestamp(5), &[delete]));
-    leased.found(vec![(Bytes::from_static(b"d"), Ends::With(lease))]);
+    leased.found(vec![(Bytes::from_static(b"d"), Lifetime::With(lease))]);
     assert!(leased.keeping().is_empty());
 }

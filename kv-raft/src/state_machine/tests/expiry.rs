@@ -5,7 +5,7 @@ use kv_proto::ids::LeaseId;
 
 use super::reads::spec;
 use super::*;
-use crate::command::Ends;
+use crate::command::Lifetime;
 
 /// How long the keys of a test live, in milliseconds.
 const TTL: u64 = 100;
@@ -94,10 +94,10 @@ async fn keys_that_live_by_a_lease_are_known_after_a_restart_and_renewing_one_te
     drop(engine);
     let engine = open(dir.path());
     let leased = engine.view(SHARD).unwrap().leased().unwrap();
-    let ended = Ends::Lease { until: 0, owner: 0 };
+    let ended = Lifetime::Lease { until: 0, owner: 0 };
     assert_eq!(
         leased,
-        [(b"l", after.ends), (b"x", Ends::With(lease)), (b"y", ended)]
+        [(b"l", after.ends), (b"x", Lifetime::With(lease)), (b"y", ended)]
             .map(|(key, ends)| (Bytes::from_static(key), ends))
     );
 }

@@ -8,7 +8,7 @@ use super::merge::{halves, join};
 use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, cut, keys_of};
 use super::*;
-use crate::data_engine::{Changes, Follower, Gap};
+use crate::data_engine::{ChangeSubscription, Changes, Gap};
 use crate::state_machine::SnapshotData;
 
 /// Keys with their values, as a follower has them.
@@ -25,13 +25,13 @@ fn take_in(copy: &mut Copy, found: Changes) -> Timestamp {
 }
 
 /// Everything after a place, in small portions.
-fn catch_up(copy: &mut Copy, follower: &Follower, mut place: Timestamp) -> Timestamp {
+fn catch_up(copy: &mut Copy, follower: &ChangeSubscription, mut position: Timestamp) -> Timestamp {
     loop {
-        let found = follower.after(place, None, 300).unwrap();
+        let found = follower.after(position, None, 300).unwrap();
         let is_all = found.reached == follower.reached();
-        place = take_in(copy, found);
+        position = take_in(copy, found);
         if is_all {
-            return place;
+            return position;
         }
     }
 }
@@ -48,16 +48,16 @@ async fn what_a_follower_takes_in_is_what_the_replica_holds() {
         let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
         let follower = engine.follow(SHARD).unwrap();
         let entries = recorded(seed, 300);
-        let (mut copy, mut place) = (Copy::new(), Timestamp(0));
+        let (mut copy, mut position) = (Copy::new(), Timestamp(0));
         for some in entries.chunks(37) {
             apply(&mut machine, some).await;
-            place = catch_up(&mut copy, &follower, place);
+            position = catch_up(&mut copy, &follower, position);
             let held = state(&engine, SHARD);
             assert!(held.iter().all(|(key, value)| copy.get(key) == Some(value)), "seed {seed}");
         }
         let again = follower.after(Timestamp(0), None, usize::MAX).unwrap().changes;
-        assert!(again.is_sorted_by_key(|change| change.place));
-        for commit in again.chunk_by(|one, other| one.place == other.place) {
+        assert!(again.is_sorted_by_key(|change| change.position));
+        for commit in again.chunk_by(|one, other| one.position == other.position) {
             let keys: std::collections::BTreeSet<_> = commit.iter().map(|change| &change.key).collect();
             assert_eq!(keys.len(), commit.len(), "a key that one command writes twice changes once");
         }
@@ -72,13 +72,13 @@ async fn who_followed_a_shard_goes_on_in_the_half_that_was_cut_off_and_after_bot
     let entries = cut(72, 100);
     apply(&mut whole, &entries[..60]).await;
     let mut copy = Copy::new();
-    let place = catch_up(&mut copy, &follower, Timestamp(0));
+    let position = catch_up(&mut copy, &follower, Timestamp(0));
     apply(&mut whole, &entries[60..]).await;
 
-    let found = follower.after(place, None, usize::MAX).unwrap();
+    let found = follower.after(position, None, usize::MAX).unwrap();
     assert_eq!(&found.range.end()[..], KEY, "what comes after may lack keys of the other half");
     let half = engine.follow(CHILD).unwrap();
-    let of_half = half.after(place, None, usize::MAX).unwrap();
+    let of_half = half.after(position, None, usize::MAX).unwrap();
     assert_eq!(&of_half.range.start()[..], KEY);
     for mut found in [found, of_half] {
         found.changes.retain(|change| found.range.contains(&change.key));
@@ -97,8 +97,12 @@ async fn who_followed_a_shard_goes_on_in_the_half_that_was_cut_off_and_after_bot
     let after = follower.after(last, Some(&range), usize::MAX).unwrap();
     let values: Vec<_> = after.changes.into_iter().filter_map(|change| Some(change.version?.value)).collect();
     assert_eq!(values, ["after"]);
-    assert_eq!(follower.after(place, Some(&range), 1).unwrap_err(), Gap::Since(last), "only the other shard knew it");
-    assert!(follower.after(place, Some(&KeyRange::new("a", "b").unwrap()), 1).is_ok());
+    assert_eq!(
+        follower.after(position, Some(&range), 1).unwrap_err(),
+        Gap::Since(last),
+        "only the other shard knew it"
+    );
+    assert!(follower.after(position, Some(&KeyRange::new("a", "b").unwrap()), 1).is_ok());
 
     drop(halves);
     engine.destroy(CHILD).unwrap();
@@ -112,7 +116,7 @@ async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_key
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     apply(&mut whole, &cut(74, 100)).await;
     let (quiet, mut halves) = (engine.follow(CHILD).unwrap(), halves(&engine, whole));
-    let (place, range) = (quiet.reached(), engine.view(CHILD).unwrap().range().clone());
+    let (position, range) = (quiet.reached(), engine.view(CHILD).unwrap().range().clone());
     let stamp = Timestamp::from_millis(9_000_000);
     reply_to(&halves[0], &batch(102, stamp, &[put(b"a", b"busy")]));
     // Nobody follows the busy one yet.
@@ -120,11 +124,11 @@ async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_key
     join(&engine, &mut halves, [103, 1], [1, 1]).await;
     reply_to(&halves[0], &batch(104, stamp, &[put(b"k7", b"after"), put(b"b", b"other")]));
     let busy = engine.follow(SHARD).unwrap();
-    assert_eq!(busy.knows(place, &range), Ok(()));
-    let mut found = busy.after(place, Some(&range), usize::MAX).unwrap().changes;
+    assert_eq!(busy.knows(position, &range), Ok(()));
+    let mut found = busy.after(position, Some(&range), usize::MAX).unwrap().changes;
     found.retain(|change| range.contains(&change.key));
     assert_eq!(found.len(), 1);
-    assert!(busy.knows(place, &KeyRange::all()).is_err(), "what else the busy one changed is not known");
+    assert!(busy.knows(position, &KeyRange::all()).is_err(), "what else the busy one changed is not known");
 }
 
 #[tokio::test]

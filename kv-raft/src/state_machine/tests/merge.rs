@@ -4,7 +4,7 @@ use super::crash::copy_folder;
 use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
 use crate::admin_command::{AdminCommand, MergePiece};
-use crate::command::{Ends, Expiry, Reply};
+use crate::command::{Expiry, Lifetime, Reply};
 use crate::data_engine::DataError;
 
 /// Has the second half cede to the first, which is at this range epoch; whatever of it is left is thawed.
@@ -156,7 +156,7 @@ async fn a_lease_has_as_much_left_in_the_shard_that_takes_it_over() {
     join(&engine, &mut halves, [32, 62], [1, 1]).await;
     let left = |shard| {
         let view = engine.view(shard).unwrap();
-        let Ends::Lease { until, owner: 7 } = view.leased().unwrap().pop().unwrap().1 else {
+        let Lifetime::Lease { until, owner: 7 } = view.leased().unwrap().pop().unwrap().1 else {
             panic!("it is a lease of user 7")
         };
         until - view.session_clock().now().0

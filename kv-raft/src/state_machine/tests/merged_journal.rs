@@ -87,10 +87,10 @@ fn changes_of(engine: &DataEngine, shards: &[&Shard]) -> Versions {
 
 /// Checks that a reader continues from every timestamp with exactly the later changes.
 fn assert_continues(engine: &DataEngine, shard: ShardId, all: &Versions, from: Timestamp) {
-    let places = all.keys().map(|(place, _)| *place).filter(|place| *place >= from).step_by(7);
+    let places = all.keys().map(|(position, _)| *position).filter(|position| *position >= from).step_by(7);
     for after in [from].into_iter().chain(places) {
         let mut later = all.clone();
-        later.retain(|(place, _), _| *place > after);
+        later.retain(|(position, _), _| *position > after);
         assert_eq!(noted(engine, shard, after), later, "after {after}");
     }
 }
@@ -106,7 +106,10 @@ async fn changes_from_before_a_merge_are_read_in_order_after_a_restart_and_from_
         assert_continues(&engine, SHARD, &before, Timestamp(0));
         let view = engine.view(SHARD).unwrap();
         let page = view.changes_after(Timestamp(0), &KeyRange::all(), usize::MAX).unwrap().changes;
-        assert!(page.is_sorted_by(|a, b| (a.place, &a.key) < (b.place, &b.key)), "in order, and each change once");
+        assert!(
+            page.is_sorted_by(|a, b| (a.position, &a.key) < (b.position, &b.key)),
+            "in order, and each change once"
+        );
         drop((view, right));
         engine.destroy(CHILD).unwrap();
 
@@ -162,7 +165,7 @@ async fn a_journal_that_does_not_fit_keeps_its_newest_changes_and_reports_the_ga
     let engine = open(directory.path());
     let (mut left, mut right) = halves(&engine, &mut Dice(8)).await;
     let all = changes_of(&engine, &[&left, &right]);
-    let newest = *changes_of(&engine, &[&right]).keys().last().map(|(place, _)| place).unwrap();
+    let newest = *changes_of(&engine, &[&right]).keys().last().map(|(position, _)| position).unwrap();
     left.absorb(&engine, &mut right, 100).await;
     let view = engine.view(SHARD).unwrap();
     let Err(DataError::TooOld { oldest, .. }) = view.journal_complete_since(Timestamp(0)) else {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::{Reply, Versioned};
-use crate::data_engine::{DataError, ReadView, ScanPage, ScanSpec, Turn, keys};
+use crate::data_engine::{DataError, ReadView, ScanAction, ScanPage, ScanSpec, keys};
 
 /// State after each commit.
 pub(super) type Versions = BTreeMap<Timestamp, BTreeMap<Vec<u8>, Versioned>>;
@@ -191,15 +191,15 @@ async fn many_keys_are_read_until_they_and_their_values_are_too_large() {
 }
 
 /// Takes the keys `x4` and `x5` of each letter, and comes to `x3`.
-fn middle(key: &[u8], reverse: bool) -> Turn {
+fn middle(key: &[u8], reverse: bool) -> ScanAction {
     let &[letter, digit] = key else { panic!("{}", key.escape_ascii()) };
-    let skip = |letter, digit| Turn::Skip(vec![letter, digit].into());
+    let skip = |letter, digit| ScanAction::Skip(vec![letter, digit].into());
     match (digit, reverse) {
-        (b'3', _) => Turn::Leave,
-        (b'4' | b'5', _) => Turn::Take,
+        (b'3', _) => ScanAction::Leave,
+        (b'4' | b'5', _) => ScanAction::Take,
         (..=b'2', false) => skip(letter, b'3'),
         (_, false) => skip(letter + 1, b'3'),
-        (..=b'2', true) if letter == b'a' => Turn::End,
+        (..=b'2', true) if letter == b'a' => ScanAction::End,
         (..=b'2', true) => skip(letter - 1, b'6'),
         (_, true) => skip(letter, b'6'),
     }
@@ -221,7 +221,7 @@ async fn a_scan_takes_what_it_is_told_and_goes_on_where_it_paused() {
     for at in [None, Some(view.last_commit()), Some(Timestamp(2500))] {
         for reverse in [false, true] {
             let mut wanted = view.scan(&spec(at, reverse)).unwrap().entries;
-            wanted.retain(|entry| middle(&entry.key, false) == Turn::Take);
+            wanted.retain(|entry| middle(&entry.key, false) == ScanAction::Take);
             assert_eq!(wanted.len(), if at == Some(Timestamp(2500)) { 4 } else { 8 });
             for (limit_entries, asked_max) in [(1000, usize::MAX), (2, usize::MAX), (1000, 2), (1, 2)] {
                 let (mut joined, mut range, mut pages) = (Vec::new(), KeyRange::all(), 0);
@@ -230,8 +230,12 @@ async fn a_scan_takes_what_it_is_told_and_goes_on_where_it_paused() {
                     let mut turn = |key: &Bytes| {
                         asked += 1;
                         match middle(key, reverse) {
-                            Turn::Skip(to) if asked > asked_max => Turn::Pause(to),
-                            turn @ (Turn::Take | Turn::Leave | Turn::Skip(_) | Turn::Pause(_) | Turn::End) => turn,
+                            ScanAction::Skip(to) if asked > asked_max => ScanAction::Pause(to),
+                            turn @ (ScanAction::Take
+                            | ScanAction::Leave
+                            | ScanAction::Skip(_)
+                            | ScanAction::Pause(_)
+                            | ScanAction::End) => turn,
                         }
                     };
                     let spec = ScanSpec { range: range.clone(), limit_entries, ..spec(at, reverse) };

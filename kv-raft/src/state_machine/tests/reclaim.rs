@@ -61,7 +61,7 @@ async fn an_idle_shard_needs_one_commit_to_drop_the_old_versions_of_an_ended_sna
     apply(&mut machine, &[batch(1, at(1), &keys.map(|key| put(key, &value)))]).await;
     assert!(!is_due(200, 60_000), "without a snapshot there are no old versions");
 
-    let snapshot = command(vec![Operation::Cut { keep_ms: 100_000 }]);
+    let snapshot = command(vec![Operation::PinSnapshot { keep_ms: 100_000 }]);
     let delete = command(keys.map(|key| Operation::Delete { key }).to_vec());
     apply(&mut machine, &[batch(2, at(2), &[snapshot]), batch(3, at(3), &[delete])]).await;
     engine.compact(SHARD).unwrap();

@@ -42,7 +42,7 @@ use crate::transport::network::ReplicaAddress;
 use crate::transport::peers::Peers;
 use crate::transport::registry::{Inbound, Origin};
 use crate::transport::starts::Starts;
-use crate::transport::{Directory, Inner, Past, Registry, Service, TransportConfig};
+use crate::transport::{Directory, Inner, KnownStarts, Registry, Service, TransportConfig};
 use crate::types::{Entry, LeaderId, LogId, SnapshotMeta, Vote};
 
 const SHARDS: u64 = 6;
@@ -181,7 +181,7 @@ impl Node {
                 node: NodeId(id),
                 address: String::new(),
                 incarnation: id,
-                past: Past::default(),
+                past: KnownStarts::default(),
                 timing,
                 tls: Connector::default(),
             },
@@ -190,7 +190,7 @@ impl Node {
             clock: Clock::new(Duration::from_millis(500)),
             metrics,
             peers: Peers::new(),
-            starts: Starts::new(Past::default()),
+            starts: Starts::new(KnownStarts::default()),
             refused: RecentRefusals::default(),
             keep_now: tokio::sync::Notify::new(),
             outcast: Failure::default(),

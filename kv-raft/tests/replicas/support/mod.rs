@@ -23,7 +23,7 @@ use kv_raft::replica::{
     ContextParts, ProposeError, ProposeResult, ProposeResults, RaftContext, ReadMode, Replica, ReplicaSpec,
 };
 use kv_raft::timing::Timing;
-use kv_raft::transport::{Directory, Past, Registry, Transport, TransportConfig};
+use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
 use kv_tier::HANG_TIMEOUT;
 use parking_lot::RwLock;
 use tempfile::TempDir;
@@ -176,7 +176,7 @@ impl Cluster {
                 node: id,
                 address: String::new(),
                 incarnation: INCARNATION.fetch_add(1, Ordering::SeqCst),
-                past: Past::default(),
+                past: KnownStarts::default(),
                 timing: self.timing.clone(),
                 tls: Connector::default(),
             },

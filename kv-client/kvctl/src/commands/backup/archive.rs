@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kv_backup::archiving::{Told, archive};
+use kv_backup::archiving::{ArchiveEvent, archive};
 use kv_backup::baseline::Baselines;
 use kv_backup::error::BackupError;
 use kv_backup::manifest::Manifest;
@@ -39,11 +39,11 @@ impl Context {
         let only = self.chosen(&args.only)?;
         let bar = Progress::endless(&self.output);
         let baselines = Baselines::default();
-        let on_event = |on_event: Told<'_>| match on_event {
-            Told::Reached(at) => {
+        let on_event = |on_event: ArchiveEvent<'_>| match on_event {
+            ArchiveEvent::Reached(at) => {
                 bar.set(0, format!("archived all commits up to {}", human::moment(at.millis())));
             }
-            Told::Begins(name, at) => {
+            ArchiveEvent::Begins(name, at) => {
                 baselines.request(name, at);
                 self.output.note(&format!(
                     "keyspace {} is archived from {} on: times after its next backup or baseline can be restored",
@@ -51,12 +51,12 @@ impl Context {
                     human::moment(at.millis())
                 ));
             }
-            Told::Gone(name) => {
+            ArchiveEvent::Gone(name) => {
                 baselines.cancel(name);
                 self.output
                     .note(&format!("keyspace {} was deleted and is no longer archived", values::show(name.as_bytes())));
             }
-            Told::Trouble(error) => self.output.warn(&format!("archiving is incomplete: {error}")),
+            ArchiveEvent::Trouble(error) => self.output.warn(&format!("archiving is incomplete: {error}")),
         };
         let report = |made: Result<Manifest, BackupError>| match made {
             Ok(baseline) => {

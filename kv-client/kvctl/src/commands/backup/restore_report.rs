@@ -3,7 +3,7 @@
 //! Not here: running the restore (`backup`).
 
 use kv_backup::restore::{Report, Restored};
-use kv_backup::users::Returned;
+use kv_backup::users::RestoredUsers;
 use kv_view::human;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ pub(crate) fn restored_json(report: &Report, restored: &Restored) -> Value {
 }
 
 /// Describes which users and roles were restored. Returns an empty string if none were requested.
-pub(crate) fn statement(Returned { users, roles, kept, without }: &Returned) -> String {
+pub(crate) fn statement(RestoredUsers { users, roles, kept, without }: &RestoredUsers) -> String {
     let mut text = String::new();
     if users.len() + roles.len() > 0 {
         let users = human::count(users.len(), "user");

@@ -12,7 +12,7 @@ use kv_proto::pb::admin::v1::{Action, ActionState, CancelActionRequest};
 use kv_proto::timestamp;
 use kv_view::actions::{ActionView, kind_name, state_name};
 use kv_view::human;
-use kv_view::shards::{Cut, Kinds};
+use kv_view::shards::{Kinds, SplitPoint};
 use serde_json::json;
 
 use crate::context::Context;
@@ -230,9 +230,9 @@ fn new_shard(action: &Action, kinds: &Kinds, encoding: Encoding) -> Option<Strin
         0 => "a new shard".to_owned(),
         shard => format!("shard {shard}"),
     };
-    Some(match Cut::of(&action.split_key, kinds) {
-        Some(Cut::Slot(slot)) => format!("{name} begins at slot {slot}"),
-        Some(Cut::Key(key)) => {
+    Some(match SplitPoint::of(&action.split_key, kinds) {
+        Some(SplitPoint::Slot(slot)) => format!("{name} begins at slot {slot}"),
+        Some(SplitPoint::Key(key)) => {
             format!("{name} begins at {}", values::shorten(&encoding.show(&key), SPLIT_KEY_CHARS_MAX))
         }
         None if action.new_shard_id == 0 => return None,

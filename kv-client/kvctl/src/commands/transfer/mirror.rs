@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use kv_mirror::postgres::{
-    Counts, KEY_TEXT_MAX, Mirror, News, Rejection, Server, TableError, TableName, Values, Warning,
+    Counts, KEY_TEXT_MAX, Mirror, MirrorEvent, Rejection, Server, TableError, TableName, Values, Warning,
 };
 use kv_view::human;
 use serde_json::json;
@@ -138,10 +138,10 @@ impl MirrorReporter<'_> {
         self.context.output.warn(text);
     }
 
-    fn report(&self, event: News) {
+    fn report(&self, event: MirrorEvent) {
         match event {
-            News::Waits => self.warn("another process is writing the table; waiting for it to stop"),
-            News::Anew => self.warn(&format!(
+            MirrorEvent::Waits => self.warn("another process is writing the table; waiting for it to stop"),
+            MirrorEvent::Anew => self.warn(&format!(
                 "the changes since the last run were compacted, so the keyspace is copied again: {} retains \
                  changes for longer",
                 format_args!(
@@ -149,11 +149,11 @@ impl MirrorReporter<'_> {
                     values::show(self.context.global.keyspace.as_bytes())
                 )
             )),
-            News::Copies(counts) => {
+            MirrorEvent::Copies(counts) => {
                 self.note_anomalies(counts);
                 self.bar.set(counts.rows, format!("{} copied", human::entries(counts.rows)));
             }
-            News::Reached(at, counts) => {
+            MirrorEvent::Reached(at, counts) => {
                 self.note_anomalies(counts);
                 let is_back = self.last_error.take().is_some();
                 let follows = self.follows.replace(true);

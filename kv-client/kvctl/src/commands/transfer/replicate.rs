@@ -16,8 +16,8 @@ use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
-use kv_mirror::follower::{Follower, News};
-use kv_mirror::pair::{Found, NO_MERGED_DATABASE, Pair, Site, Terms};
+use kv_mirror::follower::{Follower, FollowerEvent};
+use kv_mirror::pair::{LinkOptions, NO_MERGED_DATABASE, Pair, PrimaryKeyspaces, Site};
 use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
@@ -120,7 +120,7 @@ pub(crate) struct PromoteArgs {
 }
 
 /// The latest status of each keyspace, by name.
-type KeyspaceStatuses = RefCell<BTreeMap<String, News>>;
+type KeyspaceStatuses = RefCell<BTreeMap<String, FollowerEvent>>;
 
 /// The replicator of each keyspace, by name.
 type Followers = RefCell<BTreeMap<String, Follower>>;
@@ -162,7 +162,7 @@ impl Context {
     async fn follow_cluster(&self, args: &RunArgs, followers: &Followers) -> Result<Exit, Failure> {
         let pair = self.pair(&args.source)?;
         let only = self.chosen(&args.keyspaces.only)?;
-        let terms = Terms { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
+        let terms = LinkOptions { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
         let bar = Progress::endless(&self.output);
         let statuses = KeyspaceStatuses::default();
         let last_error = LastError::default();
@@ -212,7 +212,7 @@ impl Context {
         &self,
         pair: &Pair,
         only: &[String],
-        terms: Terms,
+        terms: LinkOptions,
         known: &mut BTreeSet<(String, u32)>,
         last_error: &LastError,
         is_idle: bool,
@@ -294,11 +294,11 @@ impl Context {
         let show = |status| {
             last_error.take();
             let before = statuses.borrow_mut().insert(name.clone(), status);
-            if status == News::Waits && before != Some(status) {
+            if status == FollowerEvent::Waits && before != Some(status) {
                 self.output.note(&format!("keyspace {name}: another process is replicating it; this one waits"));
             }
-            if let News::Shows(phase, _) = status
-                && !matches!(before, Some(News::Shows(known, _)) if known == phase)
+            if let FollowerEvent::Shows(phase, _) = status
+                && !matches!(before, Some(FollowerEvent::Shows(known, _)) if known == phase)
             {
                 self.output.note(&format!("keyspace {name}: {}", word(phase)));
             }
@@ -355,7 +355,7 @@ impl Context {
         }
         // Default to all keyspaces of the primary, so that an unreplicated one causes an error instead of being left
         // behind.
-        let Found { keyspaces: sources, sealed } = pair.followed(&only).await.map_err(failed)?;
+        let PrimaryKeyspaces { keyspaces: sources, sealed } = pair.followed(&only).await.map_err(failed)?;
         for name in sealed {
             self.output.note(&format!("keyspace {name} is encrypted and stays on the old primary"));
         }
@@ -446,13 +446,15 @@ fn describe_copy(state: Option<&State>) -> String {
 }
 
 /// Returns the progress message for all keyspaces that this process replicates.
-fn summary(statuses: &BTreeMap<String, News>) -> String {
+fn summary(statuses: &BTreeMap<String, FollowerEvent>) -> String {
     let mut oldest = None;
     for status in statuses.values() {
         match status {
-            News::Shows(Phase::Following, at) => oldest = Some(oldest.map_or(*at, |other| at.min(&other).to_owned())),
-            News::Shows(phase, _) => return word(*phase).to_owned(),
-            News::Waits => {}
+            FollowerEvent::Shows(Phase::Following, at) => {
+                oldest = Some(oldest.map_or(*at, |other| at.min(&other).to_owned()))
+            }
+            FollowerEvent::Shows(phase, _) => return word(*phase).to_owned(),
+            FollowerEvent::Waits => {}
         }
     }
     let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::moment(at.millis()));
@@ -491,11 +493,12 @@ mod tests {
 
     #[test]
     fn the_keyspace_that_is_furthest_behind_is_shown() {
-        let follows = |ms| News::Shows(Phase::Following, Timestamp::from_millis(ms));
-        let statuses =
-            |status: &[News]| summary(&status.iter().enumerate().map(|(n, status)| (n.to_string(), *status)).collect());
-        assert_eq!(statuses(&[follows(9000), follows(5000)]), statuses(&[follows(5000), News::Waits]));
-        assert_eq!(statuses(&[follows(9000), News::Shows(Phase::Copying, Timestamp(0))]), "copying");
-        assert_eq!(statuses(&[News::Waits]), "waiting");
+        let follows = |ms| FollowerEvent::Shows(Phase::Following, Timestamp::from_millis(ms));
+        let statuses = |status: &[FollowerEvent]| {
+            summary(&status.iter().enumerate().map(|(n, status)| (n.to_string(), *status)).collect())
+        };
+        assert_eq!(statuses(&[follows(9000), follows(5000)]), statuses(&[follows(5000), FollowerEvent::Waits]));
+        assert_eq!(statuses(&[follows(9000), FollowerEvent::Shows(Phase::Copying, Timestamp(0))]), "copying");
+        assert_eq!(statuses(&[FollowerEvent::Waits]), "waiting");
     }
 }

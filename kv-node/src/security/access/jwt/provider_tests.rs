@@ -18,7 +18,9 @@ fn read_recorded(recorded: &Value, token: &str, roles_claim: &str) -> Result<(St
     let names = (recorded["issuer"].as_str().unwrap(), "kv", roles_claim);
     let provider = Provider::new(recorded["jwks"].to_string().as_bytes(), names)?;
     assert!(is_jwt(token));
-    let Shown::Named { name, mut roles, .. } = provider.read_at(token, issued)? else { panic!("not a JWT's identity") };
+    let UserCredential::Named { name, mut roles, .. } = provider.read_at(token, issued)? else {
+        panic!("not a JWT's identity")
+    };
     roles.sort();
     Ok((name, roles))
 }
@@ -136,11 +138,14 @@ fn a_token_may_have_fractions_a_spaced_header_and_any_subject() {
     };
     let header = r#"{"alg":"EdDSA"}"#;
     for header in [header, r#"{ "alg": "EdDSA" }"#, "{\n  \"alg\": \"EdDSA\"\n}"] {
-        let expected = Shown::Named { name: "auth0|Zoë 7".into(), roles: vec![], expires_ms: 130_750 };
+        let expected = UserCredential::Named { name: "auth0|Zoë 7".into(), roles: vec![], expires_ms: 130_750 };
         assert_eq!(read(header, "auth0|Zoë 7"), Ok(expected));
     }
     for subject in ["", "ann\r\n+OK", "\u{1b}[2Jann"] {
         // The name is neither refused nor cleaned, which could turn it into the name of another user.
-        assert!(matches!(read(header, subject), Ok(Shown::Named { name, .. }) if name == subject), "{subject:?}");
+        assert!(
+            matches!(read(header, subject), Ok(UserCredential::Named { name, .. }) if name == subject),
+            "{subject:?}"
+        );
     }
 }

@@ -54,7 +54,7 @@ pub struct ConnectionLimiter {
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The connection's permit.
-    pub place: Arc<ConnectionPermit>,
+    pub permit: Arc<ConnectionPermit>,
     /// The remote address.
     pub address: SocketAddr,
     /// Whether the connection uses TLS.
@@ -68,7 +68,7 @@ pub struct Peer {
 impl Peer {
     /// Returns whether the connection crosses the network in plaintext.
     #[must_use]
-    pub fn is_overheard(peer: Option<&Self>) -> bool {
+    pub fn is_remote_plaintext(peer: Option<&Self>) -> bool {
         peer.is_some_and(|peer| !peer.is_secured && !peer.address.ip().is_loopback())
     }
 
@@ -101,10 +101,10 @@ impl ConnectionLimiter {
     /// Creates a limiter with the given numbers of client and node connections.
     #[must_use]
     pub fn new(clients: u32, nodes: u32) -> Self {
-        let places =
+        let limits =
             |count| Arc::new(Semaphore::new(usize::try_from(count).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)));
         let overflow_files = Arc::new(Semaphore::new(OVERFLOW_MAX + CLOSING_MAX));
-        Self { clients: places(clients), nodes: places(nodes), overflow: Mutex::default(), overflow_files }
+        Self { clients: limits(clients), nodes: limits(nodes), overflow: Mutex::default(), overflow_files }
     }
 
     /// Waits until another connection can be accepted without using the file descriptors that the log and the tables need.
@@ -121,24 +121,24 @@ impl ConnectionLimiter {
             Ok(_permit) => PermitKind::Regular { _permit },
             Err(_) => PermitKind::Overflow { _file: Arc::clone(&self.overflow_files).try_acquire_owned().ok() },
         };
-        let is_late = matches!(held, PermitKind::Overflow { .. });
-        let place = ConnectionPermit {
+        let is_overflow = matches!(held, PermitKind::Overflow { .. });
+        let permit = ConnectionPermit {
             held: Mutex::new(held),
             is_served: OnceLock::new(),
             nodes: Arc::clone(&self.nodes),
             evicted: CancellationToken::new(),
         };
-        let place = Arc::new(place);
-        if is_late {
-            self.wait(&place);
+        let permit = Arc::new(permit);
+        if is_overflow {
+            self.wait(&permit);
         }
-        place
+        permit
     }
 
-    fn wait(&self, place: &Arc<ConnectionPermit>) {
+    fn wait(&self, permit: &Arc<ConnectionPermit>) {
         let mut overflow = self.overflow.lock();
-        overflow.retain(|other| other.upgrade().is_some_and(|other| other.is_late()));
-        overflow.push_back(Arc::downgrade(place));
+        overflow.retain(|other| other.upgrade().is_some_and(|other| other.is_overflow()));
+        overflow.push_back(Arc::downgrade(permit));
         if overflow.len() > OVERFLOW_MAX {
             overflow
                 .pop_front()
@@ -152,7 +152,7 @@ impl ConnectionLimiter {
 impl ConnectionPermit {
     /// Returns whether the connection exceeds the client limit and has not been identified as a node's.
     #[must_use]
-    pub fn is_late(&self) -> bool {
+    pub fn is_overflow(&self) -> bool {
         matches!(*self.held.lock(), PermitKind::Overflow { .. })
     }
 
@@ -173,9 +173,9 @@ impl ConnectionPermit {
     /// Returns whether the connection is served. On the first request, a node's connection moves to the node pool.
     fn serves(&self, is_of_node: impl FnOnce() -> bool) -> bool {
         *self.is_served.get_or_init(|| {
-            let place = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
+            let permit = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
             let mut held = self.held.lock();
-            if let Some(_permit) = place.filter(|_| !self.evicted.is_cancelled()) {
+            if let Some(_permit) = permit.filter(|_| !self.evicted.is_cancelled()) {
                 *held = PermitKind::Regular { _permit };
             }
             matches!(*held, PermitKind::Regular { .. })
@@ -187,7 +187,7 @@ impl ConnectionPermit {
 pub async fn admit(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let serves = peer.is_none_or(|peer| {
-        peer.place.serves(|| if peer.is_asked { peer.proven == Some(Holder::Node) } else { is_of_node(&request) })
+        peer.permit.serves(|| if peer.is_asked { peer.proven == Some(Holder::Node) } else { is_of_node(&request) })
     });
     if serves { next.run(request).await } else { Status::from(errors::overloaded("connections_max")).into_http() }
 }
@@ -204,37 +204,37 @@ mod tests {
 
     #[test]
     fn nodes_take_no_places_of_clients_and_clients_none_of_nodes() {
-        let places = ConnectionLimiter::new(1, 2);
-        let node = places.take();
+        let limits = ConnectionLimiter::new(1, 2);
+        let node = limits.take();
         assert!(node.serves(|| true));
-        let client = places.take();
-        assert!(!client.is_late() && client.serves(|| false), "the node gave the place back");
-        let (surplus, late_node) = (places.take(), places.take());
-        assert!(surplus.is_late() && !surplus.serves(|| false));
+        let client = limits.take();
+        assert!(!client.is_overflow() && client.serves(|| false), "the node gave the place back");
+        let (surplus, late_node) = (limits.take(), limits.take());
+        assert!(surplus.is_overflow() && !surplus.serves(|| false));
         assert!(!surplus.serves(|| true), "the first request tells");
-        assert!(late_node.is_late() && late_node.serves(|| true) && !late_node.is_late());
-        assert!(!places.take().serves(|| true), "nodes have so many places and no more");
+        assert!(late_node.is_overflow() && late_node.serves(|| true) && !late_node.is_overflow());
+        assert!(!limits.take().serves(|| true), "nodes have so many places and no more");
         drop(client);
-        assert!(places.take().serves(|| false));
+        assert!(limits.take().serves(|| false));
     }
 
     #[test]
     fn clients_that_come_again_and_again_push_each_other_out_and_no_node_that_spoke() {
-        let places = ConnectionLimiter::new(0, 1);
-        let node = places.take();
+        let limits = ConnectionLimiter::new(0, 1);
+        let node = limits.take();
         assert!(node.serves(|| true));
-        let clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| places.take()).collect();
+        let clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| limits.take()).collect();
         let evicted =
-            |clients: &[Arc<ConnectionPermit>]| clients.iter().filter(|place| place.evicted().is_cancelled()).count();
+            |clients: &[Arc<ConnectionPermit>]| clients.iter().filter(|permit| permit.evicted().is_cancelled()).count();
         assert_eq!((evicted(&clients[..OVERFLOW_MAX]), evicted(&clients[OVERFLOW_MAX..])), (OVERFLOW_MAX, 0));
         assert!(!node.evicted().is_cancelled());
     }
 
     #[tokio::test]
     async fn there_is_no_room_until_a_connection_that_was_pushed_out_has_closed() {
-        let places = ConnectionLimiter::new(0, 1);
-        let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| places.take()).collect();
-        let mut room = std::pin::pin!(places.await_capacity());
+        let limits = ConnectionLimiter::new(0, 1);
+        let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| limits.take()).collect();
+        let mut room = std::pin::pin!(limits.await_capacity());
         assert!(futures::poll!(&mut room).is_pending());
         assert!(clients.remove(0).evicted().is_cancelled());
         room.await;

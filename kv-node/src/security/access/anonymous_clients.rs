@@ -16,7 +16,7 @@ const RETENTION: Duration = Duration::from_secs(600);
 
 /// The IP addresses of recent anonymous clients.
 #[derive(Clone, Default)]
-pub struct Strangers(Arc<AddressTable>);
+pub struct AnonymousClients(Arc<AddressTable>);
 
 #[derive(Default)]
 struct AddressTable {
@@ -43,7 +43,7 @@ impl Drop for AnonymousStream {
     }
 }
 
-impl Strangers {
+impl AnonymousClients {
     /// Records an anonymous request.
     pub fn note(&self, address: IpAddr) {
         let mut called = self.0.called.lock();
@@ -61,7 +61,7 @@ impl Strangers {
 
     /// Returns the addresses that sent a request recently or have a stream open.
     #[must_use]
-    pub fn lately(&self) -> Vec<IpAddr> {
+    pub fn recent(&self) -> Vec<IpAddr> {
         let mut called = self.0.called.lock();
         called.retain(|_, at| at.elapsed() < RETENTION);
         let all: BTreeSet<IpAddr> = called.keys().chain(self.0.streams.lock().keys()).copied().collect();
@@ -75,12 +75,12 @@ mod tests {
 
     #[test]
     fn whoever_has_a_stream_open_is_named_until_it_ends() {
-        let (strangers, address) = (Strangers::default(), IpAddr::from([10, 0, 0, 1]));
-        let streams = [strangers.open(address), strangers.open(address)];
-        assert_eq!(strangers.lately(), [address]);
+        let (anonymous_clients, address) = (AnonymousClients::default(), IpAddr::from([10, 0, 0, 1]));
+        let streams = [anonymous_clients.open(address), anonymous_clients.open(address)];
+        assert_eq!(anonymous_clients.recent(), [address]);
         drop(streams);
-        assert_eq!(strangers.lately(), [] as [IpAddr; 0]);
-        strangers.note(address);
-        assert_eq!(strangers.lately(), [address]);
+        assert_eq!(anonymous_clients.recent(), [] as [IpAddr; 0]);
+        anonymous_clients.note(address);
+        assert_eq!(anonymous_clients.recent(), [address]);
     }
 }

@@ -13,7 +13,7 @@ use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
-use kv_raft::command::seal_mark;
+use kv_raft::command::encrypted_fingerprint;
 
 /// Bytes that encryption adds to a value.
 pub const ENCRYPTION_OVERHEAD_BYTES: usize = 20;
@@ -74,13 +74,13 @@ impl EncryptionKey {
 }
 
 /// Encrypts and decrypts the values of one keyspace.
-pub struct Sealer {
+pub struct TenantCipher {
     keyspace: u32,
     /// The tenant's keys, with the active key last.
     keys: Vec<EncryptionKey>,
 }
 
-impl Sealer {
+impl TenantCipher {
     /// Creates a cipher from a tenant's keys, oldest first.
     #[must_use]
     pub fn new(keyspace: u32, keys: Vec<EncryptionKey>) -> Self {
@@ -114,7 +114,7 @@ impl Sealer {
     #[must_use]
     pub fn marks(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
         let associated_data = self.associated_data(key);
-        let marks = self.keys.iter().map(|own| seal_mark(&own.encrypt(&associated_data, value)?));
+        let marks = self.keys.iter().map(|own| encrypted_fingerprint(&own.encrypt(&associated_data, value)?));
         marks.collect::<Option<Vec<_>>>().map(|marks| marks.concat().into())
     }
 
@@ -134,8 +134,8 @@ impl Sealer {
 mod tests {
     use super::*;
 
-    fn sealer(keyspace: u32, ids: &[u32]) -> Sealer {
-        Sealer::new(
+    fn cipher(keyspace: u32, ids: &[u32]) -> TenantCipher {
+        TenantCipher::new(
             keyspace,
             ids.iter().map(|id| EncryptionKey::new(*id, &[u8::try_from(*id).unwrap(); 32]).unwrap()).collect(),
         )
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_value_opens_at_its_place_alone() {
-        let own = sealer(3, &[1]);
+        let own = cipher(3, &[1]);
         let encrypted = own.encrypt(b"a", b"secret").unwrap();
         assert_eq!(encrypted.len(), b"secret".len() + ENCRYPTION_OVERHEAD_BYTES);
         assert!(!encrypted.windows(6).any(|window| window == b"secret"));
@@ -151,27 +151,27 @@ mod tests {
         assert_eq!(own.encrypt(b"a", b"secret").unwrap(), encrypted, "conditions compare bytes");
         assert_ne!(own.encrypt(b"b", b"secret").unwrap(), encrypted);
         assert_eq!(own.decrypt(b"b", &encrypted), None);
-        assert_eq!(sealer(4, &[1]).decrypt(b"a", &encrypted), None);
-        assert_eq!(sealer(3, &[2]).decrypt(b"a", &encrypted), None);
+        assert_eq!(cipher(4, &[1]).decrypt(b"a", &encrypted), None);
+        assert_eq!(cipher(3, &[2]).decrypt(b"a", &encrypted), None);
         assert_eq!(own.decrypt(b"a", b"sec"), None);
     }
 
     #[test]
     fn a_key_of_files_opens_by_the_tenants_keys_whatever_the_keyspace_and_is_no_value() {
-        let encrypted = sealer(0, &[1]).wrap_data_key(&[7; 32]).unwrap();
-        assert_eq!(sealer(0, &[2, 1, 3]).open_data_key(&encrypted).as_deref(), Some(&[7; 32][..]));
-        assert_eq!(sealer(0, &[2]).open_data_key(&encrypted), None);
-        let value = sealer(0, &[1]).encrypt(b"", &[7; 32]).unwrap();
-        assert_eq!((sealer(0, &[1]).open_data_key(&value), sealer(0, &[1]).decrypt(b"", &encrypted)), (None, None));
+        let encrypted = cipher(0, &[1]).wrap_data_key(&[7; 32]).unwrap();
+        assert_eq!(cipher(0, &[2, 1, 3]).open_data_key(&encrypted).as_deref(), Some(&[7; 32][..]));
+        assert_eq!(cipher(0, &[2]).open_data_key(&encrypted), None);
+        let value = cipher(0, &[1]).encrypt(b"", &[7; 32]).unwrap();
+        assert_eq!((cipher(0, &[1]).open_data_key(&value), cipher(0, &[1]).decrypt(b"", &encrypted)), (None, None));
     }
 
     #[test]
     fn what_an_earlier_key_sealed_still_opens_and_compares() {
-        let (before, after) = (sealer(3, &[1]), sealer(3, &[1, 2]));
+        let (before, after) = (cipher(3, &[1]), cipher(3, &[1, 2]));
         let (old, new) = (before.encrypt(b"a", b"").unwrap(), after.encrypt(b"a", b"").unwrap());
         assert_ne!(old, new);
         assert_eq!((after.decrypt(b"a", &old), after.decrypt(b"a", &new)), (Some(Bytes::new()), Some(Bytes::new())));
-        let marks = [seal_mark(&old).unwrap(), seal_mark(&new).unwrap()];
+        let marks = [encrypted_fingerprint(&old).unwrap(), encrypted_fingerprint(&new).unwrap()];
         assert_eq!(after.marks(b"a", b"").unwrap(), marks.concat());
         assert_ne!(after.marks(b"a", b"x").unwrap(), marks.concat());
     }

@@ -16,7 +16,7 @@ use kv_proto::pb::raft::v1::{TenantKey, TenantKeys};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::sealer::{EncryptionKey, Sealer};
+use super::cipher::{EncryptionKey, TenantCipher};
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 
 const KEY_BYTES: usize = 32;
@@ -25,7 +25,7 @@ type Keys = BTreeMap<(u64, u32), [u8; KEY_BYTES]>;
 
 /// Why the tenant key file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum RingError {
+pub enum KeyStoreError {
     /// Reading or writing failed.
     #[error(transparent)]
     File(#[from] IdentityError),
@@ -41,7 +41,7 @@ pub enum RingError {
 }
 
 /// The tenant encryption keys on one node.
-pub struct Ring {
+pub struct TenantKeyStore {
     file: PathBuf,
     keys: ArcSwap<Keys>,
     /// The secret that encrypts the file, if known. This lock also serializes changes to the keys.
@@ -54,7 +54,7 @@ pub struct Ring {
 struct CachedCipher {
     key_ids: Vec<u32>,
     keys: Arc<Keys>,
-    sealer: Arc<Sealer>,
+    cipher: Arc<TenantCipher>,
 }
 
 fn wrapping_key(secret: &ClusterSecret) -> Option<LessSafeKey> {
@@ -71,9 +71,9 @@ fn associated_data((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
     Aad::from(associated_data)
 }
 
-impl Ring {
+impl TenantKeyStore {
     /// Loads the keys from `file`, if it exists.
-    pub fn open(file: PathBuf, secrets: &[ClusterSecret]) -> Result<Self, RingError> {
+    pub fn open(file: PathBuf, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
             let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
@@ -85,7 +85,7 @@ impl Ring {
                     wrapping_key(secret)?.open_in_place(nonce, associated_data(at), &mut key).ok()?;
                     key.get(..KEY_BYTES)?.try_into().ok()
                 };
-                let key = secrets.iter().find_map(opens).ok_or_else(|| RingError::OtherSecret(file.clone()))?;
+                let key = secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.clone()))?;
                 keys.insert(at, key);
             }
         }
@@ -93,12 +93,12 @@ impl Ring {
     }
 
     /// Re-encrypts the file with the current cluster secret, so that the previous secret can be retired.
-    pub fn follow(&self, secrets: &[ClusterSecret]) -> Result<(), RingError> {
+    pub fn follow(&self, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
         self.change(secrets, |_| ())
     }
 
     /// Stores keys durably.
-    pub fn keep(&self, new: &[TenantKey], secrets: &[ClusterSecret]) -> Result<(), RingError> {
+    pub fn keep(&self, new: &[TenantKey], secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
         self.change(secrets, |keys| {
             for TenantKey { tenant_id, key_id, key } in new {
                 if let Ok(key) = <[u8; KEY_BYTES]>::try_from(key.as_ref()) {
@@ -109,12 +109,12 @@ impl Ring {
     }
 
     /// Destroys all keys of a tenant.
-    pub fn drop_tenant(&self, tenant: u64, secrets: &[ClusterSecret]) -> Result<(), RingError> {
+    pub fn drop_tenant(&self, tenant: u64, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
         self.change(secrets, |keys| keys.retain(|(of, _), _| *of != tenant))
     }
 
     /// Applies `edit` to the file first, then to the keys in memory.
-    fn change(&self, secrets: &[ClusterSecret], edit: impl FnOnce(&mut Keys)) -> Result<(), RingError> {
+    fn change(&self, secrets: &[ClusterSecret], edit: impl FnOnce(&mut Keys)) -> Result<(), KeyStoreError> {
         let mut encrypted_by = self.encrypted_by.lock();
         let before = self.keys.load_full();
         let mut keys = Keys::clone(&before);
@@ -130,14 +130,14 @@ impl Ring {
         Ok(())
     }
 
-    fn write(&self, keys: &Keys, secrets: &[ClusterSecret]) -> Result<(), RingError> {
-        let wrapping_key = secrets.first().and_then(wrapping_key).ok_or(RingError::NoSecret)?;
+    fn write(&self, keys: &Keys, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
+        let wrapping_key = secrets.first().and_then(wrapping_key).ok_or(KeyStoreError::NoSecret)?;
         let mut encrypted = TenantKeys::default();
         for ((tenant_id, key_id), key) in keys {
             let mut key = key.to_vec();
             let nonce = Nonce::assume_unique_for_key([0; 12]);
             let at = associated_data((*tenant_id, *key_id));
-            wrapping_key.seal_in_place_append_tag(nonce, at, &mut key).map_err(|_| RingError::NoSecret)?;
+            wrapping_key.seal_in_place_append_tag(nonce, at, &mut key).map_err(|_| KeyStoreError::NoSecret)?;
             encrypted.keys.push(TenantKey { tenant_id: *tenant_id, key_id: *key_id, key: key.into() });
         }
         Ok(write_atomically(&self.file, &encrypted.encode_to_vec())?)
@@ -172,29 +172,29 @@ impl Ring {
     /// Returns a keyspace's cipher, which encrypts with the last of `key_ids`. Returns `None` while this node lacks any
     /// of those keys.
     #[must_use]
-    pub fn sealer(&self, tenant: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<Sealer>> {
+    pub fn cipher(&self, tenant: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<TenantCipher>> {
         let keys = self.keys.load_full();
         let mut ciphers = self.ciphers.lock();
         let cached =
             ciphers.get(&keyspace).filter(|cached| cached.key_ids == key_ids && Arc::ptr_eq(&cached.keys, &keys));
         if let Some(cached) = cached {
-            return Some(Arc::clone(&cached.sealer));
+            return Some(Arc::clone(&cached.cipher));
         }
-        let sealer = Arc::new(make_cipher(&keys, (tenant, key_ids), keyspace)?);
-        let cached = CachedCipher { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), sealer: Arc::clone(&sealer) };
+        let cipher = Arc::new(make_cipher(&keys, (tenant, key_ids), keyspace)?);
+        let cached = CachedCipher { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), cipher: Arc::clone(&cipher) };
         ciphers.insert(keyspace, cached);
-        Some(sealer)
+        Some(cipher)
     }
 
     /// Returns the cipher that wraps the data keys of files with the last of `key_ids`. Returns `None` while this node
     /// lacks any of those keys.
     #[must_use]
-    pub fn sealer_of_files(&self, tenant: u64, key_ids: &[u32]) -> Option<Sealer> {
+    pub fn data_key_cipher(&self, tenant: u64, key_ids: &[u32]) -> Option<TenantCipher> {
         make_cipher(&self.keys.load(), (tenant, key_ids), 0)
     }
 }
 
-fn make_cipher(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<Sealer> {
+fn make_cipher(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<TenantCipher> {
     let in_use = *key_ids.last()?;
     if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
         return None;
@@ -202,7 +202,7 @@ fn make_cipher(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> 
     // Include every local key, because another node may already encrypt with the next one.
     let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
     let ready = others.chain([in_use]).map(|id| EncryptionKey::new(id, keys.get(&(tenant, id))?));
-    Some(Sealer::new(keyspace, ready.collect::<Option<_>>()?))
+    Some(TenantCipher::new(keyspace, ready.collect::<Option<_>>()?))
 }
 
 #[cfg(test)]
@@ -214,41 +214,44 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tenant-keys");
         let (old, new) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
-        let ring = Ring::open(file.clone(), &[]).unwrap();
+        let key_store = TenantKeyStore::open(file.clone(), &[]).unwrap();
         let key = |tenant_id, byte| TenantKey { tenant_id, key_id: 1, key: vec![byte; 32].into() };
-        assert!(matches!(ring.keep(&[key(7, 5)], &[]), Err(RingError::NoSecret)));
-        ring.keep(&[key(7, 5), key(8, 6)], std::slice::from_ref(&old)).unwrap();
+        assert!(matches!(key_store.keep(&[key(7, 5)], &[]), Err(KeyStoreError::NoSecret)));
+        key_store.keep(&[key(7, 5), key(8, 6)], std::slice::from_ref(&old)).unwrap();
         let stored = std::fs::read(&file).unwrap();
         assert!(!stored.windows(32).any(|window| window == [5; 32]));
-        assert!(matches!(Ring::open(file.clone(), std::slice::from_ref(&new)), Err(RingError::OtherSecret(_))));
-        let ring = Ring::open(file.clone(), &[new.clone(), old]).unwrap();
-        ring.follow(std::slice::from_ref(&new)).unwrap();
-        assert!(Ring::open(file.clone(), std::slice::from_ref(&new)).unwrap().has(8, &[1]));
-        assert!(ring.has(7, &[1]) && !ring.has(7, &[1, 2]) && ring.sealer(7, &[1], 3).is_some());
-        assert_eq!(ring.tenants(), BTreeSet::from([7, 8]));
-        ring.drop_tenant(7, std::slice::from_ref(&new)).unwrap();
-        assert!(ring.sealer(7, &[1], 3).is_none());
-        let ring = Ring::open(file, &[new]).unwrap();
-        assert!(!ring.has(7, &[1]) && ring.has(8, &[1]));
+        assert!(matches!(
+            TenantKeyStore::open(file.clone(), std::slice::from_ref(&new)),
+            Err(KeyStoreError::OtherSecret(_))
+        ));
+        let key_store = TenantKeyStore::open(file.clone(), &[new.clone(), old]).unwrap();
+        key_store.follow(std::slice::from_ref(&new)).unwrap();
+        assert!(TenantKeyStore::open(file.clone(), std::slice::from_ref(&new)).unwrap().has(8, &[1]));
+        assert!(key_store.has(7, &[1]) && !key_store.has(7, &[1, 2]) && key_store.cipher(7, &[1], 3).is_some());
+        assert_eq!(key_store.tenants(), BTreeSet::from([7, 8]));
+        key_store.drop_tenant(7, std::slice::from_ref(&new)).unwrap();
+        assert!(key_store.cipher(7, &[1], 3).is_none());
+        let key_store = TenantKeyStore::open(file, &[new]).unwrap();
+        assert!(!key_store.has(7, &[1]) && key_store.has(8, &[1]));
     }
 
     #[test]
     fn what_is_sealed_by_a_key_that_is_not_in_use_here_yet_is_read_and_compared() {
         let dir = tempfile::tempdir().unwrap();
         let secret = [ClusterSecret::generate().unwrap()];
-        let ring = Ring::open(dir.path().join("tenant-keys"), &secret).unwrap();
+        let key_store = TenantKeyStore::open(dir.path().join("tenant-keys"), &secret).unwrap();
         let key = |key_id, byte| TenantKey { tenant_id: 7, key_id, key: vec![byte; 32].into() };
-        ring.keep(&[key(5, 5)], &secret).unwrap();
-        let before = ring.sealer(7, &[5], 3).unwrap();
-        ring.keep(&[key(2, 6)], &secret).unwrap();
-        let (behind, ahead) = (ring.sealer(7, &[5], 3).unwrap(), ring.sealer(7, &[5, 2], 3).unwrap());
+        key_store.keep(&[key(5, 5)], &secret).unwrap();
+        let before = key_store.cipher(7, &[5], 3).unwrap();
+        key_store.keep(&[key(2, 6)], &secret).unwrap();
+        let (behind, ahead) = (key_store.cipher(7, &[5], 3).unwrap(), key_store.cipher(7, &[5, 2], 3).unwrap());
         let encrypted = ahead.encrypt(b"a", b"x").unwrap();
         assert_eq!(
             (before.decrypt(b"a", &encrypted), behind.decrypt(b"a", &encrypted).as_deref()),
             (None, Some(&b"x"[..]))
         );
         assert_eq!(behind.encrypt(b"a", b"x"), before.encrypt(b"a", b"x"));
-        let mark = kv_raft::command::seal_mark(&encrypted).unwrap();
+        let mark = kv_raft::command::encrypted_fingerprint(&encrypted).unwrap();
         assert!(behind.marks(b"a", b"x").unwrap().chunks(mark.len()).any(|one| one == mark));
     }
 }
