@@ -323,8 +323,10 @@ impl<M> Admin<M> {
         // A dry run changes nothing, so it is safe to retry.
         let effect = if self.is_dry_run { Effect::Reads } else { effect };
         let deadline = Deadline::after(self.timeout);
-        let (mut number, mut outcome) = (0, Outcome::NotApplied);
-        let (mut rotation, mut history) = (EndpointRotation::default(), FailureHistory::default());
+        let mut number = 0;
+        let mut outcome = Outcome::NotApplied;
+        let mut rotation = EndpointRotation::default();
+        let mut history = FailureHistory::default();
         let loaded = self.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, outcome, 0))?;
         let met = self.core.meet(deadline.at.min(Instant::now() + self.core.timeouts.attempt)).await;
@@ -466,7 +468,10 @@ fn to_error(status: &Status, address: &Arc<str>) -> CallFailure {
 impl<M> Clone for Admin<M> {
     fn clone(&self) -> Self {
         let Self { core, timeout, only, is_dry_run, .. } = self;
-        let (core, timeout, only, is_dry_run) = (core.clone(), *timeout, only.clone(), *is_dry_run);
+        let core = core.clone();
+        let timeout = *timeout;
+        let only = only.clone();
+        let is_dry_run = *is_dry_run;
         Self { core, timeout, only, is_dry_run, messages: PhantomData }
     }
 }

@@ -55,8 +55,11 @@ impl CacheRequest {
 
     async fn run(self) -> Result<Cached> {
         let (changes, state) = self.read().await?;
-        let (state, news) = (Arc::new(RwLock::new(state)), watch::Sender::new(0));
-        let (stop, changed, own) = (CancellationToken::new(), news.subscribe(), Arc::clone(&state));
+        let state = Arc::new(RwLock::new(state));
+        let news = watch::Sender::new(0);
+        let stop = CancellationToken::new();
+        let changed = news.subscribe();
+        let own = Arc::clone(&state);
         let stopped = stop.clone();
         let pool = self.scope.core.clone();
         pool.pool.spawn(async move {

@@ -150,7 +150,8 @@ impl ConsumerRequest {
             left: left.clone(),
         });
         let membership = member.join().await?;
-        let (tasks, pool) = (TaskTracker::new(), &member.scope.core.pool);
+        let tasks = TaskTracker::new();
+        let pool = &member.scope.core.pool;
         let (share, own) = watch::channel(PartAssignment::default());
         pool.spawn(tasks.track_future(member.clone().stay(membership, share)));
         for part in 0..member.definition.parts {
@@ -165,7 +166,8 @@ impl ConsumerRequest {
             if let Some(known) = self.defined(keys).await? {
                 return match &self.prefix {
                     Some(asked) if *asked != known.prefix => {
-                        let (known, asked) = (keys::described(&known.prefix), keys::described(asked));
+                        let known = keys::described(&known.prefix);
+                        let asked = keys::described(asked);
                         Err(Error::usage(format!("consumer {:?} watches {known}, not {asked}", self.name)))
                     }
                     Some(_) | None => Ok(known),

@@ -52,7 +52,9 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(pool: NodePool, endpoints: Vec<Arc<str>>, timeouts: Timeouts, cluster: Option<Arc<str>>) -> Self {
         let cluster = cluster.map_or_else(OnceLock::new, OnceLock::from);
-        let (budget, sequencer, answered) = (Budget::new(), WriteSequencer::new(), AtomicUsize::new(0));
+        let budget = Budget::new();
+        let sequencer = WriteSequencer::new();
+        let answered = AtomicUsize::new(0);
         let last_routes = ArcSwapOption::empty();
         Self { pool, timeouts, budget, sequencer, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
     }

@@ -124,7 +124,8 @@ impl Scope {
         timeout: Option<Duration>,
         message: &'a (dyn Fn(pb::RequestHeader) -> pipeline_call::Request + Send + Sync),
     ) -> impl Future<Output = Result<RoutedResponse, Error>> + 'a {
-        let (target, deadline) = (Target::Key(key), self.deadline(timeout));
+        let target = Target::Key(key);
+        let deadline = self.deadline(timeout);
         self.execute(Operation { target, kind: Kind::Write, deadline, message })
     }
 
@@ -244,8 +245,10 @@ impl Scope {
         let began = state.began;
         let seen_timestamp = if operation.kind == Kind::Write { self.core.seen() } else { 0 };
         let message = |cluster| {
-            let (shard_id, epoch) = (route.shard().0, route.epoch().0);
-            let (keyspace, wrong_node) = (self.wire_name(), choice.wrong_node().into());
+            let shard_id = route.shard().0;
+            let epoch = route.epoch().0;
+            let keyspace = self.wire_name();
+            let wrong_node = choice.wrong_node().into();
             let place = pb::RequestHeader {
                 keyspace,
                 shard_id,
@@ -260,7 +263,8 @@ impl Scope {
             };
             (operation.message)(place)
         };
-        let (node, cluster) = (&choice.connection, self.core.cluster_name());
+        let node = &choice.connection;
+        let cluster = self.core.cluster_name();
         let failed = |error: CallFailure| {
             let asked =
                 Some(AttemptTarget { shard: route.shard(), address: node.address().clone(), node: choice.node });

@@ -67,8 +67,11 @@ pub(crate) struct KeepAlive {
 impl KeepAlive {
     /// Starts renewing a key. `sent` is the time at which the request that created the key was sent.
     pub(crate) fn new(scope: &Arc<Scope>, key: Bytes, ttl: Duration, sent: Instant) -> Self {
-        let (lasts, stop) = (watch::Sender::new(Some(sent + ttl)), CancellationToken::new());
-        let (until, stopped, own) = (lasts.subscribe(), stop.clone(), Arc::clone(scope));
+        let lasts = watch::Sender::new(Some(sent + ttl));
+        let stop = CancellationToken::new();
+        let until = lasts.subscribe();
+        let stopped = stop.clone();
+        let own = Arc::clone(scope);
         let error = Arc::new(Mutex::new(None));
         let last_error = Arc::clone(&error);
         scope.core.pool.spawn(async move {
@@ -173,7 +176,8 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     pub(crate) fn new(scope: &Arc<Scope>, ttl: Duration) -> Self {
-        let (owner, ttl) = (format!("process {}", std::process::id()), ttl.max(Duration::from_secs(1)));
+        let owner = format!("process {}", std::process::id());
+        let ttl = ttl.max(Duration::from_secs(1));
         Self { scope: scope.clone(), owner, ttl }
     }
 
@@ -275,7 +279,8 @@ impl Drop for Lease {
     fn drop(&mut self) {
         // Revoke early if there is a runtime to send the request. Otherwise the lease expires.
         if !self.ended && Handle::try_current().is_ok() {
-            let (scope, id) = (Arc::clone(&self.scope), self.id);
+            let scope = Arc::clone(&self.scope);
+            let id = self.id;
             self.scope.core.pool.spawn_release(async move { drop(revoke(&scope, id).await) });
         }
     }

@@ -65,7 +65,9 @@ impl Core {
             }
         };
         let mut asked: FuturesUnordered<_> = self.endpoints().iter().map(ask).collect();
-        let (mut until, mut found, mut history) = (deadline, Vec::new(), FailureHistory::default());
+        let mut until = deadline;
+        let mut found = Vec::new();
+        let mut history = FailureHistory::default();
         while let Ok(Some((address, cluster))) = timeout_at(until, asked.next()).await {
             match cluster {
                 Ok(cluster) => {

@@ -100,9 +100,11 @@ impl Redis {
         if asked == 0 {
             return Ok(Vec::new());
         }
-        let (core, write) = (self.core.clone(), Mutex::new(self.core.sequencer.begin()));
+        let core = self.core.clone();
+        let write = Mutex::new(self.core.sequencer.begin());
         let admin = Admin::new(self.core).timeout(self.timeout);
-        let (attempt, end) = (admin.attempt_timeout(), Instant::now() + self.timeout);
+        let attempt = admin.attempt_timeout();
+        let end = Instant::now() + self.timeout;
         let send = async move |channel, mut request: Request<ExecuteRequest>| {
             let header = header(core.cluster_name().to_owned(), end.min(Instant::now() + attempt));
             let (session, trace) = (Some(write.lock().session()), crate::trace::current());

@@ -110,7 +110,8 @@ async fn fetch(
     core.meet(deadline).await?;
     let known = routes.load_full();
     let addresses = addresses(&core, known.clone());
-    let (mut history, mut mismatches) = (FailureHistory::default(), Vec::new());
+    let mut history = FailureHistory::default();
+    let mut mismatches = Vec::new();
     for address in &addresses {
         if Instant::now() >= deadline {
             break;

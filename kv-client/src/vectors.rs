@@ -73,7 +73,9 @@ fn failure(error: &ServiceError, change: impl Fn(&mut ErrorInfo)) -> pb::Failure
 
 fn failures() -> Vec<pb::Failure> {
     use ServiceError as E;
-    let (shard, retry_after, text) = (ShardId(7), Duration::from_millis(50), || "some".to_owned());
+    let shard = ShardId(7);
+    let retry_after = Duration::from_millis(50);
+    let text = || "some".to_owned();
     let route = |leader_node_id| pb::ShardRoute { shard_id: 7, epoch: 2, leader_node_id, ..Default::default() };
     let hint = |shard, current| Box::new(pb::RouteHint { shard, current });
     let errors = [
@@ -141,7 +143,8 @@ fn errors() {
 
 #[test]
 fn retry() {
-    let (address, why) = (|| Arc::<str>::from("n1:1"), String::new);
+    let address = || Arc::<str>::from("n1:1");
+    let why = String::new;
     let silences = [
         ("circuit_open", ConnectionError::CircuitOpen { address: address(), retry_after: Duration::from_millis(500) }),
         ("unreachable", ConnectionError::Unreachable { address: address(), why: why() }),
@@ -184,7 +187,9 @@ fn keys() {
     let keys = texts.chain([&[0][..], &[0xff, 0xfe, 0x80], &[b'{', 0xff, b'}', 0]]);
     let case = |(key, id): (&[u8], u32)| {
         let encoded = |layout| hex(&keys::encode(KeyspaceId(id), layout, key));
-        let (slot, hashed, ranged) = (Slot::of(key).get(), encoded(Layout::Hash), encoded(Layout::Range));
+        let slot = Slot::of(key).get();
+        let hashed = encoded(Layout::Hash);
+        let ranged = encoded(Layout::Range);
         json!({"key": hex(key), "keyspace_id": id, "slot": slot, "hashed": hashed, "ranged": ranged})
     };
     keep("keys", keys.zip([2, 258, 0x8000_0001].into_iter().cycle()).map(case));
@@ -200,7 +205,9 @@ fn sessions() {
         &format!("{full}, begin c, look c, look b, finish a, look b, finish b, finish c, begin d, look d"),
     ];
     let case = |script: &str| {
-        let (sequencer, mut writes, mut clients) = (WriteSequencer::new(), BTreeMap::new(), Vec::new());
+        let sequencer = WriteSequencer::new();
+        let mut writes = BTreeMap::new();
+        let mut clients = Vec::new();
         let step = |step| {
             let (verb, name) = str::split_once(step, ' ').unwrap();
             match verb {
@@ -217,7 +224,8 @@ fn sessions() {
                         clients.push(client_id.clone());
                     }
                     let client = clients.iter().position(|known| *known == client_id);
-                    let (sequence, lowest) = (sequence.to_string(), lowest_unfinished.to_string());
+                    let sequence = sequence.to_string();
+                    let lowest = lowest_unfinished.to_string();
                     return json!({verb: name, "client": client, "sequence": sequence, "lowest_unfinished": lowest});
                 }
             }
@@ -237,7 +245,8 @@ fn circuit() {
     let probed = [(0, "ask"), (0, "fail"), (1, "ask"), (11, "ask"), (900, "ask"), (901, "succeed"), (901, "ask")];
     let anew = [(0, "fail"), (11, "ask"), (11, "fail"), (32, "ask"), (32, "succeed"), (40, "fail"), (51, "ask")];
     let case = |steps: Vec<(u64, &str)>| {
-        let (mut circuit, start) = (Circuit::new(), Instant::now());
+        let mut circuit = Circuit::new();
+        let start = Instant::now();
         let step = |(at_ms, what)| {
             let now = start + Duration::from_millis(at_ms);
             match what {
@@ -287,7 +296,8 @@ fn locks() {
     ];
     let case = |queue: &[(&str, u64)]| {
         let entry = |(value, token): &(&str, u64)| {
-            let (key, value) = (token.to_string().into(), Bytes::copy_from_slice(value.as_bytes()));
+            let key = token.to_string().into();
+            let value = Bytes::copy_from_slice(value.as_bytes());
             Entry { key, value, version: Timestamp(*token) }
         };
         let claims = read_claims(&queue.iter().map(entry).collect::<Vec<_>>());

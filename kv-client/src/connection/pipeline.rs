@@ -307,7 +307,8 @@ impl Link {
             token.learn_user(response.metadata());
         }
         let reader = Reader { replies: response.into_inner(), calls: calls.clone() };
-        let (next_id, is_confirmed) = (AtomicU64::new(1), AtomicBool::new(false));
+        let next_id = AtomicU64::new(1);
+        let is_confirmed = AtomicBool::new(false);
         let credentials = credentials.clone();
         Ok((Self { channel, queue, calls, next_id, is_confirmed, denied, credentials, token }, reader))
     }

@@ -420,11 +420,14 @@ impl Node {
     /// `channel`, the task only opens a new stream.
     fn connect(self: &Arc<Self>, channel: Option<Channel>) -> Connecting {
         let (sender, connected) = watch::channel(None);
-        let (address, options, node) = (self.address.clone(), self.options.clone(), Arc::downgrade(self));
+        let address = self.address.clone();
+        let options = self.options.clone();
+        let node = Arc::downgrade(self);
         let stop = self.owner.stop.clone();
         self.owner.tasks.spawn(async move {
             let run = async {
-                let (began, limit) = (Instant::now(), options.connect_timeout);
+                let began = Instant::now();
+                let limit = options.connect_timeout;
                 let opened = match timeout(limit, open(&address, channel, &options)).await {
                     Ok(opened) => opened,
                     Err(_) => Err(format!("no response within {}", words::limit(limit))),

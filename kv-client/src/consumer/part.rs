@@ -75,7 +75,8 @@ impl Part {
     async fn read(&self, lock: &Lock) -> Result<()> {
         let Member { scope, keys, definition, .. } = &*self.member;
         let Some(found) = Checkpoint::read(scope, keys.part(self.number)).await? else {
-            let (what, name) = ("consumer".to_owned(), self.member.name.clone());
+            let what = "consumer".to_owned();
+            let name = self.member.name.clone();
             return Err(Error::foreseen(ServiceError::NotFound { what, name }));
         };
         // Rewriting the position changes its version, which fences off the previous reader.
@@ -119,7 +120,9 @@ impl Part {
 
     /// Collects the events of a commit, and of later commits that have already arrived.
     fn gather(&self, first: Commit, changes: &mut WatchStream) -> Vec<Event> {
-        let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         while let Some(commit) = next {
             events.extend(commit.events.into_iter().filter(|event| !is_consumer_state(event.key())).inspect(|event| {
                 bytes += event.key().len() + event.value().map_or(0, |value| value.len());
@@ -142,7 +145,8 @@ impl Part {
     ) -> Result<Option<Checkpoint>> {
         let (delivery, mut acknowledged) =
             Delivery::new(events, self.number, before.clone(), after.clone(), lock.validity());
-        let (ready, source) = (&self.member.ready, Some(self.number));
+        let ready = &self.member.ready;
+        let source = Some(self.number);
         ready.put(source, Ok(delivery));
         let acknowledged = tokio::select! {
             acknowledged = &mut acknowledged => acknowledged,

@@ -87,7 +87,8 @@ impl ConsumerRequest {
         let entries = self.entries(&keys).await?;
         let part = |(part, now): (u16, WatchPosition)| {
             let reader = claims(&entries, &keys.reader(part)).into_iter().find(|claim| claim.holds);
-            let (key, definition) = (keys.part(part), &definition);
+            let key = keys.part(part);
+            let definition = &definition;
             let position = entries.iter().find(|entry| entry.key == key).map(position).transpose();
             async move {
                 let waiting = match position? {

@@ -68,7 +68,8 @@ pub(crate) fn read(entries: &[Entry]) -> Vec<LockClaim> {
     };
     let mut claims: Vec<LockClaim> = entries.iter().map(claim).collect();
     claims.sort_by_key(|claim| claim.token);
-    let (mut before, mut is_taken) = (0, false);
+    let mut before = 0;
+    let mut is_taken = false;
     for claim in &mut claims {
         claim.holds = !is_taken
             && match claim.mode {

@@ -231,7 +231,8 @@ pub(super) async fn write(
         return Err(Error::foreseen(ServiceError::invalid("operations", "a batch needs at least one operation")));
     }
     let message = |header| {
-        let (conditions, operations) = (conditions.to_vec(), operations.to_vec());
+        let conditions = conditions.to_vec();
+        let operations = operations.to_vec();
         let header = Some(pb::RequestHeader { reserve, ..header });
         Request::BatchWrite(pb::BatchWriteRequest { header, conditions, operations })
     };

@@ -147,7 +147,8 @@ impl ConditionalWrite {
 
     async fn run(self) -> Result<CasResult> {
         let message = |header| {
-            let (condition, new_value) = (Some(self.condition.clone()), self.new_value.clone());
+            let condition = Some(self.condition.clone());
+            let new_value = self.new_value.clone();
             Request::CompareAndSet(pb::CompareAndSetRequest {
                 header: Some(header),
                 condition,

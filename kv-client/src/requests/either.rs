@@ -58,7 +58,8 @@ impl Either {
             return Err(Error::usage("a batch needs at least one operation"));
         }
         let message = |header| {
-            let (conditions, operations) = (self.conditions.clone(), self.operations.clone());
+            let conditions = self.conditions.clone();
+            let operations = self.operations.clone();
             let otherwise = self.otherwise.clone();
             Request::Transact(pb::TransactRequest { header: Some(header), conditions, operations, otherwise })
         };

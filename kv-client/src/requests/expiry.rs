@@ -76,10 +76,12 @@ impl Expire {
     async fn run(self) -> Result<bool> {
         let scope = &self.scope;
         let message = |header| {
-            let (key, expiry) = (self.key.clone(), self.expiry);
+            let key = self.key.clone();
+            let expiry = self.expiry;
             let exists = pb::Condition { key: key.clone(), expected: Some(Expected::Exists(true)) };
             let expire = pb::WriteOperation { operation: Some(Write::Expire(pb::ExpireOperation { key, expiry })) };
-            let (conditions, operations) = (vec![exists], vec![expire]);
+            let conditions = vec![exists];
+            let operations = vec![expire];
             Request::BatchWrite(pb::BatchWriteRequest { header: Some(header), conditions, operations })
         };
         let answer = scope.write_key(&self.key, self.timeout, &message).await?;

@@ -58,7 +58,8 @@ impl Put {
 
     async fn run(self) -> Result<Timestamp> {
         let message = |header| {
-            let (key, value) = (self.key.clone(), self.value.clone());
+            let key = self.key.clone();
+            let value = self.value.clone();
             Request::Put(pb::PutRequest { header: Some(header), key, value, expiry: self.expiry })
         };
         let answer = self.scope.write_key(&self.key, self.timeout, &message).await?;

@@ -248,7 +248,8 @@ impl Scan {
     /// The entries of a page that was read, and of the pages after it in the part.
     fn rest(self: Arc<Self>, part: KeyRange, read: Read) -> impl Stream<Item = Result<Entry>> + Send + use<> {
         let pages = stream::try_unfold(Some(Step::Have(read)), move |step| {
-            let (scan, part) = (self.clone(), part.clone());
+            let scan = self.clone();
+            let part = part.clone();
             async move {
                 let read = match step {
                     None => return Ok(None),

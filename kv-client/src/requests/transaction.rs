@@ -157,7 +157,8 @@ impl Transaction {
         };
         // All clients must use the same node's queue.
         let place = Bytes::new();
-        let (target, kind) = (Target::Key(&place), Kind::reading(Consistency::Linearizable));
+        let target = Target::Key(&place);
+        let kind = Kind::reading(Consistency::Linearizable);
         let deadline = Deadline::after(self.deadline.remaining().min(RERUN_PREPARATION_TIMEOUT));
         self.scope.execute(Operation { target, kind, deadline, message: &message }).await.map(drop)
     }

@@ -178,7 +178,8 @@ pub struct Commit {
 
 impl Watch {
     pub(crate) fn new(scope: &Arc<Scope>) -> Self {
-        let (scope, after) = (scope.clone(), Positions::default());
+        let scope = scope.clone();
+        let after = Positions::default();
         Self { scope, keys: None, slots: None, keys_only: false, previous: false, only: None, after, timeout: None }
     }
 
@@ -354,8 +355,10 @@ impl WatchState {
     /// Finds a node that resumes at the caller's position. Without a deadline it searches until the [`Search`] is hopeless.
     async fn open(&mut self, deadline: Option<Deadline>) -> Result<()> {
         let core = Arc::clone(&self.watch.scope.core);
-        let (mut pause, mut attempts) = (BACKOFF_MIN, 0);
-        let (mut search, mut history) = (Search::default(), FailureHistory::default());
+        let mut pause = BACKOFF_MIN;
+        let mut attempts = 0;
+        let mut search = Search::default();
+        let mut history = FailureHistory::default();
         let mut attempt_timeout = core.timeouts.attempt;
         let failed = |failure, attempts| Error::from_call(failure, Outcome::NotApplied, attempts);
         loop {
@@ -391,7 +394,8 @@ impl WatchState {
                 });
                 untrusted = untrusted.or_else(|| node.untrusted());
                 if let Some(deadline) = deadline.filter(|deadline| deadline.remaining().is_zero()) {
-                    let (timeout, outcome) = (deadline.timeout, Outcome::NotApplied);
+                    let timeout = deadline.timeout;
+                    let outcome = Outcome::NotApplied;
                     let last = Some(Box::new(history.root_cause(cause).into()));
                     let late = Error::DeadlineExceeded { timeout, attempts, outcome, last };
                     return Err(search.into_evidence().map_or(late, |evidence| failed(evidence, attempts)));

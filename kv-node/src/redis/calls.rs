@@ -89,8 +89,9 @@ impl Redis {
             Err(ServiceError::KeyspaceNotFound { .. }) => self.create(&name).boxed().await?,
             found => found?,
         };
-        let (server, numbers, owner) =
-            (self.server.clone(), Arc::clone(&self.numbers), rand::random_range(1..u64::MAX));
+        let server = self.server.clone();
+        let numbers = Arc::clone(&self.numbers);
+        let owner = rand::random_range(1..u64::MAX);
         Ok(Database {
             server,
             numbers,
@@ -150,7 +151,9 @@ impl Database {
         from: Option<&Position>,
         most: usize,
     ) -> Result<(Vec<Bytes>, Option<Position>), ServiceError> {
-        let (start, end, page_size) = (start.clone(), end.clone(), i32::try_from(most).unwrap_or(i32::MAX));
+        let start = start.clone();
+        let end = end.clone();
+        let page_size = i32::try_from(most).unwrap_or(i32::MAX);
         let mut scan = pb::ScanRequest { start, end, page_size, keys_only: true, ..Default::default() };
         let bounds = Bounds::new(self.space.id, Layout::Hash, &scan);
         if let Some((slot, key)) = from {

@@ -141,7 +141,8 @@ impl Call {
     }
 
     async fn once(&self, path: &'static str, message: Vec<u8>, is_change: bool) -> Result<Bytes, Problem> {
-        let (mut request, changes) = (self.request(message, is_change && self.is_dry), is_change && !self.is_dry);
+        let mut request = self.request(message, is_change && self.is_dry);
+        let changes = is_change && !self.is_dry;
         request.set_timeout(self.left());
         let answer = self.shared.node.call(path, request).await.map_err(|status| {
             let failure = Explained::from_status(&status);

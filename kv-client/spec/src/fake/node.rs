@@ -108,7 +108,8 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
         let (kind, header) = parts(&call);
         let named = header.cluster_id == inner.cluster;
         if !named && !header.cluster_id.is_empty() {
-            let (ours, theirs) = (inner.cluster.clone(), header.cluster_id);
+            let ours = inner.cluster.clone();
+            let theirs = header.cluster_id;
             return failure(&ServiceError::ClusterMismatch { ours, theirs });
         }
         assert!(header.timeout_ms > 0);
@@ -168,14 +169,17 @@ impl KvService for Node {
     type WatchStream = futures::stream::Empty<Result<pb::WatchResponse, Status>>;
 
     async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> Result<Response<Replies>, Status> {
-        let (node, state) = (self.node, self.state.clone());
+        let node = self.node;
+        let state = self.state.clone();
         let replies =
             request.into_inner().filter_map(|message| std::future::ready(message.ok())).then(move |message| {
                 let reverse = state.change(|inner| {
                     inner.messages.push(message.calls.len());
                     inner.reverse
                 });
-                let (mut replies, mut wait, mut breaks) = (vec![], Duration::ZERO, false);
+                let mut replies = vec![];
+                let mut wait = Duration::ZERO;
+                let mut breaks = false;
                 for call in message.calls {
                     match answer(node, &state, call.request.unwrap()) {
                         Done::Reply(reply) => replies.push(pb::PipelineReply { id: call.id, response: Some(reply) }),

@@ -66,7 +66,8 @@ impl Store {
             }
             Call::CompareAndSet(request) => {
                 let condition = request.condition.unwrap();
-                let (key, encoded) = (condition.key.clone(), encode(&condition.key));
+                let key = condition.key.clone();
+                let encoded = encode(&condition.key);
                 if !self.holds(&encoded, &condition) {
                     let current = self.get(&encoded, &key);
                     return Reply::CompareAndSet(pb::CompareAndSetResponse { current, ..Default::default() });
@@ -152,7 +153,8 @@ impl Store {
                 break;
             }
             let value = if request.keys_only { Bytes::new() } else { value.clone() };
-            let (commit_timestamp, ttl_ms) = (*commit_timestamp, *ttl_ms);
+            let commit_timestamp = *commit_timestamp;
+            let ttl_ms = *ttl_ms;
             response.entries.push(pb::KeyValue { key, value, commit_timestamp, ttl_ms, ..pb::KeyValue::default() });
         }
         response

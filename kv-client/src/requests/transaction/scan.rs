@@ -90,7 +90,9 @@ impl TransactionScan {
         // The transaction may already have deleted some of the stored keys.
         let wanted = limit.saturating_add(state.lock().deleted_within(&range));
         let scan = scan.limit(wanted.min(KEYS_MAX));
-        let (mut found, mut pages, mut next) = (Vec::new(), 0, None);
+        let mut found = Vec::new();
+        let mut pages = 0;
+        let mut next = None;
         loop {
             let page = scan.clone().timeout(deadline.remaining()).page(next).await?;
             found.extend(page.entries);
