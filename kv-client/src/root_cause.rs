@@ -196,12 +196,12 @@ mod tests {
 
     #[test]
     fn silent_nodes_are_named_with_what_the_network_says() {
-        assert_eq!(received(&[("a:1", spared("a:1"))]), "nothing answers at a:1: connection refused");
+        assert_eq!(received(&[("a:1", spared("a:1"))]), "cannot connect to a:1: connection refused");
         let both = [("a:1", spared("a:1")), ("b:1", spared("b:1"))];
-        assert_eq!(received(&both), "nothing answers at a:1 and b:1: connection refused");
+        assert_eq!(received(&both), "cannot connect to a:1 and b:1: connection refused");
         let each = [("a:1", spared("a:1")), ("b:1", late("b:1"))];
-        assert_eq!(received(&each), "nothing answers at a:1: connection refused; nor at b:1: no answer in time");
-        assert_eq!(received(&[("a:1", late("a:1")), ("b:1", late("b:1"))]), "a:1 and b:1 did not answer in time");
+        assert_eq!(received(&each), "cannot connect to a:1: connection refused; nor to b:1: no response in time");
+        assert_eq!(received(&[("a:1", late("a:1")), ("b:1", late("b:1"))]), "a:1 and b:1 did not respond in time");
     }
 
     #[test]
@@ -215,13 +215,13 @@ mod tests {
     fn a_node_that_said_why_does_not_take_it_back_by_taking_its_time() {
         let known = no_leader().because("shard 2 has no quorum: nodes 1 and 2 do not answer").into();
         assert!(received(&[("c:1", known), ("c:1", late("c:1"))]).starts_with("shard 2 has no quorum"));
-        assert_eq!(received(&[("c:1", no_leader().into()), ("c:1", late("c:1"))]), "c:1 did not answer in time");
+        assert_eq!(received(&[("c:1", no_leader().into()), ("c:1", late("c:1"))]), "c:1 did not respond in time");
     }
 
     #[test]
     fn nodes_that_do_not_answer_explain_why_a_shard_has_no_leader() {
         let failures = [("c:1", no_leader().into()), ("a:1", spared("a:1"))];
-        assert_eq!(received(&failures), "shard 2 has no leader; nothing answers at a:1: connection refused");
+        assert_eq!(received(&failures), "shard 2 has no leader; cannot connect to a:1: connection refused");
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
         };
         let alone = ("c:1", overdue().into());
         assert_eq!(received(std::slice::from_ref(&alone)), overdue().to_string());
-        let silent = "shard 2 does not answer in time; nothing answers at a:1: connection refused";
+        let silent = "shard 2 did not respond in time; cannot connect to a:1: connection refused";
         assert_eq!(received(&[alone, ("a:1", spared("a:1"))]), silent);
         let known = ("c:1", overdue().because("shard 2 has no quorum").into());
         assert_eq!(received(&[known, ("a:1", spared("a:1"))]), "shard 2 has no quorum");

@@ -99,7 +99,7 @@ async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
     other.with(|inner| inner.cluster = "other".to_owned());
     let (ours, theirs) = (cluster.address(1), other.address(1));
     let error = with_clock_stopped(client_of(&[&ours, &theirs]).build()).await.unwrap_err().to_string();
-    for part in [format!("{ours} is of cluster {}", fake::CLUSTER), format!("{theirs} of cluster other")] {
+    for part in [format!("{ours} belongs to cluster {}", fake::CLUSTER), format!("{theirs} to cluster other")] {
         assert!(error.contains(&part), "{error}");
     }
     let create = pb::CreateKeyspaceRequest { name: "users".to_owned(), ..Default::default() };
@@ -121,7 +121,7 @@ async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
 async fn whoever_does_not_answer_is_named_with_what_the_network_says() {
     let closed = [ReservedPort::bind(), ReservedPort::bind()];
     let [one, other] = closed.each_ref().map(|port| port.address.clone());
-    let expected = format!("nothing answers at {one} and {other}: connection refused");
+    let expected = format!("cannot connect to {one} and {other}: connection refused");
     let error = client_of(&[&one, &other]).build().await.unwrap_err();
     assert_eq!(error.to_string(), expected);
     let client = client_of(&[&one, &other]).build_lazy().unwrap();
@@ -162,7 +162,7 @@ async fn without_a_cause_the_nodes_that_do_not_answer_are_it() {
     cluster.kill(2);
     cluster.script(1, answers());
     let error = client.put("a", "1").await.unwrap_err().to_string();
-    let expected = format!("shard 10 has no leader; nothing answers at {}: ", cluster.address(2));
+    let expected = format!("shard 10 has no leader; cannot connect to {}: ", cluster.address(2));
     assert!(error.contains(&expected), "{error}");
 }
 
@@ -199,5 +199,5 @@ async fn the_http_port_of_a_node_is_told_from_its_port_for_clients() {
         built = client_of(&endpoints).build() => built.unwrap_err().to_string(),
         () = answers => unreachable!(),
     };
-    assert!(error.contains("does not speak gRPC; a node's HTTP port"), "{error}");
+    assert!(error.contains("does not speak gRPC; use the node's gRPC port"), "{error}");
 }

@@ -136,7 +136,7 @@ async fn who_did_not_answer_in_time_is_named() {
     let addresses = silent.each_ref().map(|silent| silent.address.clone());
     let client = patient_client(addresses.clone()).build_lazy().unwrap();
     let error = client.get("a").timeout(Duration::from_millis(10)).await.unwrap_err();
-    let expected = format!(": {} did not answer in time", addresses.join(" and "));
+    let expected = format!(": {} did not respond in time", addresses.join(" and "));
     assert!(error.to_string().ends_with(&expected), "{error}");
 }
 
@@ -145,7 +145,7 @@ async fn a_watch_that_does_not_start_in_time_names_the_silent_node() {
     let silent = Silent::start();
     let client = patient_client([silent.address.clone()]).build_lazy().unwrap();
     let error = client.watch().timeout(Duration::from_millis(10)).await.unwrap_err();
-    assert!(error.to_string().ends_with(&format!(": {} did not answer in time", silent.address)), "{error}");
+    assert!(error.to_string().ends_with(&format!(": {} did not respond in time", silent.address)), "{error}");
 }
 
 #[tokio::test]

@@ -117,7 +117,7 @@ pub fn from_peer(error: ServiceError, shard: &ShardInfo) -> ServiceError {
 #[must_use]
 pub fn forward(error: CallFailure, shard: &ShardInfo, writes: bool) -> ServiceError {
     let error = match error {
-        CallFailure::Service(told) => return from_peer(told.error, shard),
+        CallFailure::Service(failure) => return from_peer(failure.error, shard),
         CallFailure::Connection(error) => error,
     };
     let outcome = if writes { error.outcome() } else { Outcome::NotApplied };

@@ -51,7 +51,7 @@ pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<ShardRaft>;
 
 /// The split that created a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Birth {
+pub struct SplitOrigin {
     /// The shard that was split.
     pub parent: ShardId,
     /// The range epoch of both shards right after the split.

@@ -197,7 +197,7 @@ fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_give
     paused.block_on(async {
         let refused = late.acknowledge_with(client.batch().put("result", "old")).await;
         let error = refused.err().context("it comes too late")?;
-        ensure!(error.to_string().contains("went to another member"), "{error}");
+        ensure!(error.to_string().contains("moved to another member"), "{error}");
         ensure!(client.get("result").await?.context("it was written")?.value == "new");
         Ok(())
     })?;

@@ -218,7 +218,7 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
 
 #[tokio::test]
 async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1).expect("does not say who it is")).await?;
+    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     let folder = tempfile::tempdir()?;
     let token = expect(&endpoints, &["node", "token"], 0).await?.stdout;

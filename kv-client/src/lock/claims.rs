@@ -68,9 +68,8 @@ pub(crate) fn read(entries: &[Entry]) -> Vec<LockClaim> {
     };
     let mut claims: Vec<LockClaim> = entries.iter().map(claim).collect();
     claims.sort_by_key(|claim| claim.token);
-    let mut before = 0;
     let mut is_taken = false;
-    for claim in &mut claims {
+    for (before, claim) in (0..).zip(&mut claims) {
         claim.holds = !is_taken
             && match claim.mode {
                 LockMode::Exclusive => before == 0,
@@ -79,7 +78,6 @@ pub(crate) fn read(entries: &[Entry]) -> Vec<LockClaim> {
             };
         // Claims behind an exclusive claim wait too, so that it does not starve.
         is_taken |= claim.mode == LockMode::Exclusive;
-        before += 1;
     }
     claims
 }

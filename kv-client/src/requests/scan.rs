@@ -70,8 +70,8 @@ pub struct Scan {
 pub struct Cursor(Bytes);
 
 impl Cursor {
-    fn at(place: ScanPosition) -> Self {
-        Self(place.encode())
+    fn at(resume_at: ScanPosition) -> Self {
+        Self(resume_at.encode())
     }
 
     /// Restores a cursor from [`Cursor::as_bytes`]. Invalid bytes fail the page request that uses them.
@@ -234,8 +234,8 @@ impl Scan {
             move |part| {
                 let scan = scan.clone();
                 async move {
-                    let place = ScanPosition { position: part.start().clone(), resume: Bytes::new() };
-                    let read = scan.read(&part, place).await?;
+                    let resume_at = ScanPosition { position: part.start().clone(), resume: Bytes::new() };
+                    let read = scan.read(&part, resume_at).await?;
                     Ok::<_, Error>((part, read))
                 }
             }
@@ -254,7 +254,7 @@ impl Scan {
                 let read = match step {
                     None => return Ok(None),
                     Some(Step::Have(read)) => read,
-                    Some(Step::Go(place)) => scan.read(&part, place).await?,
+                    Some(Step::Go(resume_at)) => scan.read(&part, resume_at).await?,
                 };
                 let entries = stream::iter(read.entries.into_iter().map(Entry::from).map(Ok));
                 Ok::<_, Error>(Some((entries, read.next.map(Step::Go))))
@@ -264,7 +264,7 @@ impl Scan {
     }
 
     /// One page within a part of the keyspace.
-    async fn read(&self, part: &KeyRange, place: ScanPosition) -> Result<Read> {
+    async fn read(&self, part: &KeyRange, resume_at: ScanPosition) -> Result<Read> {
         let scope = &self.scope;
         let read = self.consistency.to_pb();
         let page_size = i32::try_from(self.page_entries()).unwrap_or(i32::MAX);
@@ -275,7 +275,7 @@ impl Scan {
                 end: self.bounds.end.clone(),
                 prefix: self.bounds.prefix.clone(),
                 page_size,
-                cursor: place.resume.clone(),
+                cursor: resume_at.resume.clone(),
                 keys_only: self.keys_only,
                 read: Some(read),
                 pattern: self.pattern.clone(),
@@ -283,22 +283,23 @@ impl Scan {
         };
         let deadline: Deadline = scope.deadline(self.timeout);
         let kind = Kind::reading(self.consistency);
-        let operation = Operation { target: Target::Position(&place.position), kind, deadline, message: &message };
+        let operation = Operation { target: Target::Position(&resume_at.position), kind, deadline, message: &message };
         let answer = scope.execute(operation).await?;
         let response = super::response!(answer.response, Scan)?;
         let mut entries = response.entries;
         let routes = scope.known_routes(deadline).await?;
-        let is_over =
-            keep_part(&mut entries, part, &place.position, |key| keys::encode(routes.keyspace(), routes.layout(), key));
+        let is_over = keep_part(&mut entries, part, &resume_at.position, |key| {
+            keys::encode(routes.keyspace(), routes.layout(), key)
+        });
         let next = if is_over {
             None
         } else if response.cursor.is_empty() {
             // This shard is done; the part may go on in the next one if the shard was split.
             let end = answer.route.range().end().clone();
             let more = !end.is_empty() && part.contains(&end);
-            more.then_some(ScanPosition { position: end, resume: place.resume })
+            more.then_some(ScanPosition { position: end, resume: resume_at.resume })
         } else {
-            Some(ScanPosition { position: place.position, resume: response.cursor })
+            Some(ScanPosition { position: resume_at.position, resume: response.cursor })
         };
         if !self.pattern.is_empty() {
             // Older nodes ignore the pattern.
@@ -417,20 +418,21 @@ impl ScanPageRequest {
             return Ok(end);
         }
         let Some(range) = scan.range(&routes) else { return Ok(end) };
-        let place = match &self.cursor {
+        let resume_at = match &self.cursor {
             None => ScanPosition { position: range.start().clone(), resume: Bytes::new() },
             Some(cursor) => {
-                let is_here = |place: &ScanPosition| keyspace_range(routes.keyspace()).contains(&place.position);
-                let place = ScanPosition::decode(&cursor.0).filter(is_here);
-                let place = place.ok_or_else(|| Error::foreseen(ServiceError::CursorMismatch))?;
+                let is_here =
+                    |resume_at: &ScanPosition| keyspace_range(routes.keyspace()).contains(&resume_at.position);
+                let resume_at = ScanPosition::decode(&cursor.0).filter(is_here);
+                let resume_at = resume_at.ok_or_else(|| Error::foreseen(ServiceError::CursorMismatch))?;
                 // Cursors of older clients started at the beginning of the hash tag's slot.
-                ScanPosition { position: place.position.max(range.start().clone()), ..place }
+                ScanPosition { position: resume_at.position.max(range.start().clone()), ..resume_at }
             }
         };
-        if !range.contains(&place.position) {
+        if !range.contains(&resume_at.position) {
             return Ok(end);
         }
-        scan.read(&range, place).await
+        scan.read(&range, resume_at).await
     }
 }
 

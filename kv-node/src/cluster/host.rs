@@ -26,7 +26,7 @@ use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_raft::data_engine::ReplicaRecord;
 use kv_raft::failpoint;
 use kv_raft::replica::{RaftContext, Replica, ReplicaSpec, StartError};
-use kv_raft::types::Birth;
+use kv_raft::types::SplitOrigin;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
@@ -128,15 +128,15 @@ impl Host {
         let mut ranges = self.context.data().watch_ranges();
         loop {
             ranges.mark_unchanged();
-            let children = self.stored().filter(|record| record.birth.is_some());
+            let children = self.stored().filter(|record| record.split_origin.is_some());
             for record in children.collect::<Vec<_>>() {
                 let shard = record.shard;
-                let birth = record.birth;
+                let split_origin = record.split_origin;
                 let view = current.load();
                 // Requests that arrive before the first election are routed to the designated leader and wait there.
-                let named = birth.and_then(|birth| {
-                    let replicas = &view.shard(birth.parent)?.descriptor.replicas;
-                    replicas.iter().find(|replica| replica.replica_id == birth.leader.0)
+                let named = split_origin.and_then(|split_origin| {
+                    let replicas = &view.shard(split_origin.parent)?.descriptor.replicas;
+                    replicas.iter().find(|replica| replica.replica_id == split_origin.leader.0)
                 });
                 if let Some(leader) = named {
                     self.leaders.learn(shard, LeaderRecord { term: 0, node: NodeId(leader.node_id) });
@@ -155,7 +155,7 @@ impl Host {
     /// Adds shards from local splits to the node's view, unless the catalog lists them.
     pub fn publish_split_children(&self, current: &CurrentCatalog) {
         let children = self.context.data().replicas().into_iter().filter_map(|record| {
-            let Birth { parent, range_epoch, .. } = record.birth?;
+            let SplitOrigin { parent, range_epoch, .. } = record.split_origin?;
             Some(SplitChild { shard: record.shard, parent, start: record.range.start().clone(), range_epoch })
         });
         current.add_split_children(children.collect());

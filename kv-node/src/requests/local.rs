@@ -163,11 +163,11 @@ impl Call<'_> {
     #[must_use]
     pub fn key_value(&self, key: Bytes, found: Versioned) -> KeyValue {
         let ends = found.ends;
-        let told = key_value(key, found, &self.shared.clock);
+        let entry = key_value(key, found, &self.shared.clock);
         if let Lifetime::Lease { until, .. } = ends {
-            KeyValue { ttl_ms: Some(self.replica.lease_left(until)), ..told }
+            KeyValue { ttl_ms: Some(self.replica.lease_left(until)), ..entry }
         } else {
-            told
+            entry
         }
     }
 

@@ -84,7 +84,7 @@ impl Watcher {
             }
         }
         message.position = Some(position(range, reached));
-        message.timestamp = self.feeds.shared.told(reached);
+        message.timestamp = self.feeds.shared.response_timestamp(reached);
         self.send(Response::Changes(message)).await;
         Ok(())
     }
@@ -92,11 +92,11 @@ impl Watcher {
     /// Decrypts and relays the messages that another node sent for one part.
     pub(super) async fn relay(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
         if let Some(cipher) = self.cipher()? {
-            let told = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
+            let entries = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
                 let is_there = !change.deleted;
                 change.entry.iter_mut().filter(move |_| is_there).chain(&mut change.previous)
             });
-            for entry in told {
+            for entry in entries {
                 entry.value = decrypt(&cipher, &entry.key, &entry.value)?;
             }
         }

@@ -235,7 +235,7 @@ impl DataEngine {
             range,
             range_epoch,
             frozen: false,
-            birth: None,
+            split_origin: None,
             applied: None,
             membership: Arc::new(StoredMembership::default()),
             last_commit: Timestamp(0),

@@ -35,7 +35,7 @@ use super::store::Store;
 use super::txn::locks::Locks;
 use super::write_buffer::WriteBuffer;
 use crate::clock::millis;
-use crate::types::{BIRTH, Birth, LogId, StoredMembership};
+use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
 
 /// The public description of a stored replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct ReplicaRecord {
     /// Whether the shard has stopped serving because a merge is moving its keys.
     pub frozen: bool,
     /// The split that created this replica, if any.
-    pub birth: Option<Birth>,
+    pub split_origin: Option<SplitOrigin>,
     /// How long overwritten versions stay readable.
     pub retention: Duration,
     /// The last entry applied.
@@ -67,7 +67,7 @@ pub struct ReplicaRecord {
 impl ReplicaRecord {
     /// Returns whether this is a split child that has applied no entry, and so may have no log yet.
     pub(crate) fn is_new_split_child(&self) -> bool {
-        self.birth.is_some() && self.applied == Some(BIRTH)
+        self.split_origin.is_some() && self.applied == Some(BIRTH)
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Progress {
     pub(crate) range_epoch: u64,
     /// Whether the shard has stopped serving because a merge is moving its keys.
     pub(crate) frozen: bool,
-    pub(crate) birth: Option<Birth>,
+    pub(crate) split_origin: Option<SplitOrigin>,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Arc<StoredMembership>,
     pub(crate) last_commit: Timestamp,
@@ -108,7 +108,7 @@ impl Progress {
 
     /// See [`ReplicaRecord::is_new_split_child`].
     pub(crate) fn is_new_split_child(&self) -> bool {
-        self.birth.is_some() && self.applied == Some(BIRTH)
+        self.split_origin.is_some() && self.applied == Some(BIRTH)
     }
 
     /// Whether the shard has had no entry for `idle_ms`, and keeps old versions that no snapshot needs at `now`. A
@@ -211,7 +211,7 @@ impl LocalReplicaState {
             range,
             range_epoch: record.range_epoch,
             frozen: record.frozen,
-            birth: record.birth.map(Birth::from),
+            split_origin: record.split_origin.map(SplitOrigin::from),
             applied: applied.applied.map(LogId::from),
             membership: Arc::new(membership),
             last_commit: Timestamp(applied.last_commit),
@@ -345,7 +345,7 @@ impl LocalReplicaState {
             range: progress.range.clone(),
             range_epoch: progress.range_epoch,
             frozen: progress.frozen,
-            birth: progress.birth,
+            split_origin: progress.split_origin,
             retention: self.retention(),
             applied: progress.applied,
             last_commit: progress.last_commit,
@@ -364,7 +364,7 @@ impl LocalReplicaState {
             areas: progress.areas.rows(),
             journal: progress.journal.id().0,
             range_epoch: progress.range_epoch,
-            birth: progress.birth.map(BirthRow::from),
+            split_origin: progress.split_origin.map(BirthRow::from),
             frozen: progress.frozen,
             inherited: progress.inherited.rows(),
             retention_epoch: self.retention_epoch(),

@@ -244,7 +244,7 @@ impl Replica {
         if let Some(voters) = spec.initialize {
             started.initialize(voters).await?;
         }
-        if is_new && record.birth.is_some_and(|birth| birth.leader == replica) {
+        if is_new && record.split_origin.is_some_and(|split_origin| split_origin.leader == replica) {
             // The same split entry created the other replicas, and they campaign only after their election timeout.
             let _ = started.raft.trigger().elect(false).await;
         }

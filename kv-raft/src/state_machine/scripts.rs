@@ -262,7 +262,7 @@ impl Model {
                     };
                     writeln!(out, "  {what} write {} of client {}", tag.sequence, tag.client)
                 }
-                Edit::PinSnapshot { keep_ms, since: None } => writeln!(out, "  keep this moment for {keep_ms} ms"),
+                Edit::PinSnapshot { keep_ms, since: None } => writeln!(out, "  pin a snapshot for {keep_ms} ms"),
                 Edit::PinSnapshot { keep_ms, since: Some(at) } => {
                     writeln!(out, "  keep all since {} for {keep_ms} ms", at.0)
                 }

@@ -231,7 +231,7 @@ fn announced(
         range,
         range_epoch: summary.range_epoch,
         frozen: summary.frozen,
-        birth: before.birth,
+        split_origin: before.split_origin,
         applied,
         membership: Arc::new(membership),
         last_commit: Timestamp(state.last_commit),

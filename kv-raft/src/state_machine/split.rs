@@ -23,7 +23,7 @@ use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
 use crate::data_engine::{DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys, safepoint};
 use crate::failpoint;
-use crate::types::{BIRTH, Birth, LogId, StoredMembership};
+use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
 
 impl Core {
     /// Applies an admin command that changes the range or retention. An outdated command has no effect. Blocking.
@@ -135,8 +135,11 @@ impl Core {
         }
         #[cfg(kv_sim)]
         crate::simulated::saw(shard, crate::simulated::Event::Born(membership));
-        let birth =
-            Birth { parent: replica_state.shard, range_epoch: parent.range_epoch, leader: ReplicaId(split.leader) };
+        let split_origin = SplitOrigin {
+            parent: replica_state.shard,
+            range_epoch: parent.range_epoch,
+            leader: ReplicaId(split.leader),
+        };
         let (inherited, joined_at) = if inherits_journal {
             (parent.inherited.followed_by(&parent.journal, parent.last_commit, parent.safepoint), parent.joined_at)
         } else {
@@ -149,7 +152,7 @@ impl Core {
             inherited,
             joined_at,
             range: range.clone(),
-            birth: Some(birth),
+            split_origin: Some(split_origin),
             applied: Some(BIRTH),
             membership: Arc::new(StoredMembership::new(Some(BIRTH), membership.clone())),
             ..Progress::clone(parent)

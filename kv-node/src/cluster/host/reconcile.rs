@@ -188,7 +188,7 @@ mod tests {
             range,
             frozen: false,
             range_epoch: 0,
-            birth: None,
+            split_origin: None,
             retention: Duration::ZERO,
             applied: None,
             last_commit: Timestamp(0),

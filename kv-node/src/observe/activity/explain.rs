@@ -69,8 +69,8 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[NodeEvents], slow: 
     if causes.is_empty() && Duration::from_micros(request.took_us()) >= slow {
         summary += " No election or stall was seen: `kvctl shard top` shows whether the shard is busy.";
     }
-    let told = [request.began_us(), request.last.began_us, served(request.last, &records).began_us];
-    records.sort_by_key(|record| std::cmp::Reverse((told.contains(&record.began_us), record.took_us)));
+    let explained_starts = [request.began_us(), request.last.began_us, served(request.last, &records).began_us];
+    records.sort_by_key(|record| std::cmp::Reverse((explained_starts.contains(&record.began_us), record.took_us)));
     records.truncate(ATTEMPTS_SHOWN);
     records.sort_by_key(|record| record.began_us);
     ExplainResponse { summary, causes, requests: records, ..Default::default() }

@@ -76,7 +76,7 @@ impl From<&RecordRow> for rows::RecordRow {
             journal: row.extent,
             range_epoch: 0,
             frozen: false,
-            birth: None,
+            split_origin: None,
             inherited: Vec::new(),
             retention_epoch: 0,
         }

@@ -32,7 +32,7 @@ use prost::Message;
 use crate::command::{Lifetime, NO_OWNER, Versioned};
 use crate::data_engine::error::DataError;
 use crate::data_engine::session_clock::SessionClock;
-use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
+use crate::types::{LeaderId, LogId, Member, Membership, SplitOrigin, StoredMembership};
 
 /// The flag of a version with an expiry time.
 const EXPIRES: u8 = 1;
@@ -185,7 +185,7 @@ pub(crate) struct RecordRow {
     #[prost(uint64, tag = "7")]
     pub(crate) range_epoch: u64,
     #[prost(message, optional, tag = "8")]
-    pub(crate) birth: Option<BirthRow>,
+    pub(crate) split_origin: Option<BirthRow>,
     /// Whether a merge is moving the shard's keys.
     #[prost(bool, tag = "9")]
     pub(crate) frozen: bool,
@@ -206,7 +206,7 @@ pub(crate) struct InheritedJournalRow {
     pub(crate) until: u64,
 }
 
-/// The stored form of [`Birth`].
+/// The stored form of [`SplitOrigin`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct BirthRow {
     #[prost(uint64, tag = "1")]
@@ -217,13 +217,13 @@ pub(crate) struct BirthRow {
     leader: u64,
 }
 
-impl From<Birth> for BirthRow {
-    fn from(Birth { parent, range_epoch, leader }: Birth) -> Self {
+impl From<SplitOrigin> for BirthRow {
+    fn from(SplitOrigin { parent, range_epoch, leader }: SplitOrigin) -> Self {
         Self { parent: parent.0, range_epoch, leader: leader.0 }
     }
 }
 
-impl From<BirthRow> for Birth {
+impl From<BirthRow> for SplitOrigin {
     fn from(BirthRow { parent, range_epoch, leader }: BirthRow) -> Self {
         Self { parent: ShardId(parent), range_epoch, leader: ReplicaId(leader) }
     }

@@ -40,8 +40,9 @@ impl Effects {
 impl Db {
     /// Queues the keyspace notifications for an event, if enabled. `class` is its letter in `notify-keyspace-events`.
     pub fn notify(&mut self, class: char, event: &str, key: &Bytes) {
-        let told = Effects::notifications(&self.context.notifications, self.context.database, (class, event), key);
-        self.effects.publications.extend(told);
+        let notifications =
+            Effects::notifications(&self.context.notifications, self.context.database, (class, event), key);
+        self.effects.publications.extend(notifications);
     }
 
     /// Queues a message, which is published once the job has committed.
