@@ -246,3 +246,14 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         assert_eq!(rebuilt_error(failed.clone()), failed);
     }
 }
+
+#[test]
+fn renamed_items_keep_their_released_names() {
+    use kv_client::tls::acceptor::Acceptor;
+    use kv_client::tls::authority::Proven;
+
+    let _: fn(&Acceptor, bool) = Acceptor::set_closed;
+    let _: fn(&Acceptor) -> bool = Acceptor::is_closed;
+    let _: fn(&Acceptor, bool, Option<&Proven>) -> bool = Acceptor::goes_on;
+    assert_eq!(kv_client::latest::Lane::new().begin().session().sequence, 1);
+}

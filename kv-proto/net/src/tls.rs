@@ -6,6 +6,7 @@
 //!
 //! Not here: authorization (kv-node, access).
 
+mod renamed;
 pub mod acceptor;
 #[cfg_attr(kv_sim, allow(dead_code, reason = "the simulated network is not secured"))]
 pub mod connector;

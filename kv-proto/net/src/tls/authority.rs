@@ -55,6 +55,9 @@ pub struct PeerIdentity {
     pub authority: Option<Fingerprint>,
 }
 
+#[doc(hidden)]
+pub use self::PeerIdentity as Proven;
+
 /// The cluster's CA, which issues node and operator certificates.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,

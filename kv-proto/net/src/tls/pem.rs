@@ -1,7 +1,8 @@
 //! Reads certificates and private keys from files as tools and editors save them.
 //!
-//! PEM may be UTF-8 or UTF-16, with byte-order marks, any line ends, indentation, and text or other blocks around the wanted ones.
-//! A single certificate or key may also be DER. Other formats are refused by name, with the command that converts them.
+//! PEM may be UTF-8 or UTF-16, with byte-order marks, any line ends, indentation, and text or other blocks around the
+//! wanted ones. A single certificate or key may also be DER. Other formats are refused by name, with the command that
+//! converts them.
 //!
 //! Not here: whether a key belongs to a certificate (acceptor).
 

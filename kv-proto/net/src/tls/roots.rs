@@ -1,10 +1,12 @@
 //! Verifies a server's certificate against trusted certificates, as curl does.
 //!
-//! webpki accepts only a chain that leads up to a trusted CA. It refuses a server that presents the trusted certificate itself,
-//! such as the one that `openssl req -x509` makes, which is marked as a CA and may have its name only as the common name.
+//! webpki accepts only a chain that leads up to a trusted CA. It refuses a server that presents the trusted certificate
+//! itself, such as the one that `openssl req -x509` makes, which is marked as a CA and may have its name only as the
+//! common name.
 //!
-//! Invariants: the validity, key purpose and host name of the presented certificate are always checked. Only a certificate with the
-//! subject and the key of a trusted one without name constraints needs no chain. The owner of that key could sign any certificate anyway.
+//! Invariants: the validity, key purpose and host name of the presented certificate are always checked. Only a
+//! certificate with the subject and the key of a trusted one without name constraints needs no chain. The owner of that
+//! key could sign any certificate anyway.
 //!
 //! Not here: the cluster's own CA, which is known by its fingerprint (trust).
 
@@ -60,7 +62,8 @@ fn verify_root(certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: Uni
     by_alternative_name.or_else(|error| if is_common_name(&fields, name) { Ok(()) } else { Err(error) })
 }
 
-/// Whether the common name is this host. It counts only in a certificate without alternative host names (RFC 6125, 6.4.4).
+/// Whether the common name is this host. It counts only in a certificate without alternative host names (RFC 6125,
+/// 6.4.4).
 fn is_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     let is_host = |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_));
     let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
