@@ -381,7 +381,8 @@ impl<M> Admin<M> {
             }
             let remaining = deadline.at.saturating_duration_since(Instant::now());
             let attempt = Attempt { number, repeatable, remaining, budget: true };
-            // Fail early once every endpoint has refused, a single one twice. A slow node is waited for unless it was singled out.
+            // Fail early once every endpoint has refused, a single one twice. A slow node is waited for unless it was
+            // singled out.
             rotation.reached |= !matches!(&error, CallFailure::Connection(error) if !error.sent());
             let all_refuse = || self.addresses().iter().all(|address| self.core.pool.get(address).refuses());
             let all_silent =

@@ -151,8 +151,8 @@ impl ClientBuilder {
     /// Builds a client and connects to the cluster.
     ///
     /// # Errors
-    /// As [`ClientBuilder::build_lazy`], or if all endpoints refuse, or none answers within the timeout, or a token file or
-    /// provider gives no token.
+    /// As [`ClientBuilder::build_lazy`], or if all endpoints refuse, or none answers within the timeout, or a token
+    /// file or provider gives no token.
     pub async fn build(self) -> Result<Client> {
         let client = self.build_lazy()?;
         client.reach().await?;
@@ -327,8 +327,8 @@ impl Client {
         self.core.pool.close().await;
     }
 
-    /// Waits for the requests that release dropped locks and leases, and that withdraw the claims of cancelled waits for a lock.
-    /// Each of these requests has the client's timeout.
+    /// Waits for the requests that release dropped locks and leases, and that withdraw the claims of cancelled waits
+    /// for a lock. Each of these requests has the client's timeout.
     pub async fn finish_releases(&self) {
         self.core.pool.finish_releases().await;
     }

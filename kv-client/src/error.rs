@@ -28,7 +28,8 @@ pub enum Error {
         /// The number of attempts.
         attempts: u32,
     },
-    /// A node did not answer, and sending again might apply the request twice. Also ends a watch that finds only servers of an unknown CA.
+    /// A node did not answer, and sending again might apply the request twice. Also ends a watch that finds only
+    /// servers of an unknown CA.
     #[error("{error}")]
     Connection {
         /// The connection error.

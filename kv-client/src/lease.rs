@@ -146,7 +146,8 @@ async fn keep(
     }
 }
 
-/// Whether no node will ever report the lease's end, because its keyspace or its cluster is gone, or the client has no valid token.
+/// Whether no node will ever report the lease's end, because its keyspace or its cluster is gone, or the client has no
+/// valid token.
 async fn is_orphaned(scope: &Scope, deadline: Instant) -> bool {
     // A renewal names its shard, so it only times out. A request for routes reports the cause.
     let Err(error) = scope.routes.refresh(deadline).await else { return false };
@@ -247,8 +248,8 @@ impl Lease {
         self.keep_alive.lasts()
     }
 
-    /// Waits until it is over, its keyspace or cluster is gone, or its TTL has passed without a valid token. This does not return while the
-    /// cluster is unreachable: see [`Lease::is_alive`].
+    /// Waits until it is over, its keyspace or cluster is gone, or its TTL has passed without a valid token. This does
+    /// not return while the cluster is unreachable: see [`Lease::is_alive`].
     pub async fn lost(&self) {
         self.keep_alive.gone().await;
     }

@@ -1,5 +1,5 @@
-//! Exactly-once retries for a frontend, such as REST or Redis, that calls the node it runs in. A pure state machine: the
-//! caller sends the attempts and sleeps between them.
+//! Exactly-once retries for a frontend, such as REST or Redis, that calls the node it runs in. A pure state machine:
+//! the caller sends the attempts and sleeps between them.
 //!
 //! Invariants:
 //! - all attempts of a write use one sequence number, unless its transaction was aborted for good (`YIELDED`);

@@ -41,7 +41,8 @@ impl Core {
         Ok(link.channel())
     }
 
-    /// Whether another cluster answers at one of these addresses, and no node of this cluster is reachable at the others.
+    /// Whether another cluster answers at one of these addresses, and no node of this cluster is reachable at the
+    /// others.
     pub(crate) fn is_replaced(&self, addresses: &[Arc<str>]) -> bool {
         let nodes = || addresses.iter().map(|address| self.pool.get(address));
         nodes().any(|node| node.mismatch().is_some()) && !nodes().any(|node| node.is_available())

@@ -1,6 +1,7 @@
 //! Runs Redis commands over gRPC.
 //!
-//! Invariants: all attempts of a request carry the same sequence until a node has recorded it as not applied, so it is applied once.
+//! Invariants: all attempts of a request carry the same sequence until a node has recorded it as not applied, so it is
+//! applied once.
 //!
 //! Not here: node selection and retries (`admin`, `retry`), and the commands' implementation (kv-values).
 
@@ -127,8 +128,8 @@ impl Redis {
     }
 }
 
-/// Whether this is a temporary error of Redis. A shard records it as the final reply to the sequence, so that an earlier attempt
-/// cannot be applied later.
+/// Whether this is a temporary error of Redis. A shard records it as the final reply to the sequence, so that an
+/// earlier attempt cannot be applied later.
 fn needs_new_sequence(status: &Status) -> bool {
     let is_temporary = |why: &str| matches!(why.split_once(' '), Some(("LOADING" | "TRYAGAIN", _)));
     matches!(WireError::from_status(status), WireError::NotReady { why, .. } if is_temporary(&why))

@@ -1,8 +1,8 @@
 //! Client sessions: sequence numbers with which shards deduplicate retried writes (exactly-once semantics).
 //!
-//! A [`WriteSequencer`] numbers writes under one client id. Each route has its own sequencer, so that a write stalled at one
-//! shard does not make other shards keep replies. A write keeps its number when its key moves to another shard, because
-//! sessions move with the keys.
+//! A [`WriteSequencer`] numbers writes under one client id. Each route has its own sequencer, so that a write stalled
+//! at one shard does not make other shards keep replies. A write keeps its number when its key moves to another shard,
+//! because sessions move with the keys.
 //!
 //! A shard keeps a bounded window of replies per client id. Before newer writes would push a stalled write out of that
 //! window, the sequencer switches to a new client id.

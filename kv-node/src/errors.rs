@@ -107,7 +107,8 @@ pub fn data(error: DataError, shard: &ShardInfo, asked: u64) -> ServiceError {
 
 /// The error of a node to which a request or watch was forwarded, as the client receives it.
 ///
-/// Another cluster may have taken the address of a stopped node. The client would attribute that `CLUSTER_MISMATCH` to the forwarding node.
+/// Another cluster may have taken the address of a stopped node. The client would attribute that `CLUSTER_MISMATCH` to
+/// the forwarding node.
 #[must_use]
 pub fn from_peer(error: ServiceError, shard: &ShardInfo) -> ServiceError {
     if matches!(error, ServiceError::ClusterMismatch { .. }) { no_leader(shard) } else { error }

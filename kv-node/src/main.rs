@@ -74,7 +74,8 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Only the node's user can read what the node creates. The umask also covers RocksDB's files; existing files keep their mode.
+/// Only the node's user can read what the node creates. The umask also covers RocksDB's files; existing files keep
+/// their mode.
 fn keep_new_files_private() {
     let others = Mode::RWXG | Mode::RWXO;
     umask(umask(others) | others);

@@ -77,8 +77,8 @@ trait Kind {
     /// Returns the user keys to record in the audit log. Scans and coordination requests have none.
     fn audit_keys(&self) -> Vec<&[u8]>;
 
-    /// Visits every expiry field that a keyspace's maximum age applies to. There is no default, so that a new kind of write
-    /// cannot escape that limit by omission.
+    /// Visits every expiry field that a keyspace's maximum age applies to. There is no default, so that a new kind of
+    /// write cannot escape that limit by omission.
     fn for_each_expiry(&mut self, visit: ExpiryVisitor<'_>);
 
     /// Returns the conditions and operations, if a coordinator may divide them among shards.
@@ -133,7 +133,8 @@ trait Write {
     /// The puts and expiry changes that the rules for leases apply to.
     fn key_writes(&self) -> KeyWrites<'_>;
 
-    /// Returns whether the write introduces changes to keys. Snapshots and the resolution of prepared transactions do not.
+    /// Returns whether the write introduces changes to keys. Snapshots and the resolution of prepared transactions do
+    /// not.
     fn changes_keys(&self) -> bool;
 
     /// Returns whether the write is subject to the storage quota of `keyspace`.

@@ -225,7 +225,8 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
     let ended = tokio::select! {
         why = node.failed() => {
             // Nothing may be acknowledged any more: not even a shutdown is tried.
-            // Work on other threads is cancelled, because it would outlive the runtime while the node waits for disk space.
+            // Work on other threads is cancelled, because it would outlive the runtime while the node waits for disk
+            // space.
             serving.cancel();
             redis.abort().await;
             return Err(RunError::Failed(why));

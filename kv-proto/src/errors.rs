@@ -473,8 +473,8 @@ fn with_cause(error: &ServiceError, cause: &str) -> String {
     }
 }
 
-/// Starts the `queue` field of a quota error; the message and a closing parenthesis follow. The field must remain a noun
-/// phrase, because released Rust clients display it as "{queue} is full".
+/// Starts the `queue` field of a quota error; the message and a closing parenthesis follow. The field must remain a
+/// noun phrase, because released Rust clients display it as "{queue} is full".
 const QUOTA_PREFIX: &str = "a quota (";
 
 fn overloaded_message(queue: &str) -> String {

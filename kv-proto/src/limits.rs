@@ -42,7 +42,8 @@ pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of calls in a pipelined message.
 pub const PIPELINE_CALLS_MAX: usize = 4096;
 
-/// Longest time a request may wait, in milliseconds. Sessions outlive it by far, so a late retry still finds its session.
+/// Longest time a request may wait, in milliseconds. Sessions outlive it by far, so a late retry still finds its
+/// session.
 pub const TIMEOUT_MS_MAX: u32 = 60_000;
 
 /// The maximum span of one client id's sequences, from the lowest unfinished to the newest. A client that needs more
@@ -65,7 +66,8 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 /// The latest expiry time in Unix milliseconds: the end of the year 9999.
 pub const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Longest value of a lease's key that a user may write without a grant on that key: it holds a duration and a label, not data.
+/// Longest value of a lease's key that a user may write without a grant on that key: it holds a duration and a label,
+/// not data.
 pub const LEASE_VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// The maximum length of a scan's glob pattern, which is matched against every key.

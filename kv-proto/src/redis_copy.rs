@@ -173,7 +173,8 @@ impl Assembler {
         self.advance(id, value, writes);
     }
 
-    /// The position of the first row that belongs to no published value. An interrupted copy must resume there or earlier.
+    /// The position of the first row that belongs to no published value. An interrupted copy must resume there or
+    /// earlier.
     #[must_use]
     pub fn first_open_position(&self) -> Option<u64> {
         self.by_position.first().map(|(position, _)| *position)

@@ -86,7 +86,8 @@ impl Sort {
     }
 }
 
-/// Whether a row is a page, an owner row, a garbage row or remembered replies: it has no meaning apart from the other rows.
+/// Whether a row is a page, an owner row, a garbage row or remembered replies: it has no meaning apart from the other
+/// rows.
 #[must_use]
 pub fn is_internal(key: &[u8]) -> bool {
     let sorts = [Sort::Answers, Sort::Garbage, Sort::Owner, Sort::Page];
@@ -129,8 +130,8 @@ pub fn string(head: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// Why a tool must not change this row of a keyspace on its own, and what to do instead; None if the change affects only a whole value.
-/// `value` is the row's new value, or None if the row is deleted or only its expiry changes.
+/// Why a tool must not change this row of a keyspace on its own, and what to do instead; None if the change affects
+/// only a whole value. `value` is the row's new value, or None if the row is deleted or only its expiry changes.
 #[must_use]
 pub fn write_refusal(keyspace: &str, key: &[u8], value: Option<&[u8]>) -> Option<&'static str> {
     if is_internal(key) {

@@ -63,8 +63,8 @@ pub enum Expected<'a> {
     /// The bound is like the end of a [`KeyRange`](kv_proto::key_range::KeyRange). Requires feature level
     /// [`kv_proto::levels::TRANSACTIONS`].
     NoOthers(&'a [u8]),
-    /// The key's encrypted value matches one of these concatenated fingerprints ([`encrypted_fingerprint`]). Requires feature level
-    /// [`kv_proto::levels::ACCESS`].
+    /// The key's encrypted value matches one of these concatenated fingerprints ([`encrypted_fingerprint`]). Requires
+    /// feature level [`kv_proto::levels::ACCESS`].
     EncryptedAs(&'a [u8]),
     /// The key is absent or is a lease of this user. It is checked before all other conditions, and fails with
     /// [`Reply::NotOwner`]. Requires feature level [`kv_proto::levels::LEASE_OWNERS`].
@@ -235,8 +235,8 @@ pub enum Operation<'a> {
         /// The lease.
         lease: LeaseId,
     },
-    /// Extends an [`Operation::PinSnapshot`] back to an earlier timestamp, if that is still pinned. Requires feature level
-    /// [`kv_proto::levels::SCHEDULES`].
+    /// Extends an [`Operation::PinSnapshot`] back to an earlier timestamp, if that is still pinned. Requires feature
+    /// level [`kv_proto::levels::SCHEDULES`].
     Since {
         /// The earlier timestamp.
         at: Timestamp,

@@ -1,4 +1,5 @@
-//! Raft timeouts, intervals and log size limits that all replicas of a node share.
+//! Raft timeouts, intervals, log size limits, and rate limits for snapshots and consistency checks. All replicas of a
+//! node share them.
 //!
 //! Invariants: the minimum election timeout is at least three heartbeat intervals; see [`Timing::check`].
 //!

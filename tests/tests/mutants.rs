@@ -46,8 +46,13 @@ fn every_mutant_applies_and_its_test_exists() -> Result<()> {
         let defined = format!("fn {function}()");
         let own = if package == "kv-tests" { "tests" } else { package };
         let short = own.trim_start_matches("kv-");
-        let folder =
-            [own.into(), format!("kv-client/{own}"), format!("kv-client/{short}"), format!("kv-node/redis/{short}")];
+        let folder = [
+            own.into(),
+            format!("kv-client/{own}"),
+            format!("kv-client/{short}"),
+            format!("kv-node/redis/{short}"),
+            format!("kv-proto/{short}"),
+        ];
         let folder = folder.map(|folder| workspace().join(folder));
         let folder = folder.iter().find(|folder| folder.is_dir()).with_context(|| format!("there is no {package}"))?;
         let mut sources = files_below(folder)?;

@@ -164,7 +164,7 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
     ensure!(cluster.node_mut(LEFT).stop().await?.success());
     for shard in &all {
         let ran = recover(&cluster, &["--shard", &shard.to_string(), "--accept-data-loss"]).await?;
-        ensure!(ran.code == Some(0) && ran.stdout.contains("Nodes 1 and 2 are fenced"), "{ran:?}");
+        ensure!(ran.code == Some(0) && ran.stdout.contains("Nodes 1 and 2 are excluded"), "{ran:?}");
     }
     // One comes back before the recovered node runs, the other one after it.
     cluster.node_mut(1).start().await?;
@@ -177,7 +177,7 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
     for lost in [1, 2] {
         wait::until(&format!("node {lost} to be refused"), WITHIN, || async {
             let (status, said) = http::get(&cluster.node(lost).http_address(), "/readyz").await?;
-            ensure!(status == 503 && said.contains("was abandoned"), "{status}: {said}");
+            ensure!(status == 503 && said.contains("was excluded"), "{status}: {said}");
             Ok(())
         })
         .await?;

@@ -58,7 +58,7 @@ async fn deleting_expiring_revoking_and_dropping_a_keyspace_free_the_quota() -> 
     cluster.restart(1).await?;
     await_usage(&client, "all tenants to be at their quota", |used| used >= QUOTA_BYTES).await?;
     let refusal = deleted.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
-    ensure!(refusal.to_string().contains("exceeded its storage quota"), "{refusal}");
+    ensure!(refusal.to_string().contains("space of tenant"), "{refusal}");
 
     // RocksDB compacts by itself if a table consists mostly of deletions, which these other keys prevent.
     (0..100).fold(client.batch(), |batch, number| batch.put(format!("other/{number}"), "x")).await?;

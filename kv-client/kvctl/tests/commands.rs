@@ -233,7 +233,7 @@ async fn a_batch_names_the_line_that_is_wrong() {
     let fake = Fake::start().await;
     let wrong = run_with(&fake, &["batch", "-"], b"put a b\nput c\n").await;
     assert_eq!(wrong.code, 2);
-    assert!(wrong.err.contains("standard input line 2: put takes a key and a value"), "{}", wrong.err);
+    assert!(wrong.err.contains("standard input line 2: put takes a key, a value"), "{}", wrong.err);
     assert!(wrong.err.contains("hint: nothing was applied"), "{}", wrong.err);
 
     let lines: String = (0..2500).map(|n| format!("put k{n:04} v\n")).collect();
@@ -305,7 +305,7 @@ async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
     run(&fake, &["del", "a", "b", "c", "d", "e"]).await;
     assert_eq!(run_with(&fake, &["batch", "-"], copy.join("\n").as_bytes()).await.code, 0);
     assert_eq!(run(&fake, &["ttl", "a"]).await.text(), "1m 30s\n");
-    assert_eq!(run(&fake, &["ttl", "c"]).await.text(), "no expiry\n");
+    assert_eq!(run(&fake, &["ttl", "c"]).await.text(), "until it is deleted\n");
     run(&fake, &["put", "a", "1"]).await;
     assert_eq!(run(&fake, &["ttl", "a", "-o", "json"]).await.json()["ttl_ms"], Value::Null);
 }

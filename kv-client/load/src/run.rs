@@ -129,8 +129,8 @@ pub async fn run_until<T: Target>(
     Ok(Report { seconds, results: shared.take_results(), cost, unsent: shared.unsent(), keys: shared.keys() })
 }
 
-/// [`run_until`] for our own cluster. It is neither generic nor `async`, so the load is compiled here and is optimised even when
-/// the caller is not.
+/// [`run_until`] for our own cluster. It is neither generic nor `async`, so the load is compiled here and is optimised
+/// even when the caller is not.
 pub fn run_on_cluster<'a>(
     stop: LocalBoxFuture<'a, ()>,
     plan: Plan,

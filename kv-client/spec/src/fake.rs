@@ -277,8 +277,8 @@ impl Fake {
 
     /// A client that is connected to every running node.
     ///
-    /// Once one endpoint has answered, a client waits only briefly for the others, and sends its calls around those that are late.
-    /// Such a client is replaced.
+    /// Once one endpoint has answered, a client waits only briefly for the others, and sends its calls around those
+    /// that are late. Such a client is replaced.
     pub async fn client(&self) -> Client {
         let deadline = Instant::now() + HANG_TIMEOUT;
         loop {

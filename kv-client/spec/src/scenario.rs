@@ -136,8 +136,8 @@ impl Player<'_> {
 
     /// Scripts show a client that is connected to all of its endpoints, and whose attempts do not run out of time.
     ///
-    /// A client waits only briefly for the other endpoints once one has answered, and then sends its calls around those that
-    /// are late. One that a busy machine has left so is replaced before it has made any request.
+    /// A client waits only briefly for the other endpoints once one has answered, and then sends its calls around those
+    /// that are late. One that a busy machine has left so is replaced before it has made any request.
     async fn connect(&mut self, only: Option<u64>) -> Result<()> {
         let fake = self.stage.fake()?;
         let endpoints = only.map_or(fake.addresses(), |only| vec![fake.address(only)]);

@@ -73,17 +73,17 @@ impl Credentials {
 
     /// Uses the API key or token in a UTF-8 file that another program renews, such as a Kubernetes projected token.
     ///
-    /// The client reads the file again every 10 s, and at once when a node refuses the token. If a later read fails, the previous
-    /// token stays in use.
+    /// The client reads the file again every 10 s, and at once when a node refuses the token. If a later read fails,
+    /// the previous token stays in use.
     pub fn token_file(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let path = std::path::absolute(&path).unwrap_or(path);
         Self(Some(Arc::new(CredentialSource::Rotating(TokenSource::file(path)))))
     }
 
-    /// Uses the token that `provider` returns. The client calls it whenever it would read a [token file](Self::token_file), so a provider
-    /// that asks an issuer should cache the answer. A call that takes more than 10 s is cancelled, and it must not block the thread.
-    /// The client's errors quote the provider's.
+    /// Uses the token that `provider` returns. The client calls it whenever it would read a [token
+    /// file](Self::token_file), so a provider that asks an issuer should cache the answer. A call that takes more than
+    /// 10 s is cancelled, and it must not block the thread. The client's errors quote the provider's.
     ///
     /// ```
     /// # async fn fetch_token() -> std::io::Result<String> { Ok(String::new()) }
@@ -165,7 +165,8 @@ impl Credentials {
         }
     }
 
-    /// Succeeds if the next request will carry another token than the one that a node has refused. Otherwise returns the call's error.
+    /// Succeeds if the next request will carry another token than the one that a node has refused. Otherwise returns
+    /// the call's error.
     pub(super) async fn replace(
         &self,
         refused: &Token,

@@ -117,7 +117,8 @@ pub enum ConnectionError {
     Closed,
 }
 
-/// Marks the error of [`ConnectionError::untrusted`]. A variant of its own would break programs that match exhaustively.
+/// Marks the error of [`ConnectionError::untrusted`]. A variant of its own would break programs that match
+/// exhaustively.
 const UNTRUSTED: &str =
     "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA";
 

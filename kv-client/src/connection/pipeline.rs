@@ -388,7 +388,8 @@ impl Link {
         Err(refused.await)
     }
 
-    /// The error of a call that the node refused as unauthenticated. If there is another token, the error asks for a repeat.
+    /// The error of a call that the node refused as unauthenticated. If there is another token, the error asks for a
+    /// repeat.
     async fn refused(&self, refusal: Explained, deadline: Instant) -> CallFailure {
         let Some(token) = &self.token else { return refusal.into() };
         match self.credentials.replace(token, &refusal, deadline).await {

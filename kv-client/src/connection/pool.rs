@@ -77,7 +77,8 @@ struct Pool {
     options: Arc<ConnectionOptions>,
     nodes: Mutex<HashMap<Arc<str>, NodeConnection>>,
     owner: Owner,
-    /// The tasks of `owner` that delete abandoned lock claims and leases. Always closed, so that it can be awaited at any time.
+    /// The tasks of `owner` that delete abandoned lock claims and leases. Always closed, so that it can be awaited at
+    /// any time.
     releases: TaskTracker,
 }
 
@@ -320,7 +321,8 @@ impl NodeConnection {
         self.0.state.lock().mismatch.clone()
     }
 
-    /// The error for a watch, if the last attempt to connect failed because no trusted CA has signed the node's certificate.
+    /// The error for a watch, if the last attempt to connect failed because no trusted CA has signed the node's
+    /// certificate.
     pub(crate) fn untrusted(&self) -> Option<ConnectionError> {
         let cause = self.last_error().filter(|cause| cause.contains(UNKNOWN_CA))?;
         Some(ConnectionError::untrusted(self.0.address.clone(), &cause))

@@ -62,8 +62,8 @@ impl Token {
         }
     }
 
-    /// Whether a write that may have been applied with this token can be repeated with `next`. Nodes keep sessions per user, so they
-    /// would apply the write again for another user.
+    /// Whether a write that may have been applied with this token can be repeated with `next`. Nodes keep sessions per
+    /// user, so they would apply the write again for another user.
     pub(crate) fn has_same_user(&self, next: &Self) -> bool {
         self.header == next.header || self.user_id.get().is_some_and(|user_id| next.user_id.get() == Some(user_id))
     }

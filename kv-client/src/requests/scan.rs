@@ -35,8 +35,8 @@ const PAGE_SIZE: usize = 1000;
 /// The number of shards whose first page is prefetched, which bounds the pages in memory.
 const SHARDS_AHEAD: usize = 4;
 
-/// Reads ranges of keys, as a stream or page by page. A range keyspace gives keys in order; a hash keyspace by slot, and
-/// in order within a slot. Pages are read at different times, so only a snapshot scan is atomic.
+/// Reads ranges of keys, as a stream or page by page. A range keyspace gives keys in order; a hash keyspace by slot,
+/// and in order within a slot. Pages are read at different times, so only a snapshot scan is atomic.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {

@@ -352,7 +352,8 @@ impl WatchState {
         self.ready.push_back((Commit::default(), position));
     }
 
-    /// Finds a node that resumes at the caller's position. Without a deadline it searches until the [`Search`] is hopeless.
+    /// Finds a node that resumes at the caller's position. Without a deadline it searches until the [`Search`] is
+    /// hopeless.
     async fn open(&mut self, deadline: Option<Deadline>) -> Result<()> {
         let core = Arc::clone(&self.watch.scope.core);
         let mut pause = BACKOFF_MIN;
@@ -455,7 +456,8 @@ impl WatchState {
     }
 }
 
-/// Opens the stream of one watch and reads its first response. If the node refuses the token, this is repeated with a new one.
+/// Opens the stream of one watch and reads its first response. If the node refuses the token, this is repeated with a
+/// new one.
 async fn start_stream(
     pool: &NodePool,
     channel: Channel,

@@ -1,4 +1,7 @@
-//! JSON documents and text for access control: users, roles, grants, API keys, tenants and audit log checks.
+//! Formats users, roles, grants, API keys, tenants and audit log checks as JSON and text output, and parses the text
+//! form of a grant.
+//!
+//! Not here: enforcing permissions (kv-node, `security::access`).
 
 use std::collections::BTreeMap;
 

@@ -27,7 +27,8 @@ fn last(first_ms: u64, every_seconds: u64, now_ms: u64) -> Option<u64> {
     now_ms.checked_sub(first_ms).map(|passed| now_ms - passed % every_ms)
 }
 
-/// The most recent of a schedule's states. A state from the future is ignored, because it would suspend backups until then.
+/// The most recent of a schedule's states. A state from the future is ignored, because it would suspend backups until
+/// then.
 #[must_use]
 pub fn latest_state<'s>(states: impl IntoIterator<Item = &'s BackupState>, now_ms: u64) -> Option<BackupState> {
     let is_past = |state: &&BackupState| state.tried_ms.max(state.done_ms).saturating_sub(now_ms) <= FUTURE_MAX_MS;

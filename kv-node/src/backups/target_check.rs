@@ -19,8 +19,8 @@ pub fn check_mounted(target: &str, directory: &Path) -> Result<(), String> {
     Err(format!("{} (backup_folder) does not exist on this node: mount or create it", directory.display()))
 }
 
-/// Checks a target and, for a bucket, this node's `AWS_` variables. `directory` is the `backup_folder` setting, which is
-/// empty if unset.
+/// Checks a target and, for a bucket, this node's `AWS_` variables. `directory` is the `backup_folder` setting, which
+/// is empty if unset.
 ///
 /// # Errors
 /// Returns a message that includes the remedy.

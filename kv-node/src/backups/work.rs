@@ -234,7 +234,8 @@ impl Worker {
         create(&self.client, &target, &options, &progress).await
     }
 
-    /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the backup fails.
+    /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that
+    /// the backup fails.
     async fn remaining_keyspaces(&self, schedule: &BackupSchedule) -> Result<Vec<String>> {
         let existing: BTreeSet<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
         let (remaining, deleted): (Vec<String>, Vec<String>) =
@@ -305,7 +306,8 @@ impl Worker {
             loop {
                 let ended = contained(async {
                     let target = self.open(schedule).await?;
-                    // Each run requests the baselines that it needs. An earlier request may name a keyspace that was deleted since.
+                    // Each run requests the baselines that it needs. An earlier request may name a keyspace that was
+                    // deleted since.
                     let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.backup_lock);
                     let event = |event: ArchiveEvent<'_>| handle(event, &baselines);
                     tokio::select! {
@@ -343,8 +345,8 @@ impl Worker {
         let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
         // Never forward the edit: if another node leads the catalog shard, that node runs the schedules.
         let mut edit = pin!(self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()));
-        // The catalog's replica spawns its read and proposal tasks on the current runtime. If they ended with this thread's
-        // runtime, the replica would wait for them forever.
+        // The catalog's replica spawns its read and proposal tasks on the current runtime. If they ended with this
+        // thread's runtime, the replica would wait for them forever.
         let noted = poll_fn(|context| {
             let _runtime = self.node_runtime.enter();
             edit.as_mut().poll(context)

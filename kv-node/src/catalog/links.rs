@@ -86,7 +86,7 @@ pub fn update_link(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<K
         return Ok(None);
     }
     if asked.cluster_id.is_empty() {
-        return Err(ServiceError::invalid("is required", "is required"));
+        return Err(ServiceError::invalid("link.cluster_id", "is required"));
     }
     let is_same = known.cluster_id == asked.cluster_id;
     if is_copy(known.role()) && (!is_same || role == LinkRole::HandedOver) {

@@ -107,7 +107,8 @@ impl ConnectionLimiter {
         Self { clients: limits(clients), nodes: limits(nodes), overflow: Mutex::default(), overflow_files }
     }
 
-    /// Waits until another connection can be accepted without using the file descriptors that the log and the tables need.
+    /// Waits until another connection can be accepted without using the file descriptors that the log and the tables
+    /// need.
     pub async fn await_capacity(&self) {
         while self.clients.available_permits() == 0 && self.overflow_files.available_permits() == 0 {
             tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;

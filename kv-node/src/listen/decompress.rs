@@ -1,9 +1,10 @@
-//! Decompresses the messages of gRPC requests (gzip, zstd) before any service decodes them, so all services accept both.
+//! Decompresses the messages of gRPC requests (gzip, zstd) before any service decodes them, so all services accept
+//! both.
 //!
 //! Invariants:
 //! - no message is expanded beyond [`MESSAGE_BYTES_MAX`]; a service's own, lower limit then applies to the result;
-//! - the decoder of a stream keeps a buffer as large as its largest message. The part of that size which the client has not
-//!   actually sent is charged to a node-wide budget, so a few bytes on each of many streams cannot exhaust memory;
+//! - the decoder of a stream keeps a buffer as large as its largest message. The part of that size which the client has
+//!   not actually sent is charged to a node-wide budget, so a few bytes on each of many streams cannot exhaust memory;
 //! - an async thread decompresses at most [`INLINE_BYTES_MAX`] before other tasks run;
 //! - a caller that is not authenticated uses none of the budget, so it cannot take the budget from other callers.
 //!
@@ -38,8 +39,8 @@ const COMPRESSED: u8 = 1;
 /// Expansion that is not charged, so that an exhausted budget never refuses small requests.
 const FREE_BYTES: usize = 16 << 10;
 
-/// Longer compressed messages go to a blocking thread. The size of the output does not bound the time: gzip that consists of empty
-/// blocks takes milliseconds for each KiB.
+/// Longer compressed messages go to a blocking thread. The size of the output does not bound the time: gzip that
+/// consists of empty blocks takes milliseconds for each KiB.
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Clone, Copy, Debug)]

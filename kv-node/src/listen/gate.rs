@@ -55,8 +55,8 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
     }
 }
 
-/// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is false: health
-/// checks, logins, and streams whose messages are refused one by one.
+/// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is
+/// false: health checks, logins, and streams whose messages are refused one by one.
 pub(super) fn is_authenticated(shared: &NodeShared, request: &Request) -> bool {
     authorize(shared, request).is_ok_and(|(caller, _)| caller.permissions(shared.view.load().access(), now_ms).is_ok())
 }

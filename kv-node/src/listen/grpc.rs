@@ -178,8 +178,8 @@ impl Listener for Grpc {
     }
 }
 
-/// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Layers of their own would
-/// cost every call allocations.
+/// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Layers of their
+/// own would cost every call allocations.
 async fn admit_contained(shared: State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
     let budget =

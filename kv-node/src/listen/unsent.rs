@@ -6,8 +6,8 @@
 //! - the transport gets a response in independent chunks of [`CHUNK_BYTES`], and the next chunk only when flow control
 //!   allows. It thus buffers one chunk of an unread response. If the client opened its window but does not read the
 //!   socket, it buffers at most its send buffer (400 KiB) until keepalive closes the connection;
-//! - while the budget is low, a response that makes no progress between two checks ([`STALL_POLL_INTERVAL`]) is dropped with all its
-//!   resources. A stream that waits for its next message is never dropped.
+//! - while the budget is low, a response that makes no progress between two checks ([`STALL_POLL_INTERVAL`]) is dropped
+//!   with all its resources. A stream that waits for its next message is never dropped.
 //!
 //! Not here: the budget (`admission`); disconnected clients, whose responses the transport drops.
 

@@ -9,8 +9,8 @@
 //! Grants are checked here, by the node that the client asked. Owners are stored with the leases, so a write carries a
 //! [`LeaseCaller`] that becomes conditions of its command, and a read leaves a [`LeaseCheck`] for its response.
 //!
-//! Invariants: a user cannot supply its own [`LeaseCaller`]; the owner is checked atomically with a write, unless a grant lets the
-//! caller act for the owner that was read just before.
+//! Invariants: a user cannot supply its own [`LeaseCaller`]; the owner is checked atomically with a write, unless a
+//! grant lets the caller act for the owner that was read just before.
 //!
 //! Not here: the reads that a [`LeaseCheck`] needs (serve, lease_access); locks and consumer groups (access, caller).
 
@@ -36,7 +36,8 @@ use super::{Changes, header_mut, is_write, key_writes, kind};
 use crate::catalog::access::{Access, Principal};
 use crate::security::access::caller::{CallerPermissions, KeyScope};
 
-/// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit set.
+/// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit
+/// set.
 const OPERATOR: u64 = 1 << 62;
 
 /// Fails while the cluster's feature level has no owners of leases.
@@ -71,8 +72,8 @@ impl LeaseCheck {
         self.attachments.keys().chain(&self.revocations).copied().collect()
     }
 
-    /// Checks the request's attachments, and drops its conditions on the owners of leases that the caller may end like its own.
-    /// `owners` omits leases that do not exist.
+    /// Checks the request's attachments, and drops its conditions on the owners of leases that the caller may end like
+    /// its own. `owners` omits leases that do not exist.
     pub fn check_owners(
         &self,
         request: &mut Request,
@@ -145,7 +146,8 @@ pub fn permit_operator(request: &mut Request, check_level: CheckLevel<'_>) {
         has_owner.then(|| Box::new(LeaseCaller { user: OPERATOR, ..LeaseCaller::default() }));
 }
 
-/// Refuses a request that a user may not make. Returns what remains to be checked, if the request depends on the owner of a lease.
+/// Refuses a request that a user may not make. Returns what remains to be checked, if the request depends on the owner
+/// of a lease.
 pub fn permit_user(
     request: &mut Request,
     permissions: &CallerPermissions,
@@ -305,8 +307,8 @@ fn only_renews(request: &Request) -> bool {
     batch.operations.iter().all(|operation| KeyWrite::of(operation).is_some_and(is_renewal))
 }
 
-/// Adds to a command what its [`LeaseCaller`] demands: conditions on the owners of leases, and the owner of new ones. The conditions
-/// come last, so those of the client keep their positions.
+/// Adds to a command what its [`LeaseCaller`] demands: conditions on the owners of leases, and the owner of new ones.
+/// The conditions come last, so those of the client keep their positions.
 pub(super) fn enforce<'k>(caller: &LeaseCaller, layout: Layout, encoded: &'k [Bytes], changes: &mut Changes<'k>) {
     let lease_of = |key: &'k Bytes| Some((&key[..], LeaseId::of_key(&keys::decode(layout, key)?)?));
     let leases: BTreeMap<&[u8], LeaseId> = encoded.iter().filter_map(lease_of).collect();

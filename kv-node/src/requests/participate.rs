@@ -59,7 +59,8 @@ impl Kind for ParticipateRequest {
         if self.keep_ms > longest {
             violations.add("keep_ms", format!("is {}; at most {longest}", self.keep_ms));
         }
-        // A shard's later commits must find higher timestamps. The node's clock is no limit: a decided commit must be applied.
+        // A shard's later commits must find higher timestamps. The node's clock is no limit: a decided commit must be
+        // applied.
         if Timestamp(self.commit_timestamp).millis() > EXPIRES_MS_MAX {
             violations.add("commit_timestamp", "is after the year 9999");
         }

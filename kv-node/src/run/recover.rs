@@ -8,7 +8,7 @@
 //! Invariants:
 //! - a data directory that is in use is refused;
 //! - nothing changes unless the operator explicitly accepts the data loss;
-//! - the nodes of the other voters are fenced while they keep their old data, with which they could form a second
+//! - the nodes of the other voters are excluded while they keep their old data, with which they could form a second
 //!   quorum.
 //!
 //! Not here: rewriting the Raft log (`kv_raft::recovery`).
@@ -48,7 +48,7 @@ pub enum RecoverError {
     /// The Raft log failed, possibly after it was changed.
     #[error("the recovery is not finished: fix the cause and run it again, which repeats all its steps")]
     Unfinished(#[source] RecoveryError),
-    /// The shard's other nodes have not been fenced yet.
+    /// The shard's other nodes have not been excluded yet.
     #[error("cannot fence the shard's other nodes: {0}; fix the cause and run it again")]
     NotFenced(IdentityError),
 }
@@ -58,7 +58,7 @@ pub enum RecoverError {
 pub struct Recovered {
     /// The changes to the Raft log.
     pub report: RecoveryReport,
-    /// The fenced nodes: those of the other voters, except the ones that the operator keeps.
+    /// The excluded nodes: those of the other voters, except the ones that the operator keeps.
     pub given_up: Vec<NodeId>,
 }
 
@@ -82,7 +82,7 @@ impl From<IdentityError> for RecoverError {
 }
 
 /// Makes the replica in this data directory the only voter of its shard. The nodes in `kept` still exist and are not
-/// fenced.
+/// excluded.
 ///
 /// The future is boxed here so that each calling binary does not compile it again.
 #[must_use]
@@ -119,10 +119,10 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
 #[must_use]
 pub fn describe(Recovered { report, given_up }: &Recovered) -> String {
     let others = match given_up.as_slice() {
-        [] => "No other node is fenced.".to_owned(),
-        [only] => format!("Node {only} is fenced: it cannot rejoin with its old data."),
+        [] => "No other node is excluded.".to_owned(),
+        [only] => format!("Node {only} is excluded: it cannot rejoin with its old data."),
         several => {
-            format!("Nodes {} are fenced: they cannot rejoin with their old data.", list(several))
+            format!("Nodes {} are excluded: they cannot rejoin with their old data.", list(several))
         }
     };
     let transactions = match report.unfinished.as_slice() {

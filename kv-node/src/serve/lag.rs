@@ -1,5 +1,5 @@
-//! Bounded waits of a request for this node to catch up with a change: a newer catalog, a shard's new range, or the first
-//! leader of a shard that was just split off.
+//! Bounded waits of a request for this node to catch up with a change: a newer catalog, a shard's new range, or the
+//! first leader of a shard that was just split off.
 //!
 //! Not here: routing the request again afterwards (serve).
 

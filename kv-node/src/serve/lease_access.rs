@@ -118,8 +118,8 @@ impl Server {
         Ok(found.entry.and_then(|entry| entry.lease_owner))
     }
 
-    /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which may be
-    /// another user's, so the caller gets one that points just behind its last entry.
+    /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which
+    /// may be another user's, so the caller gets one that points just behind its last entry.
     async fn list(&self, check: &LeaseCheck, scan: &ScanRequest, deadline: Instant) -> Result<Response, ServiceError> {
         let space = self.shared.routing(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
         let wanted = usize::try_from(scan.page_size).unwrap_or(1);

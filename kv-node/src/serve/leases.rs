@@ -28,7 +28,8 @@ use super::Server;
 use crate::catalog::view::layout;
 use crate::errors::internal;
 
-/// The poll interval grows with the number of leases, which bounds its share of the CPU: one second up to 50,000 leases.
+/// The poll interval grows with the number of leases, which bounds its share of the CPU: one second up to 50,000
+/// leases.
 const POLL_INTERVAL_PER_LEASE: Duration = Duration::from_micros(20);
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);

@@ -1,5 +1,5 @@
-//! The node's side of cross-shard transactions: coordinating two-phase commit, resolving prepared transactions, and making
-//! conflicting writes wait.
+//! The node's side of cross-shard transactions: coordinating two-phase commit, resolving prepared transactions, and
+//! making conflicting writes wait.
 //!
 //! Not here: the participant's state machine (`kv_raft::transaction`); the queues in which writes wait (`contention`).
 

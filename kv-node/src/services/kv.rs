@@ -39,7 +39,8 @@ use crate::watch::stream::UNSENT;
 use crate::watch::{self, Feeds};
 use crate::{panics, requests};
 
-/// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a user.
+/// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a
+/// user.
 const USER_ID: &str = "kv-user-id";
 
 /// The implementation of `KvService`.
@@ -216,7 +217,8 @@ impl KvService for KvApi {
             let calls = StreamCalls { server: &server, caller, answers: ProposeResults::default() };
             let stream = pipeline::run(inbound, outbound.clone(), calls, limits, (metrics, stop));
             if let Err(panicked) = contain_future(Scope::Request, stream).await {
-                // If there is no room for the error, the end of the stream leaves the outcomes of its calls unknown too.
+                // If there is no room for the error, the end of the stream leaves the outcomes of its calls unknown
+                // too.
                 let _ = outbound.try_send((Err(panics::error(panicked).into()), Vec::new()));
             }
             metrics.streams.dec();

@@ -46,8 +46,8 @@ const GATHERED_BYTES: usize = 1 << 20;
 /// Bytes of unsent replies at which the stream stops reading and advancing calls.
 const UNSENT_BYTES: usize = 4 << 20;
 
-/// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that call may have
-/// been proposed, and its answer must not reach the next call in the same slot.
+/// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that
+/// call may have been proposed, and its answer must not reach the next call in the same slot.
 const SLOTS: usize = 1 << (usize::BITS / 2);
 
 const _: () =

@@ -1,7 +1,8 @@
 //! Delivers changes to a watch's client: filters and decrypts them, adds previous values on request, and packs them
 //! into messages of bounded size.
 //!
-//! Invariants: the changes of one request are sent consecutively, with no messages from other shards in between.
+//! Invariants: the changes that one write made in a shard are sent consecutively, with no messages from other shards in
+//! between, so that the client can reassemble them.
 //!
 //! Not here: reading the changes (`part`, `feed`).
 

@@ -1,16 +1,18 @@
 //! Ties a watch position to the cluster and keyspace generation that issued it. Pure.
 //!
-//! A shard's position is only a timestamp, so another cluster would accept it and omit the differences between the two. Each position therefore has a
-//! **marker**: an extra part whose range lies behind all keyspaces, and whose start is
+//! A shard's position is only a timestamp, so another cluster would accept it and omit the differences between the two.
+//! Each position therefore has a **marker**: an extra part whose range lies behind all keyspaces, and whose start is
 //!
 //! ```text
 //! ff ff ff ff | generation (8 bytes, big endian) | cluster ID
 //! ```
 //!
-//! Clients of every release store and return all parts of a position, so they carry the marker without knowing of it. Its `place` field is the
-//! highest timestamp, so that it never holds back a client that waits for all parts to reach a time.
+//! Clients of every release store and return all parts of a position, so they carry the marker without knowing of it.
+//! Its `place` field is the highest timestamp, so that it never holds back a client that waits for all parts to reach a
+//! time.
 //!
-//! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force since.
+//! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force
+//! since.
 //!
 //! Not here: when a generation changes (`catalog/lineage`).
 
@@ -62,7 +64,8 @@ pub(super) fn accept(
         return Err(refusal(OTHER_CLUSTER, keyspace));
     }
     if parts.iter().filter_map(keyspace_of).any(|id| id.0 != keyspace.keyspace_id) {
-        // After `POSITION_COLLECTED`, an archiver or replicator would continue with the new keyspace under the deleted one's ID.
+        // After `POSITION_COLLECTED`, an archiver or replicator would continue with the new keyspace under the deleted
+        // one's ID.
         return Err(ServiceError::invalid("start.after", OTHER_KEYSPACE).into());
     }
     markers.iter().filter_map(decode).try_for_each(|(_, issued)| check_generation(issued, keyspace))?;
@@ -83,7 +86,8 @@ pub(super) fn check_generation(issued: u64, keyspace: &Keyspace) -> Result<(), E
 
 /// Fails for a client of the cluster that this keyspace has replaced.
 ///
-/// Earlier clients retry `CLUSTER_MISMATCH` without end, since their own cluster may still be at another address. They treat this error as final.
+/// Earlier clients retry `CLUSTER_MISMATCH` without end, since their own cluster may still be at another address. They
+/// treat this error as final.
 pub(super) fn check_predecessor(client_cluster_id: &str, keyspace: &Keyspace) -> Result<(), Explained> {
     let predecessor = keyspace.lineage.as_ref().map_or("", |lineage| &lineage.predecessor_cluster_id);
     if predecessor.is_empty() || predecessor != client_cluster_id {

@@ -286,8 +286,8 @@ impl Watcher {
 
     /// How a watch without a position finds its start position in a shard.
     ///
-    /// `header.began` makes the watch a barrier (`docs/adr/0060`): a snapshot read has the leader commit an empty command if the shard
-    /// is behind that timestamp.
+    /// `header.began` makes the watch a barrier (`docs/adr/0060`): a snapshot read has the leader commit an empty
+    /// command if the shard is behind that timestamp.
     fn start_mode(&self) -> ReadMode {
         match self.header.began {
             0 => ReadMode::Stale { max_staleness: Some(Duration::ZERO) },
@@ -335,7 +335,8 @@ impl Watcher {
         };
         let (answers, started) =
             tokio::time::timeout(OPEN_TIMEOUT, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
-        // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded requests share.
+        // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded
+        // requests share.
         let is_barrier = self.header.began != 0 && position == Timestamp(0);
         let source = if is_barrier { Source::Pending } else { Source::Remote(Box::new(Remote { answers, requests })) };
         let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);

@@ -138,7 +138,8 @@ impl Coverage {
         }
     }
 
-    /// Records a page. Returns false if the value cannot use it: it is malformed, or the right page of that number arrived already.
+    /// Records a page. Returns false if the value cannot use it: it is malformed, or the right page of that number
+    /// arrived already.
     pub fn add(&mut self, number: u64, row: &[u8]) -> bool {
         let Some(page) = Page::parse(row).filter(|_| !self.linked.contains(&number)) else { return false };
         self.unlinked.insert(number, page);

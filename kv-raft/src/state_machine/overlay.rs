@@ -1,7 +1,7 @@
 //! The state that a command sees while a batch (chunk) of log entries is applied: the stored data, overlaid with the
 //! writes of earlier commands in the chunk.
 //!
-//! Invariants: a chunk without reads does not track its writes.
+//! As an optimization, the overlay records writes only if some command in the chunk reads keys.
 //!
 //! Not here: client reads (`data_engine::read`).
 

@@ -145,7 +145,7 @@ impl Starts {
 /// start.
 pub(super) fn check_starts(node: NodeId, newest: Start, claimed: &[Start]) -> Result<(), Refusal> {
     if newest == GIVEN_UP {
-        let why = format!("the data of node {node} was abandoned when a shard was recovered without it");
+        let why = format!("node {node} was excluded when a shard was recovered without it");
         return Err(Refusal { why, outdated: true, ..Refusal::default() });
     }
     // The list is empty if the peer could not write its file.

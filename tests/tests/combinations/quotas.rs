@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 40_000;
 /// Shorter than the wait that a full tenant is asked for, so that the refusal comes at once.
 const NO_RETRY: Duration = Duration::from_secs(8);
 
-const FULL: &str = "exceeded its storage quota";
+const FULL: &str = "space of tenant";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_at_its_space_quota_can_do_everything_but_add_data() -> Result<()> {

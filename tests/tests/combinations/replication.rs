@@ -138,10 +138,7 @@ async fn a_full_standby_waits(pair: &Pair) -> Result<()> {
     wait::until("the standby to refuse a replicated write", HANG_TIMEOUT, || async {
         pair.write("while the standby fills").await?;
         tokio::time::sleep(POLL_INTERVAL).await;
-        ensure!(
-            pair.target.run("-o json audit query writer").await?.contains("exceeded its storage quota"),
-            "it has not"
-        );
+        ensure!(pair.target.run("-o json audit query writer").await?.contains("space of tenant"), "it has not");
         Ok(())
     })
     .await?;

@@ -31,7 +31,8 @@ pub(super) fn listpack(mut packed: Bytes) -> Option<Vec<Bytes>> {
             0x20_0000..=0xfff_ffff => 4,
             _ => 5,
         };
-        // Redis 7.0 puts a zero before the largest length of each width, such as 16,383; Redis 8.8 and Valkey 9.1 do not.
+        // Redis 7.0 puts a zero before the largest length of each width, such as 16,383; Redis 8.8 and Valkey 9.1 do
+        // not.
         let padding = usize::from(packed.first() == Some(&0));
         take(&mut packed, bytes_behind + padding)?;
     }

@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         for (line, part) in [
-            ("put a", "takes a key and a value"),
+            ("put a", "takes a key, a value"),
             ("put a b c", "quote words that contain spaces"),
             ("del", "one key"),
             ("get a", "must begin with put"),

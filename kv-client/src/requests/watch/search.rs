@@ -1,9 +1,9 @@
 //! Decides when a disconnected watch stops looking for a node, and the timeout of each attempt. No I/O.
 //!
-//! A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone: a node answers for another cluster, or
-//! does not know the keyspace. A single such answer proves nothing, since another cluster may have taken one address and a node may lag.
-//! A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while no node answers, and
-//! never ends a search at once.
+//! A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone: a node answers for
+//! another cluster, or does not know the keyspace. A single such answer proves nothing, since another cluster may have
+//! taken one address and a node may lag. A certificate from an unknown CA is weaker evidence, because its server is not
+//! authenticated: it counts only while no node answers, and never ends a search at once.
 //!
 //! Not here: asking the nodes (watch). The other clients end a search by the same rule.
 
@@ -29,8 +29,8 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Takes the answers of one round over all addresses, None for an unreachable node, and the error of an unreachable node whose certificate is from
-    /// an unknown CA. Returns the error that ends the watch, if any.
+    /// Takes the answers of one round over all addresses, None for an unreachable node, and the error of an unreachable
+    /// node whose certificate is from an unknown CA. Returns the error that ends the watch, if any.
     pub(super) fn after_round(
         &mut self,
         answers: &[Option<Explained>],
@@ -71,8 +71,8 @@ impl Search {
     }
 }
 
-/// Whether other nodes may know better: while nodes are upgraded some know no watches yet, and one that has just started may not know
-/// the keyspace.
+/// Whether other nodes may know better: while nodes are upgraded some know no watches yet, and one that has just
+/// started may not know the keyspace.
 pub(super) fn is_behind(error: &ServiceError) -> bool {
     error.code() == Code::Unimplemented || matches!(error, ServiceError::KeyspaceNotFound { .. })
 }
@@ -83,8 +83,8 @@ pub(super) fn timed_out(failure: &CallFailure) -> bool {
         || matches!(failure.service(), Some(ServiceError::DeadlineExceeded { .. }))
 }
 
-/// The timeout of each attempt in the round after one with these failures. A node opens every shard before it answers, and each attempt
-/// starts over, so the timeout doubles while all reachable nodes run out of time.
+/// The timeout of each attempt in the round after one with these failures. A node opens every shard before it answers,
+/// and each attempt starts over, so the timeout doubles while all reachable nodes run out of time.
 pub(super) fn next_attempt_timeout(current: Duration, failures: &[CallFailure]) -> Duration {
     let has_answer = failures.iter().any(|failure| failure.service().is_some() && !timed_out(failure));
     if has_answer || !failures.iter().any(timed_out) {
@@ -104,8 +104,8 @@ mod tests {
     use super::*;
     use crate::error::Error;
 
-    /// The reason that ends the search, and after which second. Each round is a second, and has a letter for each node: `c` for a
-    /// certificate from an unknown CA.
+    /// The reason that ends the search, and after which second. Each round is a second, and has a letter for each node:
+    /// `c` for a certificate from an unknown CA.
     fn end_of(rounds: impl IntoIterator<Item = &'static str>) -> Option<(&'static str, u64)> {
         let answer = |letter| match letter {
             'm' => Some(ServiceError::ClusterMismatch { ours: "new".into(), theirs: "old".into() }),

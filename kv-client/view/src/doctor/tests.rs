@@ -1,6 +1,7 @@
 //! Clusters with something wrong, and what must be said about them.
 
 mod disk_space;
+mod leaders;
 mod outages;
 mod security;
 
@@ -339,56 +340,6 @@ fn an_action_is_stuck_when_it_waits_for_a_dead_node_or_takes_too_long() {
     facts.actions = vec![action(7, 60_000)];
     kill(&mut facts, 3);
     assert!(text(&facts, "action-stuck").0.contains("waits for node 3 (127.0.0.1:7003), which does not answer"));
-}
-
-#[test]
-fn a_clock_that_is_off_is_blamed_on_the_node_that_refuses_to_lead() {
-    let mut facts = healthy();
-    for node in 1..=3 {
-        status(&mut facts, node).clock_offset_ms = 900;
-    }
-    assert_eq!(names(&facts), ["warning clock-off cluster"]);
-    status(&mut facts, 2).may_lead = false;
-    assert_eq!(names(&facts), ["warning clock-off node 2"]);
-}
-
-#[test]
-fn a_node_that_may_not_lead_for_another_reason_says_which() {
-    let mut facts = healthy();
-    status(&mut facts, 2).may_lead = false;
-    status(&mut facts, 2).may_not_lead_reason = "it is shutting down".into();
-    assert_eq!(text(&facts, "may-not-lead").0, "node 2 (127.0.0.1:7002) refuses to lead shards: it is shutting down");
-    status(&mut facts, 3).may_lead = false;
-    status(&mut facts, 3).may_not_lead_reason = "it is shutting down".into();
-    assert_eq!(names(&facts), ["warning may-not-lead nodes 2 and 3"]);
-}
-
-#[test]
-fn leaders_that_stay_on_one_node_are_handed_over_one_by_one() {
-    let mut facts = healthy();
-    facts.shards = (2..=7).map(|id| shard(id, 1)).collect();
-    assert_eq!(names(&facts), [""; 0], "one look does not tell what passes from what stays");
-    facts.earlier = facts.shards.clone();
-    let (what, commands) = text(&facts, "leaders-uneven");
-    assert_eq!(what, "leaders are spread unevenly: node 1 leads 6, node 2 leads 0 and node 3 leads 0");
-    assert_eq!(commands, ["kvctl shard transfer-leader 2 --to 2"]);
-    status(&mut facts, 3).uptime_seconds = 20;
-    assert_eq!(names(&facts), [""; 0], "a node that has just started gets its share by itself");
-    status(&mut facts, 3).uptime_seconds = 3600;
-    facts.earlier = healthy().shards;
-    assert_eq!(names(&facts), [""; 0], "they have moved just now");
-}
-
-#[test]
-fn a_cluster_that_spreads_its_load_is_left_to_it_unless_that_is_paused() {
-    let mut facts = healthy();
-    facts.shards = (2..=7).map(|id| shard(id, 1)).collect();
-    facts.earlier = facts.shards.clone();
-    facts.balance = Some(GetBalanceResponse::default());
-    assert_eq!(names(&facts), [""; 0]);
-    facts.balance = Some(GetBalanceResponse { paused: true, ..Default::default() });
-    assert_eq!(names(&facts), ["note balance-paused cluster"]);
-    assert_eq!(text(&facts, "balance-paused").1, ["kvctl balance resume"]);
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! Groups the request records of one trace id into client requests and their retries. No I/O.
 //!
+//! Also keeps a bounded history of the requests that clients retried at this node, so that a request counts as slow by
+//! the total duration of its attempts.
+//!
 //! Invariants: a record is a retry only if it follows a retryable failure of the same RPC. Any other record starts a
 //! new request, since a trace may contain many.
 

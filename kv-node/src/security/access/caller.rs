@@ -54,7 +54,8 @@ pub enum KeyScope<'a> {
 }
 
 impl KeyScope<'_> {
-    /// Whether `rights` allow `verb` on these keys. A grant on a prefix includes the locks and consumer groups whose names begin with it.
+    /// Whether `rights` allow `verb` on these keys. A grant on a prefix includes the locks and consumer groups whose
+    /// names begin with it.
     #[must_use]
     pub fn is_granted(&self, rights: &Permissions, verb: Verb, keyspace: u32) -> bool {
         let allows = |reach: &KeyScope<'_>| match reach {

@@ -35,7 +35,8 @@ pub struct Provider {
     roles: String,
 }
 
-/// The fields of a token's header that choose the key. The library's header fails on an algorithm that it does not know.
+/// The fields of a token's header that choose the key. The library's header fails on an algorithm that it does not
+/// know.
 #[derive(serde::Deserialize)]
 struct Header {
     alg: String,
@@ -133,7 +134,8 @@ fn roles(claims: &Claims, path: &str) -> Vec<String> {
     }
 }
 
-/// The claim at a path whose dots separate nested names or belong to a name, as in `kubernetes.io.namespace`. Longer names come first.
+/// The claim at a path whose dots separate nested names or belong to a name, as in `kubernetes.io.namespace`. Longer
+/// names come first.
 fn claim<'c>(claims: &'c Claims, path: &str) -> Option<&'c Value> {
     let nested = |(dot, _): (usize, &str)| claim(claims.get(path.get(..dot)?)?.as_object()?, path.get(dot + 1..)?);
     claims.get(path).or_else(|| path.rmatch_indices('.').find_map(nested))

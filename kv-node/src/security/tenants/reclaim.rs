@@ -1,11 +1,11 @@
 //! Which replicas to compact, and when, so that tenants get the space of deleted keys back. Pure.
 //!
-//! A tenant's usage is the size of its rows on disk, which falls only when RocksDB compacts them. A replica of a tenant with a
-//! space quota is due once keys were deleted from it. While the tenant is at its quota, any commit makes the replica due,
-//! because overwrites and the end of a retention period leave garbage too.
+//! A tenant's usage is the size of its rows on disk, which falls only when RocksDB compacts them. A replica of a tenant
+//! with a space quota is due once keys were deleted from it. While the tenant is at its quota, any commit makes the
+//! replica due, because overwrites and the end of a retention period leave garbage too.
 //!
-//! Invariants: an unchanged replica is not compacted twice; the pause after a pass grows with the duration of the pass, so
-//! these compactions take a bounded share of one thread.
+//! Invariants: an unchanged replica is not compacted twice; the pause after a pass grows with the duration of the pass,
+//! so these compactions take a bounded share of one thread.
 //!
 //! Not here: running the compactions (node, reclaim).
 
@@ -49,7 +49,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// The shards to compact now, in order: those of full tenants first, then those with deletions, then by longest wait.
+    /// The shards to compact now, in order: those of full tenants first, then those with deletions, then by longest
+    /// wait.
     pub fn due(&mut self, candidates: &[Candidate], now: Instant) -> Vec<ShardId> {
         let present: BTreeSet<ShardId> = candidates.iter().map(|candidate| candidate.shard).collect();
         self.compacted.retain(|shard, _| present.contains(shard));

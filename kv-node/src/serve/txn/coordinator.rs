@@ -331,14 +331,15 @@ impl Server {
                 }
                 Ok(ParticipateResponse { state: TransactionState::Forgotten.into(), ..Default::default() })
             }
-            // The shard was split between keys of the same part, or the catalogs still differ. The client named no shard.
+            // The shard was split between keys of the same part, or the catalogs still differ. The client named no
+            // shard.
             Err(ServiceError::CrossShard { .. } | ServiceError::ShardNotFound { .. }) => Err(range_changed()),
             Err(error) => Err(error),
         }
     }
 
-    /// Sends a step to the shard that it names. Nodes learn of a merge or split at different times, so `SHARD_NOT_FOUND` is
-    /// final only once this node's own catalog shows that the shard is gone.
+    /// Sends a step to the shard that it names. Nodes learn of a merge or split at different times, so
+    /// `SHARD_NOT_FOUND` is final only once this node's own catalog shows that the shard is gone.
     async fn execute_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
         loop {
             // Boxed, because the call is recursive.
@@ -382,8 +383,8 @@ fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError {
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
     }
-    // The participants remember the sequence as refused. After a merge a single shard would answer a repeat with `SESSION_STALE`,
-    // so the client needs a new sequence.
+    // The participants remember the sequence as refused. After a merge a single shard would answer a repeat with
+    // `SESSION_STALE`, so the client needs a new sequence.
     let was_reshaped = matches!(error, ServiceError::StaleRoute { .. } | ServiceError::NotReady { .. });
     if error.outcome() == Outcome::NotApplied && !was_reshaped { error } else { yielded(began) }
 }

@@ -234,8 +234,9 @@ impl Server {
     }
 }
 
-/// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in all
-/// shards without an abort. On slow nodes these take longer than [`LOCK_GRACE`], so each attempt gets more time than the previous one.
+/// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in
+/// all shards without an abort. On slow nodes these take longer than [`LOCK_GRACE`], so each attempt gets more time
+/// than the previous one.
 pub(super) fn snapshot_grace(age: Duration) -> Duration {
     age.saturating_mul(2).clamp(LOCK_GRACE, SNAPSHOT_GRACE_MAX)
 }

@@ -5,7 +5,8 @@
 //! 2. blocked multi-key reads, if the write prepares a transaction;
 //! 3. the locks of prepared transactions, and older transactions queued for the same keys.
 //!
-//! Wound-wait breaks deadlocks: after a short wait, an older transaction forces the resolution of a younger lock holder.
+//! Wound-wait breaks deadlocks: after a short wait, an older transaction forces the resolution of a younger lock
+//! holder.
 //!
 //! Not here: the reservations and queues themselves (`contention`); enforcing locks (the state machine in kv-raft).
 
@@ -156,7 +157,8 @@ impl Server {
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
-        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard meanwhile.
+        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard
+        // meanwhile.
         let mut is_blocked_snapshot = false;
         // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
         // keys.

@@ -4,7 +4,8 @@
 //! Conventions shared with the script:
 //! - A field's name is its path in the JSON body, such as `operations.0.value`, or several paths separated by spaces.
 //! - An empty field is omitted, unless it has the attribute `data-before`.
-//! - If a field with `data-kept` is unedited, that number is sent instead, under the name in `data-kept-as`.
+//! - An unedited field with the attribute `data-kept` sends that attribute's number, at the JSON path in `data-kept-
+//!   as`. For example, an unedited TTL field sends the key's original expiry time.
 
 use maud::{Markup, Render, html};
 use serde_json::Value;

@@ -321,7 +321,7 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE  PROGRESS
             split_key,
             new_shard_id: 9,
             progress: "done".into(),
-            reason: "shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on".into(),
+            reason: "shard 4 holds 2.3 GiB, above the 2.0 GiB limit".into(),
             ..action(id, ActionState::Done)
         };
         let by_slot = split(8, keys::encode_at(KeyspaceId(2), Slot::new(8192), b""));
@@ -333,10 +333,10 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
     progress: catching up
      8  split             4  -      done     100  12s
     split: shard 9 begins at slot 8192
-    reason: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on
+    reason: shard 4 holds 2.3 GiB, above the 2.0 GiB limit
      7  split             4  -      done     100  12s
     split: shard 9 begins at user:5000
-    reason: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on";
+    reason: shard 4 holds 2.3 GiB, above the 2.0 GiB limit";
         let style = Style { width: Some(60), colour: false };
         let actions = [action(9, ActionState::Running), by_slot.clone(), by_key.clone()];
         assert_eq!(table(&actions, new_shard, 13_000).render(style), expected);

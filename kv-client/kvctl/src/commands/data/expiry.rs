@@ -54,7 +54,7 @@ impl Context {
         let mut json = key_json(&key);
         json.insert("ttl_ms".into(), Value::Null);
         lifetime::put_json(&mut json, ttl);
-        self.output.show(json.into(), |_| lifetime::left(ttl).unwrap_or_else(|| "no expiry".to_owned()))?;
+        self.output.show(json.into(), |_| lifetime::left(ttl).unwrap_or_else(|| "until it is deleted".to_owned()))?;
         Ok(Exit::Ok)
     }
 

@@ -1,7 +1,7 @@
 //! The keys that verify an identity provider's tokens, from its JSON Web Key Set (RFC 7517).
 //!
-//! Invariants: a key that cannot verify a supported signature is ignored, because providers also publish encryption keys and other
-//! algorithms; a symmetric key is never used.
+//! Invariants: a key that cannot verify a supported signature is ignored, because providers also publish encryption
+//! keys and other algorithms; a symmetric key is never used.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,4 +1,5 @@
-//! The Redis data types, the command that measures each, and the cluster's limit on element size.
+//! The Redis data types, the command that returns the length of each (`STRLEN`, `HLEN` and so on), and the cluster's
+//! limit on element size.
 //!
 //! Not here: their storage format (kv-values, which kvctl does not link because it embeds Lua).
 

@@ -5,8 +5,8 @@
 //! f 12.5`.
 //!
 //! Invariants:
-//! - conditions (`NX`, `IFEQ`, `FXX`) are dropped, because a primary replicates a conditional write only if it was applied
-//!   (the exception is `XADD ... IDMP`);
+//! - conditions (`NX`, `IFEQ`, `FXX`) are dropped, because a primary replicates a conditional write only if it was
+//!   applied (the exception is `XADD ... IDMP`);
 //! - an effect that has no equivalent is returned as a loss;
 //! - a command with an unknown name or option stays unchanged, so the cluster refuses it and the report names it.
 //!
