@@ -187,7 +187,12 @@ fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_give
         let mut again = timeout(HANG_TIMEOUT, new.next()).await??;
         ensure!(again.events() == late.events(), "{again:?}");
         let elsewhere = client.keyspace("other").batch().put("result", "new");
-        ensure!(again.acknowledge_with(elsewhere).await.is_err_and(|error| error.to_string().contains("of keyspace")));
+        ensure!(
+            again
+                .acknowledge_with(elsewhere)
+                .await
+                .is_err_and(|error| error.to_string().contains("belongs to keyspace"))
+        );
         let refused = again.acknowledge_with(client.batch().require_exists("no such key").put("result", "x")).await?;
         ensure!(!refused.applied(), "a condition does not hold, and it can be tried again");
         ensure!(again.acknowledge_with(client.batch().put("result", "new")).await?.applied());
@@ -334,7 +339,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     ensure!(show().await?["parts"].as_array().context("parts")?.iter().all(|part| part["waiting_since_ms"].is_null()));
 
     let other = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--prefix", "other"], 2).await?;
-    ensure!(other.stderr.contains("follows keys that begin with \"job/\""), "{}", other.stderr);
+    ensure!(other.stderr.contains("watches keys that begin with \"job/\""), "{}", other.stderr);
     for node in 1..=3 {
         // Memory is all that knows of changes, and what a log still holds.
         cluster.node_mut(node).stop().await?;
