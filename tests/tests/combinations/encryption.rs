@@ -76,7 +76,7 @@ async fn exports_hold_plaintext(site: &Site, keyspace: &Keyspace) -> Result<()> 
     ensure!(content(&copy, "").await? == content(keyspace, "file/").await?, "the copy differs");
 
     fs::write(&file, json!({ "key": "largest", "value": "x".repeat(VALUE_BYTES_MAX) }).to_string())?;
-    site.refuses(None, &format!("-k copy import {file}"), "sealed").await
+    site.refuses(None, &format!("-k copy import {file}"), "encrypted").await
 }
 
 async fn redis_values_survive_a_rotation(site: &Site) -> Result<()> {
