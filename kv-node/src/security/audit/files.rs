@@ -94,7 +94,8 @@ impl Reader {
     /// Iterates over all lines, oldest first. Skips files that were deleted in the meantime.
     pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
         let files = self.0.iter().filter_map(|(path, bytes)| Some(File::open(path).ok()?.take(*bytes)));
-        files.flat_map(|file| lines(file).map_while(Result::ok)).map(|line| line.trim_end_matches('\n').to_owned())
+        let lines = files.flat_map(|file| lines(file).map_while(Result::ok));
+        lines.map(|line| String::from_utf8_lossy(&line).trim_end_matches('\n').to_owned())
     }
 }
 
@@ -109,10 +110,10 @@ fn end(path: &Path) -> io::Result<(u64, AuditMark)> {
     for text in lines(file) {
         let text = text?;
         // A line without a newline was torn by a crash.
-        let Some(line) = text.strip_suffix('\n') else { break };
+        let Some(line) = text.strip_suffix(b"\n") else { break };
         bytes += text.len() as u64;
         // Modified lines are left for verification to report.
-        if let Some((line, hash)) = Line::read(line) {
+        if let Some((line, hash)) = Line::read(&String::from_utf8_lossy(line)) {
             last = AuditMark { number: line.number, hash, time_ms: line.event.time_ms };
         }
     }
@@ -120,13 +121,13 @@ fn end(path: &Path) -> io::Result<(u64, AuditMark)> {
 }
 
 /// Iterates over lines including their newlines, so that a torn line is recognizable.
-fn lines(file: impl Read) -> impl Iterator<Item = io::Result<String>> {
+fn lines(file: impl Read) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut reader = BufReader::new(file);
     std::iter::from_fn(move || {
         let mut line = Vec::new();
         match reader.read_until(b'\n', &mut line) {
             Ok(0) => None,
-            Ok(_) => Some(Ok(String::from_utf8_lossy(&line).into_owned())),
+            Ok(_) => Some(Ok(line)),
             Err(error) => Some(Err(error)),
         }
     })
@@ -155,6 +156,13 @@ mod tests {
 
     fn event(who: &str) -> Event {
         Event { who: who.into(), ..Event::default() }
+    }
+
+    #[test]
+    fn the_end_of_a_file_with_invalid_utf8_is_counted_in_stored_bytes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"\xff\xff\ntorn").unwrap();
+        assert_eq!(end(file.path()).unwrap().0, 3);
     }
 
     fn read(directory: &AuditFiles) -> (Vec<String>, Option<String>) {
