@@ -33,7 +33,11 @@ pub fn parse_timer(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// If the text is not a duration, or uses the unit `M`.
 pub fn parse_ttl(text: &str) -> Result<Duration, String> {
-    if has_ambiguous_unit(text) { Err("M could be minutes or months: write 1m or 30d".to_owned()) } else { parse(text) }
+    if has_ambiguous_unit(text) {
+        Err("M could be minutes or months: write m or months".to_owned())
+    } else {
+        parse(text)
+    }
 }
 
 /// Returns a warning for the user if the text is a duration with the unit `M`.

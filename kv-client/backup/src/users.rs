@@ -97,7 +97,7 @@ impl Users {
         let name = file(&manifest.id, USERS);
         let checksum = manifest.users.ok_or_else(|| {
             let why = format!("backup {} has no users", manifest.id);
-            BackupError::refused(why, "`kvctl backup create --users` includes them")
+            BackupError::refused(why, "choose a backup that `kvctl backup create --users` made, with --backup")
         })?;
         let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
         let bytes = target.read_if_there(&name).await?.ok_or_else(|| damaged("is missing"))?;

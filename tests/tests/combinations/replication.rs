@@ -122,7 +122,9 @@ async fn the_standby_takes_no_import_or_restore(pair: &Pair) -> Result<()> {
     pair.write("after the backup").await?;
     pair.await_equal().await?;
     pair.target.refuses(None, &format!("-k orders import {file}"), "is a standby of").await?;
-    pair.target.refuses(None, &format!("backup restore {backups} --only orders --overwrite"), "is a standby of").await?;
+    pair.target
+        .refuses(None, &format!("backup restore {backups} --only orders --overwrite"), "is a standby of")
+        .await?;
 
     // In the source both are ordinary writes.
     pair.source.run(&format!("backup restore {backups} --only orders --overwrite")).await?;

@@ -107,13 +107,15 @@ impl Cli {
 const EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  negative result: key not found, condition not met, request refused, or action failed
+  1  negative result: key not found, condition not met, request refused,
+     or action failed
   2  invalid command line or request
   3  unavailable or timed out; nothing was applied
   4  outcome unknown: the write may or may not be applied
   5  doctor, health or a check found problems; an import is incomplete
   6  a local file or stream cannot be read or written
-  130  interrupted by Ctrl-C; the message says whether a write in flight may have been applied
+  130  interrupted by Ctrl-C; the message says whether a write in flight
+       may have been applied
   143  terminated by SIGTERM (129: SIGHUP, 131: SIGQUIT); otherwise like 130";
 
 /// The top-level commands. Each also needs an entry in a group of the `help` module.

@@ -473,7 +473,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         ServiceError::Locked { .. } => "kvctl doctor lists stuck transactions and the shards that they wait for",
         ServiceError::ClockAhead { .. } => "kvctl doctor names shards whose timestamps are ahead, and what to do",
         ServiceError::Overloaded { .. } => {
-            "retry later or reduce the load; kvctl doctor lists tenants that have reached a quota"
+            "reduce the load or raise the limit; kvctl doctor lists tenants that have reached a quota"
         }
         ServiceError::ReadOnly { .. } => "free disk space on that node; kvctl doctor names it",
         ServiceError::SnapshotUnavailable { .. } => {
