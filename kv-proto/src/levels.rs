@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 12;
+pub const NEWEST: u32 = 13;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -56,6 +56,12 @@ pub const LINEAGE: u32 = 11;
 /// A merge carries the recent changes of the keys into the journal of the shard that takes them over.
 pub const MERGED_JOURNALS: u32 = 12;
 
+/// A transaction may be staged: prepared in several log entries of each shard.
+pub const STAGED_TRANSACTIONS: u32 = 13;
+
+/// Redis strings and elements may be larger than a row, and hash fields may expire.
+pub const LARGE_REDIS: u32 = 13;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -70,3 +76,4 @@ const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTI
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
 const _: () = assert!(REDIS <= NEWEST);
 const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
+const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);

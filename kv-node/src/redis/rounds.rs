@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
+use kv_proto::levels::LARGE_REDIS;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
 use kv_proto::pb::redis::v1::Job;
 use kv_raft::panic_failpoint;
@@ -117,8 +118,12 @@ impl Redis {
         let began = Instant::now();
         let until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
         let mut database = self.open(queue_id.database, until).await?;
-        let mut context =
-            Context { database: queue_id.database, notifications: self.notifications(), ..Context::default() };
+        let mut context = Context {
+            database: queue_id.database,
+            notifications: self.notifications(),
+            uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
+            ..Context::default()
+        };
         let mut misses = 0;
         loop {
             let local = self.local(queue_id, &database)?;

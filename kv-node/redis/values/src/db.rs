@@ -24,7 +24,7 @@ use kv_proto::pb::v1::UserRange;
 
 pub use self::effects::Effects;
 use crate::args::quoted;
-use crate::errors::{CommandError, Result, TOO_LONG, WRONG_TYPE, damaged};
+use crate::errors::{CommandError, Result, TOO_LONG, WRONG_TYPE, damaged, needs_upgrade};
 use crate::rows::{Edit, Rows, Sort, head_key};
 use crate::value::pages::{Mismatch, RowSource};
 use crate::value::{Collection, Kind, Value};
@@ -48,6 +48,8 @@ pub struct Context {
     pub refusal: Option<String>,
     /// Only the first job is evaluated.
     pub takes_one: bool,
+    /// The cluster is below feature level [`kv_proto::levels::LARGE_REDIS`].
+    pub uses_old_formats: bool,
 }
 
 /// How a write affects a key's TTL.
@@ -119,6 +121,18 @@ impl Db {
     #[must_use]
     pub fn database(&self) -> u32 {
         self.context.database
+    }
+
+    /// Returns whether the cluster has reached feature level [`kv_proto::levels::LARGE_REDIS`].
+    #[must_use]
+    pub fn has_new_formats(&self) -> bool {
+        !self.context.uses_old_formats
+    }
+
+    /// Fails below feature level [`kv_proto::levels::LARGE_REDIS`], where some nodes could not read the rows
+    /// that `feature` stores.
+    pub fn require_new_formats(&self, feature: &str) -> Result<()> {
+        if self.has_new_formats() { Ok(()) } else { Err(needs_upgrade(feature).into()) }
     }
 
     /// Charges `bytes` to the round's memory limit, and aborts the job if that is exceeded. Commands that amplify their

@@ -52,3 +52,11 @@ pub fn damaged() -> CommandError {
         "ERR the value is damaged: its rows were modified outside the Redis API. Use SET to replace it".into(),
     )
 }
+
+/// Returns the error text for a feature that the cluster's feature level does not allow yet.
+pub(crate) fn needs_upgrade(feature: &str) -> String {
+    format!(
+        "ERR {feature} needs feature level {}: once every node runs the new build, `kvctl upgrade finish` raises it",
+        kv_proto::levels::LARGE_REDIS
+    )
+}
