@@ -22,6 +22,7 @@
 //! Not here: writing the entries to a cluster (kvctl).
 
 pub mod redis;
+#[cfg(feature = "etcd")]
 pub mod etcd;
 mod foreign;
 mod error;
@@ -29,6 +30,7 @@ mod error;
 use bytes::Bytes;
 
 pub use crate::error::DumpError;
+#[cfg(feature = "etcd")]
 pub use crate::etcd::is_etcd;
 pub use crate::redis::is_redis;
 
