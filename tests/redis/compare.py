@@ -2,7 +2,8 @@
 
     PYTHONPATH=tests/deploy python tests/redis/compare.py HOST:PORT [SEQUENCES [TABLE...]]
 
-It empties database 0 there. SEED is the seed of the first sequence.
+It empties database 0 there. SEED is the seed of the first sequence. SERVER is one of SERVERS; REDIS_8_SERVER and
+VALKEY_9_SERVER name the programs of the newer ones.
 
 A line of a table is a command: `{name}` is one of the table's words of that name, `[a b]` may be left out, `(a|b c)` is
 one of several, and `...` after any of these repeats it. Now and then a word is dropped, doubled or replaced.
@@ -12,6 +13,7 @@ import importlib
 import os
 import random
 import re
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -22,6 +24,7 @@ from wire import Address, Connection, Reply, Word, redis_server
 
 Command = list[bytes]
 LENGTH = 30
+REDIS_7, REDIS_8, VALKEY_9 = SERVERS = ("redis-7", "redis-8", "valkey-9")
 # Keys of all types, and one of none: every sequence begins with some of these.
 SEEDS = [
     "SET string 10",
@@ -53,6 +56,14 @@ class Table:
     diverges: Callable[[Command, Reply], bool] = lambda _command, _reply: False
     # Commands that a sequence may begin with, such as those that make a value of many pages.
     begin: Callable[[random.Random], list[Command]] = lambda _: []
+    # The servers that have these commands. The gate has only Redis 7.0; the long tier has all.
+    servers: Sequence[str] = SERVERS
+
+
+def program(server: str) -> str | None:
+    """The program of one of SERVERS, if it is installed."""
+    variable = {REDIS_8: "REDIS_8_SERVER", VALKEY_9: "VALKEY_9_SERVER"}.get(server)
+    return shutil.which(os.environ.get(variable, "") if variable else "redis-server")
 
 
 def sort(reply: Reply, together: int = 1) -> Reply:
@@ -170,8 +181,9 @@ def tables() -> dict[str, Table]:
 def main() -> None:
     host, port = sys.argv[1].rsplit(":", 1)
     first, count = int(os.environ.get("SEED", "0")), int(sys.argv[2]) if sys.argv[2:] else 200
-    with redis_server() as redis:
-        for name in sys.argv[3:] or tables():
+    server = os.environ.get("SERVER", REDIS_7)
+    with redis_server(program=program(server) or sys.exit(f"{server} is not installed")) as redis:
+        for name in sys.argv[3:] or [name for name, table in tables().items() if server in table.servers]:
             table = importlib.import_module(f"tables.{name}").TABLE
             found = list(differences(table, [redis, (host, int(port))], range(first, first + count)))
             print(*(one.split("\n  after")[0] for one in found[1:8]), *found[:1], sep="\n")

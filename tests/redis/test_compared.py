@@ -7,11 +7,11 @@ import os
 import random
 import unittest
 
-from compare import differences, sequence, tables
+from compare import REDIS_7, REDIS_8, VALKEY_9, differences, program, sequence, tables
 from containers import Node
 from doors import cluster, connect, create_database
 from ports import REDIS_PORT
-from tiers import choose, seed
+from tiers import choose, long_tier, seed
 from wire import needs_redis, redis_server
 
 # A fresh sequence may reach a documented difference that its table does not exclude yet, which is no fault of the
@@ -41,11 +41,25 @@ class Compared(unittest.TestCase):
 
     @needs_redis
     def test_no_answer_differs(self) -> None:
-        self.assertTrue(tables())
+        self.compare_with(REDIS_7)
+
+    @long_tier("it needs Redis 8, which the gate does not install")
+    def test_no_answer_differs_from_redis_8(self) -> None:
+        self.compare_with(REDIS_8)
+
+    @long_tier("it needs Valkey 9, which the gate does not install")
+    def test_no_answer_differs_from_valkey_9(self) -> None:
+        self.compare_with(VALKEY_9)
+
+    def compare_with(self, server: str) -> None:
+        if not (installed := program(server)):
+            self.skipTest(f"{server} is not installed")
+        served = {name: table for name, table in tables().items() if server in table.servers}
+        self.assertTrue(served)
         kept = random.Random(seed()).sample(KEPT_SEEDS, choose(3, len(KEPT_SEEDS)))
         seeds = [*kept, *range(seed(), seed() + FRESH_SEQUENCES)]
-        with redis_server() as redis:
-            for name, table in tables().items():
+        with redis_server(program=installed) as redis:
+            for name, table in served.items():
                 with self.subTest(name):
                     first = next(differences(table, [redis, (self.nodes[0].host, REDIS_PORT)], seeds), None)
                     if first:
