@@ -3,7 +3,8 @@
 //! Invariants:
 //! - all attempts of a write carry the same client id and sequence number, unless its transaction was aborted;
 //! - a request ends by its deadline;
-//! - once an attempt has an unknown outcome, the request reports an unknown outcome.
+//! - once an attempt has an unknown outcome, a request that fails reports an unknown outcome, unless a later attempt
+//!   shows that its transaction was aborted.
 //!
 //! Not here: the retry decisions (`retry`), and grouping keys into requests (`requests`).
 

@@ -1,4 +1,5 @@
-//! The Rust client's test driver. Reads one JSON request per line and executes the requests concurrently.
+//! The Rust client's test driver: the process through which the client conformance tests call the client. Reads one
+//! JSON request per line and executes the requests concurrently.
 //!
 //! Not here: controlling a driver from a test (driver).
 

@@ -1,4 +1,6 @@
-//! Per-shard FIFO queues for Redis jobs and job batches. A queue exists exactly while a task is draining it.
+//! Per-shard FIFO queues for Redis jobs (commands or MULTI/EXEC transactions) and batches of jobs.
+//!
+//! A queue exists exactly while a task is draining it.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,4 +1,5 @@
-//! Why an attempt failed, and whether another attempt can succeed. Pure.
+//! Classifies a failed request to S3 or to a credential service such as STS as retryable or not, and builds its error
+//! message. Does no I/O.
 //!
 //! Invariant: a message contains no credential. S3 echoes the session token in some error responses, so only their code
 //! and their message are kept.

@@ -1,4 +1,4 @@
-//! The reads and writes that the Rust client's test driver executes outside transactions.
+//! The reads and writes that the Rust client's conformance test driver executes outside transactions.
 
 use std::time::Duration;
 

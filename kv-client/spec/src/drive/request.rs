@@ -1,4 +1,4 @@
-//! Parses the JSON fields of the test driver's requests, and encodes its responses.
+//! Parses the JSON fields of the conformance test driver's requests, and encodes its responses.
 
 use std::time::Duration;
 

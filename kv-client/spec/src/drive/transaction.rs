@@ -1,4 +1,7 @@
-//! Interactive transactions for the test driver: each attempt of the transaction's function waits for an `end` command.
+//! Lets a client conformance test run a transaction of the Rust client step by step, through JSON requests.
+//!
+//! The client runs a transaction as a closure that it may retry. Here the closure waits while the test sends reads and
+//! writes. The test's `end` request makes the closure return, so that the client commits or abandons the attempt.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The messages between kvctl and a job's supervisor: JSON lines on a socket pair. Both ends are the same build.
+//! The messages between kvctl and the supervisor of a command that runs under a lock: JSON lines on a socket pair. Both
+//! ends are the same build.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Finds the processes of a job in /proc, and signals them.
+//! Finds the processes of a job (a command that runs under a lock, and its descendants) in /proc, and signals them.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! The process between kvctl and a job's command: `kvctl --supervise-job SOCKET PROGRAM ARGUMENT...`.
+//! Supervises a job: a command that kvctl runs under a lock, with all its descendants. The supervisor is a separate
+//! process, so it ends the job before the lock expires even if kvctl is suspended or killed.
+//! It runs as `kvctl --supervise-job SOCKET PROGRAM ARGUMENT...`.
 //!
 //! It is a child subreaper, so processes whose parent has exited become its children, and none can leave the job
 //! unseen.
