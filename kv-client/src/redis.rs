@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kv_proto::errors::{Outcome, ServiceError as WireError};
-use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_service_client::RedisServiceClient;
 use kv_proto::pb::redis::v1::{Command, ExecuteRequest};
 use kv_proto::pb::v1::RequestHeader;
@@ -25,6 +24,13 @@ use crate::core::{Core, header};
 use crate::data::Data;
 use crate::error::Error;
 use crate::service_error::ServiceError;
+
+/// The largest request that a node accepts.
+const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// Room for the header that each attempt adds.
+const HEADER_BYTES_MAX: usize = 1024;
+/// Room for the 256 MiB that a transaction may return, and for their framing.
+const RESPONSE_BYTES_MAX: usize = 512 << 20;
 
 /// A Redis database of the cluster. Cheap to clone.
 ///
@@ -110,14 +116,20 @@ impl Redis {
             let header = header(core.cluster_name().to_owned(), end.min(Instant::now() + attempt));
             let (session, trace) = (Some(write.lock().session()), crate::trace::current());
             request.get_mut().header = Some(RequestHeader { session, trace, ..header });
-            let client = RedisServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let response = client.max_encoding_message_size(MESSAGE_BYTES_MAX).execute(request).await;
+            let client = RedisServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let response = client.max_encoding_message_size(REQUEST_BYTES_MAX).execute(request).await;
             if response.as_ref().is_err_and(needs_new_sequence) {
                 *write.lock() = core.sequencer.begin();
             }
             response
         };
         let request = ExecuteRequest { header: None, database: self.database, commands };
+        let bytes = prost::Message::encoded_len(&request) + HEADER_BYTES_MAX;
+        if bytes > REQUEST_BYTES_MAX {
+            return Err(RedisError::Reply(format!(
+                "ERR the request has {bytes} bytes; the limit is {REQUEST_BYTES_MAX}"
+            )));
+        }
         let replies = admin.call_in_session(request, send).await.map_err(to_redis_error)?.replies;
         if replies.len() != asked {
             let message = format!("{} replies to {asked} commands", replies.len());
