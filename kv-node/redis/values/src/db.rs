@@ -10,6 +10,7 @@
 
 mod effects;
 mod flush;
+mod field_expiry;
 mod scan;
 mod scripts;
 
@@ -77,6 +78,8 @@ struct KeyState {
     is_new: bool,
     /// The value was renamed, so its owner row must be updated.
     is_renamed: bool,
+    /// The row holds a hash whose fields have all expired, because another API extended the row's expiry.
+    outlived_fields: bool,
 }
 
 /// A transactional view of a Redis database, which records reads and buffers writes.
@@ -254,8 +257,10 @@ impl Db {
 
     /// Returns a key's version for WATCH: 0 if it does not exist, `None` if this round has changed it.
     pub(crate) fn version(&mut self, key: &Bytes) -> Result<Option<u64>> {
+        let now = self.now();
         let head = self.head(key)?;
-        Ok(head.read.filter(|_| !head.is_changed))
+        let mark = head.expired_fields_mark(now)?;
+        Ok(head.read.filter(|_| !head.is_changed).map(|version| version ^ mark))
     }
 
     /// The cause of the [`CommandError::Torn`] that ended a job.
@@ -324,6 +329,7 @@ impl Db {
             self.hold(row.value.len())?;
             (head.read, head.expires) = (Some(row.version), row.expires);
             head.value = Some(self.decode(key, row.value, row.version)?);
+            head.load_field_expiry(self.context.now);
         }
         self.add(key, head)
     }

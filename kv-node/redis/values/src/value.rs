@@ -3,6 +3,7 @@
 //! Invariants: the head of every collection starts with [`TYPED`]. A string is stored verbatim, unless it starts with
 //! that marker itself and must be escaped.
 
+pub(crate) mod hash;
 pub mod table;
 pub mod tree;
 mod node;
@@ -73,7 +74,7 @@ pub enum Value {
 pub struct Collection {
     /// The elements. The key is deleted when this becomes empty, unless it is a stream.
     pub main: Tree,
-    /// A secondary tree: the score index of a sorted set, or the consumer groups of a stream.
+    /// A secondary tree: the score index of a sorted set, the deadlines of a hash, or the consumer groups of a stream.
     pub index: Tree,
     kind: Kind,
     summary: Bytes,

@@ -50,6 +50,11 @@ impl Unit {
         time.checked_mul(self.ms.into())?.checked_add_unsigned(self.origin(now))
     }
 
+    /// Converts Unix time in milliseconds to this unit, rounding up.
+    pub(super) fn rounded_up(self, at: u64, now: u64) -> u64 {
+        at.saturating_sub(self.origin(now)).div_ceil(self.ms.into())
+    }
+
     fn origin(self, now: u64) -> u64 {
         if self.is_from_now { now } else { 0 }
     }

@@ -127,7 +127,7 @@ fn all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let cursor = scanning::cursor(args.take()?)?;
-    let Options { pattern, count, kind } = Options::parse(args, true)?;
+    let Options { pattern, count, kind, .. } = Options::parse(args, true)?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let (next, keys) = db.scan(cursor, &pattern.prefix(), kind.map_or(count, |_| count.min(TYPED_KEYS_MAX)))?;
     let mut found = Vec::new();

@@ -144,7 +144,7 @@ fn pick(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn scan(db: &mut Db, args: Args<'_>) -> Result<Reply> {
-    let (next, found) = scanning::elements(db, args, Kind::Set, page)?;
+    let (next, found, _) = scanning::elements(db, args, Kind::Set, page)?;
     Ok(scanning::reply(next, names(found)))
 }
 

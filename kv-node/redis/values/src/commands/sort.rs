@@ -8,9 +8,9 @@ use bytes::Bytes;
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_resp::Reply;
 
-use super::commands;
 use super::sorted_sets::ranges::loose_float;
 use super::sorted_sets::scored::SortedSet;
+use super::{commands, hashes};
 use crate::args::Args;
 use crate::db::Db;
 use crate::errors::{Result, SYNTAX, WRONG_TYPE, error};
@@ -73,7 +73,7 @@ impl<'a> Pattern<'a> {
         }
         match (db.kind(&key)?, field) {
             (Some(Kind::String), None) => db.string(&key),
-            (Some(Kind::Hash), Some(field)) => db.collection_or_new(&key, Kind::Hash)?.table().get(field),
+            (Some(Kind::Hash), Some(field)) => hashes::get(db, &key, field),
             _ => Ok(None),
         }
     }

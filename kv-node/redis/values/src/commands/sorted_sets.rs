@@ -43,7 +43,8 @@ commands! {
     "zrandmember" -2 Reads Keys::FIRST => random_members,
         "key [count [WITHSCORES]]", "Returns random members. A negative count allows duplicates.";
     "zscan" -3 Reads Keys::FIRST => scan,
-        "key cursor [MATCH pattern] [COUNT count]", "Returns a page of members with their scores, and the next cursor.";
+        "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
+        "Returns a page of members with their scores, and the next cursor.";
     "zcount" 4 Reads Keys::FIRST => |db, args| ranges::count(db, args, By::Score),
         "key min max", "Counts the members between two scores.";
     "zlexcount" 4 Reads Keys::FIRST => |db, args| ranges::count(db, args, By::Lex),
@@ -168,9 +169,12 @@ fn pick(db: &mut Db, key: &Bytes, count: i64) -> Result<Vec<Member>> {
 
 /// Implements ZSCAN. As in Redis, a small set is returned in one page, ordered by score.
 fn scan(db: &mut Db, args: Args<'_>) -> Result<Reply> {
-    let (next, mut found) =
+    let (next, mut found, omits_scores) =
         scanning::elements(db, args, Kind::SortedSet, |set, cursor, count| set.table().scan(cursor, count))?;
     found.sort_unstable_by(|left, right| (&left.1, &left.0).cmp(&(&right.1, &right.0)));
+    if omits_scores {
+        return Ok(scanning::reply(next, found.into_iter().map(|(member, _)| member)));
+    }
     let texts = |(member, score): (Bytes, Bytes)| Ok([member, double_text(scored::decode(&score)?).into()]);
     Ok(scanning::reply(next, found.into_iter().map(texts).collect::<Result<Vec<_>>>()?.into_iter().flatten()))
 }

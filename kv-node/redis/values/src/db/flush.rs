@@ -18,7 +18,8 @@ impl Db {
         (self.heads.len() + self.edits.len(), self.source.held())
     }
 
-    pub(crate) fn flush(self) -> RoundWrites {
+    pub(crate) fn flush(mut self) -> RoundWrites {
+        self.store_field_expiry();
         let mut batch = Batch { conditions: Vec::new(), edits: self.edits };
         let mut unseen = Vec::new();
         for (key, head) in self.heads {

@@ -12,7 +12,7 @@ use crate::errors::Result;
 const SMALL_FIELDS_MAX: u64 = 128;
 /// A longer field or value also switches the table to hash order.
 const SMALL_ITEM_BYTES_MAX: usize = 64;
-const HASH_BYTES: usize = 4;
+pub(super) const HASH_BYTES: usize = 4;
 
 /// A view of a tree as a map from fields to values.
 pub struct Table<'t>(&'t mut Tree);
@@ -100,6 +100,6 @@ impl<'t> Table<'t> {
     }
 }
 
-fn hashed(field: &[u8]) -> Bytes {
+pub(super) fn hashed(field: &[u8]) -> Bytes {
     [&crc32c::crc32c(field).to_be_bytes(), field].concat().into()
 }

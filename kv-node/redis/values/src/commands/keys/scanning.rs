@@ -49,6 +49,8 @@ pub(crate) struct Options<'a> {
     pub(crate) count: u64,
     /// The TYPE option, which only SCAN accepts.
     pub(crate) kind: Option<&'a Bytes>,
+    /// NOVALUES of HSCAN, or NOSCORES of ZSCAN.
+    pub(crate) omits_values: bool,
 }
 
 impl<'a> Options<'a> {
@@ -56,6 +58,7 @@ impl<'a> Options<'a> {
         let mut pattern = &b"*"[..];
         let mut count = 10;
         let mut kind = None;
+        let mut omits_values = false;
         while !args.is_empty() {
             if args.keyword("MATCH") {
                 pattern = args.take()?;
@@ -63,11 +66,18 @@ impl<'a> Options<'a> {
                 count = u64::try_from(args.integer()?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
             } else if takes_kind && args.keyword("TYPE") {
                 kind = Some(args.take()?);
+            } else if args.keyword("NOVALUES") {
+                if args.name() != "hscan" {
+                    return Err(error("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                omits_values = true;
+            } else if args.name() == "zscan" && args.keyword("NOSCORES") {
+                omits_values = true;
             } else {
                 return Err(SYNTAX);
             }
         }
-        Ok(Self { pattern: Pattern::new(pattern), count, kind })
+        Ok(Self { pattern: Pattern::new(pattern), count, kind, omits_values })
     }
 }
 
@@ -85,17 +95,17 @@ pub(crate) fn reply<T: Into<Reply>>(next: u64, found: impl IntoIterator<Item = T
 }
 
 /// Implements `key cursor [MATCH pattern] [COUNT count]`. Calls `read` with the cursor and count, and returns the next
-/// cursor and the matching entries.
+/// cursor, the matching entries, and whether the reply omits their values.
 pub(crate) fn elements(
     db: &mut Db,
     mut args: Args<'_>,
     kind: Kind,
     read: impl FnOnce(&mut Collection, u64, u64) -> Result<(u64, Vec<Entry>)>,
-) -> Result<(u64, Vec<Entry>)> {
+) -> Result<(u64, Vec<Entry>, bool)> {
     let key = args.take()?;
     let cursor = cursor(args.take()?)?;
-    let Some(collection) = db.collection(key, kind)? else { return Ok((0, Vec::new())) };
+    let Some(collection) = db.collection(key, kind)? else { return Ok((0, Vec::new(), false)) };
     let options = Options::parse(args, false)?;
     let (next, entries) = read(collection, cursor, options.count)?;
-    Ok((next, options.pattern.select(entries, |(name, _)| name)?))
+    Ok((next, options.pattern.select(entries, |(name, _)| name)?, options.omits_values))
 }
