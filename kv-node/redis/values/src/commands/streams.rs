@@ -7,6 +7,7 @@ mod pending;
 mod read;
 mod groups;
 mod entries;
+mod references;
 mod group;
 mod stream;
 mod id;
@@ -21,7 +22,7 @@ const SECOND: Keys = Keys::Range(2, 2, 1);
 
 commands! {
     "xadd" -5 Writes + DenyOom Keys::FIRST => entries::add,
-        "key [NOMKSTREAM] [<MAXLEN|MINID> [=|~] threshold [LIMIT count]] <*|id> field value [field value ...]",
+        "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [<MAXLEN|MINID> [=|~] threshold [LIMIT count]] <*|id> field value [field value ...]",
         "Appends an entry to a stream.";
     "xlen" 2 Reads Keys::FIRST => entries::length, "key", "Counts the entries of a stream.";
     "xrange" -4 Reads Keys::FIRST => entries::range,
@@ -29,8 +30,14 @@ commands! {
     "xrevrange" -4 Reads Keys::FIRST => entries::range,
         "key end start [COUNT count]", "Returns the entries in an ID range, newest first.";
     "xdel" -3 Writes Keys::FIRST => entries::delete, "key id [id ...]", "Deletes entries of a stream.";
+    "xdelex" -5 Writes Keys::FIRST => references::delete,
+        "key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+        "Deletes entries of a stream, optionally only those that all consumer groups have acknowledged.";
+    "xackdel" -6 Writes Keys::FIRST => references::delete,
+        "key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]", "Acknowledges entries and deletes them.";
     "xtrim" -4 Writes Keys::FIRST => entries::trim,
-        "key <MAXLEN|MINID> [=|~] threshold [LIMIT count]", "Deletes the oldest entries of a stream.";
+        "key <MAXLEN|MINID> [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]",
+        "Deletes the oldest entries of a stream.";
     "xsetid" -3 Writes + DenyOom Keys::FIRST => entries::set_id,
         "key last-id [ENTRIESADDED count] [MAXDELETEDID id]",
         "Sets the stream's last ID, which new entries must exceed.";

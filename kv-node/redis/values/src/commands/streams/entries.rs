@@ -4,6 +4,7 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::id::Id;
+use super::references::ReferencePolicy;
 use super::stream::{Stream, entry_replies, first};
 use crate::args::{Args, wrong_number};
 use crate::db::Db;
@@ -24,11 +25,15 @@ struct Trimming {
     threshold: Option<Threshold>,
     is_rough: bool,
     limit: Option<u64>,
+    policy: Option<ReferencePolicy>,
 }
 
 impl Trimming {
     /// Consumes the next argument if it is a trimming option, and returns whether it was.
     fn take(&mut self, args: &mut Args<'_>) -> Result<bool> {
+        if ReferencePolicy::take(args, &mut self.policy) {
+            return Ok(true);
+        }
         if args.rest().len() < 2 {
             return Ok(false);
         }
@@ -63,15 +68,13 @@ impl Trimming {
 
     /// Trims the stream, and returns the number of entries removed.
     fn apply(&self, stream: &mut Stream<'_>) -> Result<u64> {
-        let excess = match self.threshold {
-            None => 0,
-            Some(Threshold::Length(length)) => stream.len().saturating_sub(length),
-            Some(Threshold::Least(id)) => stream.trees.main.rank(&id.key())?,
+        let (candidates, excess) = match self.threshold {
+            None => return Ok(0),
+            Some(Threshold::Length(length)) => (stream.len(), stream.len().saturating_sub(length)),
+            Some(Threshold::Least(id)) => (stream.trees.main.rank(&id.key())?, u64::MAX),
         };
         let limit = self.limit.or(self.is_rough.then_some(TRIMMED_MAX)).filter(|limit| *limit > 0);
-        let count = excess.min(limit.unwrap_or(u64::MAX));
-        stream.trees.main.remove_range(0..count)?;
-        Ok(count)
+        self.policy.unwrap_or_default().trim(stream, candidates, excess.min(limit.unwrap_or(u64::MAX)))
     }
 }
 
@@ -195,10 +198,7 @@ pub(super) fn delete(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let mut count = 0;
     let Some(mut stream) = Stream::open(db, key)? else { return Ok(Reply::Integer(0)) };
     for id in args.rest().iter().map(|id| Id::parse(id)).collect::<Result<Vec<_>>>()? {
-        if stream.trees.main.remove(&id.key())?.is_some() {
-            stream.deleted = stream.deleted.max(id);
-            count += 1;
-        }
+        count += u64::from(stream.remove(id)?);
     }
     stream.save();
     Ok(counted(db, count, "xdel", key))

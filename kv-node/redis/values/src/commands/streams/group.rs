@@ -25,6 +25,30 @@ use crate::value::tree::Tree;
 /// The stored value of an unknown count or time.
 const NONE: i64 = -1;
 
+/// A consumer that finds nothing is recorded as seen once in each interval of this length, because every write costs a
+/// commit and wakes blocked readers. All consumers share the same intervals: the readers that such a write wakes
+/// are recorded together, and cannot keep waking each other.
+const SEEN_INTERVAL_MS: i64 = 5000;
+
+/// What a command records about an existing consumer.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Activity {
+    None,
+    /// The consumer asked and found nothing.
+    Polled,
+    /// The consumer got entries, but no new pending ones.
+    Read,
+    /// The consumer got new pending entries.
+    Acquired,
+}
+
+impl Activity {
+    /// Returns the activity of an attempt that found nothing, which must succeed even if it cannot be recorded.
+    pub(super) fn of_empty_poll(db: &Db, key: &[u8]) -> Self {
+        if db.accepts_writes() && db.may_write(key) { Self::Polled } else { Self::None }
+    }
+}
+
 pub(super) struct Group {
     pub(super) name: Bytes,
     /// The last delivered ID.
@@ -146,7 +170,11 @@ impl Stream<'_> {
 
     /// Returns the number of entries that a group has yet to read, if known.
     pub(super) fn lag(&mut self, group: &Group) -> Result<Option<i64>> {
-        let is_counted = self.added != 0 && group.read.is_some() && !self.has_gap_from(group.last)?;
+        // A group that is behind the oldest entry will never read the trimmed ones, whatever its counter says.
+        if self.len() == 0 || group.last.max(self.deleted) < self.id_at(0)? {
+            return Ok(Some(self.len().cast_signed()));
+        }
+        let is_counted = group.read.is_some() && !self.has_gap_from(group.last);
         let read = if is_counted { group.read } else { self.added_through(group.last)? };
         Ok(read.map(|read| self.added.saturating_sub(read)))
     }
@@ -159,14 +187,20 @@ impl Stream<'_> {
         below(&mut self.trees.index, &key(b'c', &[&group.name], b"")).map(|all| all.end - all.start)
     }
 
-    /// Creates a consumer if necessary, and returns whether it is new. An existing consumer is updated only if it
-    /// received entries, because every write wakes all blocked readers.
-    pub(super) fn touch_consumer(&mut self, group: &Group, name: &Bytes, now: i64, got_entries: bool) -> Result<bool> {
+    /// Records a consumer's activity, creating the consumer if necessary. Returns whether it is new.
+    pub(super) fn touch_consumer(&mut self, group: &Group, name: &Bytes, now: i64, activity: Activity) -> Result<bool> {
         let key = key(b'c', &[&group.name], name);
-        let is_new = self.trees.index.get(&key)?.is_none();
-        if is_new || got_entries {
-            let times = [now, if got_entries { now } else { NONE }];
-            self.trees.index.put(key, times.map(i64::to_be_bytes).concat().into())?;
+        let before = self.trees.index.get(&key)?.map(|value| Consumer::decode(name.clone(), value)).transpose()?;
+        let is_new = before.is_none();
+        let is_due = before.as_ref().is_none_or(|before| match activity {
+            Activity::None => false,
+            Activity::Polled => now / SEEN_INTERVAL_MS > before.seen / SEEN_INTERVAL_MS,
+            Activity::Read | Activity::Acquired => true,
+        });
+        if is_due {
+            let active =
+                if activity == Activity::Acquired { Some(now) } else { before.and_then(|before| before.active) };
+            self.trees.index.put(key, [now, active.unwrap_or(NONE)].map(i64::to_be_bytes).concat().into())?;
         }
         Ok(is_new)
     }

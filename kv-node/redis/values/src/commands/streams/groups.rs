@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::entries::counted;
-use super::group::{Group, no_group, now};
+use super::group::{Activity, Group, no_group, now};
 use super::id::Id;
 use super::stream::Stream;
 use crate::args::Args;
@@ -91,7 +91,7 @@ pub(super) fn create_consumer(db: &mut Db, mut args: Args<'_>) -> Result<Reply> 
     let key = args.take()?;
     let now = now(db);
     let (mut stream, group) = open(db, key, args.take()?)?;
-    let is_new = stream.touch_consumer(&group, args.take()?, now, false)?;
+    let is_new = stream.touch_consumer(&group, args.take()?, now, Activity::None)?;
     Ok(counted(db, is_new.into(), "xgroup-createconsumer", key))
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::entries::counted;
-use super::group::{Group, PendingEntry, now, open};
+use super::group::{Activity, Group, PendingEntry, now, open};
 use super::id::Id;
 use super::stream::{Entry, Stream, entry_replies, first};
 use crate::args::{Args, integer, quoted};
@@ -139,8 +139,8 @@ impl<'a> Claim<'a> {
 
     /// Updates the consumer, and returns the claimed entries.
     fn finish(self, db: &mut Db, key: &Bytes, group: &Group) -> Result<Reply> {
-        let is_new =
-            Stream::open_or_new(db, key)?.touch_consumer(group, self.consumer, self.now, !self.claimed.is_empty())?;
+        let activity = if self.claimed.is_empty() { Activity::of_empty_poll(db, key) } else { Activity::Acquired };
+        let is_new = Stream::open_or_new(db, key)?.touch_consumer(group, self.consumer, self.now, activity)?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);
         if self.is_just_id {
             return Ok(Reply::array(self.claimed.into_iter().map(|(id, _)| id)));

@@ -1,13 +1,13 @@
 //! XREAD and XREADGROUP, which read from streams and may block.
 //!
-//! Invariants: a read that finds nothing writes nothing, except to create its consumer. Otherwise it would wake the
-//! other blocked readers, which would write and wake it in turn.
+//! Invariants: a read that finds nothing writes only to create its consumer, or once in several seconds to record it as
+//! seen. Otherwise it would wake the other blocked readers, which would write and wake it in turn.
 
 use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::entries::counted;
-use super::group::{self, Group, PendingEntry, now};
+use super::group::{self, Activity, Group, PendingEntry, now};
 use super::id::Id;
 use super::stream::{Entry, Stream, entry_replies};
 use crate::args::{Args, integer};
@@ -15,9 +15,6 @@ use crate::db::Db;
 use crate::errors::{CommandError, Result, SYNTAX, error};
 
 const ERROR_SUFFIX: &str = " in XREADGROUP with GROUP option";
-const LAST_IN_GROUP: CommandError = error(
-    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
-);
 const NEW_WITHOUT_GROUP: CommandError =
     error("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");
 
@@ -71,8 +68,8 @@ impl<'a> Request<'a> {
         }
         (request.keys, request.ids) = args.rest().split_at(args.rest().len() / 2);
         if request.keys.len() != request.ids.len() {
-            let sign = if name == "xread" { '$' } else { '>' };
-            let needed = format!("for each stream key an ID or '{sign}' must be specified.");
+            let accepted = if name == "xread" { "ID, '+', or '$'" } else { "ID or '>'" };
+            let needed = format!("for each stream key an {accepted} must be specified.");
             return Err(format!("ERR Unbalanced '{name}' list of streams: {needed}").into());
         }
         if name != "xread" && request.reader.is_none() {
@@ -89,7 +86,12 @@ impl<'a> Request<'a> {
         };
         match (id, self.reader) {
             (b"$", None) => Ok(stream.map_or(Id::MIN, |stream| stream.last)),
-            (b"$", Some(_)) => Err(LAST_IN_GROUP),
+            (b"+", None) => {
+                let newest = stream.map_or(Ok(Id::MIN), |mut stream| stream.id_at(stream.len().saturating_sub(1)))?;
+                Ok(Id(newest.0.saturating_sub(1)))
+            }
+            (b"$", Some(_)) => Err(meaningless_in_group('$')),
+            (b"+", Some(_)) => Err(meaningless_in_group('+')),
             (b">", None) => Err(NEW_WITHOUT_GROUP),
             (b">", Some(_)) => Ok(Id::MAX),
             _ => Id::parse(id),
@@ -103,12 +105,20 @@ impl<'a> Request<'a> {
             return Ok(entries.filter(|entries| !entries.is_empty()));
         };
         let now = now(db);
+        let empty_poll = Activity::of_empty_poll(db, key);
         let (mut stream, mut group) = group::open(db, key, name, ERROR_SUFFIX)?;
         let entries = match after.next() {
             Some(start) => self.deliver_again(&mut stream, &group, start, now)?,
             None => self.deliver(&mut stream, &mut group, consumer, now)?,
         };
-        let is_new = stream.touch_consumer(&group, consumer, now, !entries.is_empty())?;
+        let activity = if entries.is_empty() {
+            empty_poll
+        } else if after == Id::MAX && !self.needs_no_ack {
+            Activity::Acquired
+        } else {
+            Activity::Read
+        };
+        let is_new = stream.touch_consumer(&group, consumer, now, activity)?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);
         Ok(Some(entries).filter(|entries| after != Id::MAX || !entries.is_empty()))
     }
@@ -116,11 +126,13 @@ impl<'a> Request<'a> {
     fn deliver(&self, stream: &mut Stream<'_>, group: &mut Group, consumer: &Bytes, now: i64) -> Result<Vec<Entry>> {
         let entries = stream.after(group.last, self.count)?;
         for &(id, _) in &entries {
-            group.last = id;
+            // The counter misses entries that were trimmed or deleted before the group read them.
+            let may_have_skipped = group.last < stream.id_at(0)? || stream.has_gap_from(group.last);
             group.read = match group.read {
-                Some(read) if !stream.has_gap_from(id)? => Some(read.saturating_add(1)),
+                Some(read) if !may_have_skipped => Some(read.saturating_add(1)),
                 Some(_) | None => stream.added_through(id)?,
             };
+            group.last = id;
             if !self.needs_no_ack {
                 stream.put_pending(
                     group,
@@ -146,6 +158,14 @@ impl<'a> Request<'a> {
     }
 }
 
+fn meaningless_in_group(id: char) -> CommandError {
+    format!(
+        "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+         specifying a proper ID, or use the > ID to get new messages. The {id} ID would just return an empty result set."
+    )
+    .into()
+}
+
 fn timeout(text: &[u8], now: i64) -> Result<u64> {
     let ms = integer(text).ok_or(error("ERR timeout is not an integer or out of range"))?;
     ms.checked_add(now).ok_or(error("ERR timeout is out of range"))?;
@@ -167,8 +187,8 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
         return Ok(Reply::NestedMap(found));
     }
     if let Some(timeout_ms) = request.timeout_ms {
-        // Retry with the ID that `$` resolved to now. Resolving it again would skip the entry that ends the wait.
-        let retry = request.ids.iter().any(|id| id == "$").then(|| {
+        // Retry with the ID that `$` or `+` resolved to now. Resolving it again would skip new entries.
+        let retry = request.ids.iter().any(|id| id == "$" || id == "+").then(|| {
             let before = args.rest().iter().take(args.rest().len() - ids.len()).cloned();
             ["XREAD".into()].into_iter().chain(before).chain(ids.iter().map(|id| id.to_string().into())).collect()
         });

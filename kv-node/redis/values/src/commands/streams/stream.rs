@@ -63,6 +63,15 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
+    /// Deletes an entry, and returns whether it existed. The caller must [`Self::save`] the stream.
+    pub(super) fn remove(&mut self, id: Id) -> Result<bool> {
+        let existed = self.trees.main.remove(&id.key())?.is_some();
+        if existed {
+            self.deleted = self.deleted.max(id);
+        }
+        Ok(existed)
+    }
+
     pub(super) fn get(&mut self, id: Id) -> Result<Entry> {
         Ok((id, self.trees.main.get(&id.key())?))
     }
@@ -95,15 +104,18 @@ impl<'a> Stream<'a> {
         self.trees.main.at(position)?.map_or(Ok(Id::MIN), |(key, _)| Id::of_key(&key))
     }
 
-    /// Whether XDEL may have left a gap at this id or after it.
-    pub(super) fn has_gap_from(&mut self, id: Id) -> Result<bool> {
-        Ok(self.len() > 0 && self.deleted != Id::MIN && id <= self.deleted && self.id_at(0)? <= self.deleted)
+    /// Whether XDEL has removed this ID or a later one.
+    pub(super) fn has_gap_from(&self, id: Id) -> bool {
+        self.deleted != Id::MIN && id <= self.deleted
     }
 
     /// Returns the number of entries ever added up to `id`, if the counters determine it.
     pub(super) fn added_through(&mut self, id: Id) -> Result<Option<i64>> {
         if self.added == 0 || id == self.last || (self.len() == 0 && id < self.last) {
             return Ok(Some(self.added));
+        }
+        if id != Id::MIN && id < self.deleted {
+            return Ok(None);
         }
         let oldest = self.id_at(0)?;
         let is_known = id < self.last && id <= oldest && (self.deleted == Id::MIN || self.deleted < oldest);

@@ -41,7 +41,7 @@ fn a_wait_goes_on_from_what_was_last_when_it_began() {
 }
 
 #[test]
-fn a_consumer_that_finds_nothing_writes_only_when_it_is_new() {
+fn a_consumer_that_finds_nothing_does_not_write_each_time() {
     let memory = with_group();
     let versions = [10, 20].map(|now| {
         assert!(at(&memory, now, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >").wait.is_some());
@@ -80,6 +80,9 @@ fn writes_tell_their_events() {
         ("XREADGROUP GROUP g c STREAMS s >", "xgroup-createconsumer"),
         ("XDEL s 2", "xdel"),
         ("XDEL s 2", ""),
+        ("XADD s 3 a b", "xadd"),
+        ("XDELEX s ACKED IDS 1 3", ""),
+        ("XDELEX s IDS 1 3", "xdel"),
         ("XSETID s 9", "xsetid"),
         ("XGROUP SETID s g 0", "xgroup-setid"),
         ("XGROUP DELCONSUMER s g c", "xgroup-delconsumer"),
@@ -103,4 +106,61 @@ fn the_last_id_is_not_set_below_one_that_was_deleted() {
     let memory = Memory::default();
     let [.., set] = ["XADD s 5 a b", "XDEL s 5", "XSETID s 4"].map(|line| memory.run(line));
     assert_eq!(set, Reply::error("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
+}
+
+/// Returns one field of the first record in an XINFO reply.
+fn described(memory: &Memory, now: u64, line: &str, field: &'static str) -> Reply {
+    let Reply::Array(records) = at(memory, now, line).reply else { panic!("{line} failed") };
+    let Reply::Map(fields) = &records[0] else { panic!("{records:?}") };
+    let field = Reply::from(field);
+    fields.iter().find(|(name, _)| *name == field).unwrap().1.clone()
+}
+
+#[test]
+fn a_polling_consumer_is_seen_once_per_interval_but_is_not_active() {
+    for poll in ["XREADGROUP GROUP g c STREAMS s >", "XAUTOCLAIM s g c 99999 -"] {
+        let memory = with_group();
+        memory.run("XADD s 1 a b");
+        at(&memory, 100, "XREADGROUP GROUP g c STREAMS s >");
+        for (now, idle) in [(4999, 4899), (5200, 0), (9999, 4799), (10_000, 0)] {
+            at(&memory, now, poll);
+            let times = ["idle", "inactive"].map(|field| described(&memory, now, "XINFO CONSUMERS s g", field));
+            assert_eq!(times, [idle, now - 100].map(Reply::from), "{poll} at {now}");
+        }
+        let standby = Context { now: 20_000, refusal: Some("READONLY".to_owned()), ..Context::default() };
+        assert_eq!(memory.execute(job(&[poll]), &standby).reply, at(&memory, 20_000, poll).reply);
+    }
+}
+
+#[test]
+fn the_lag_leaves_out_entries_that_were_removed_unread() {
+    let memory = with_group();
+    (1..=9).for_each(|id| drop(memory.run(&format!("XADD s {id} a b"))));
+    for (line, lag) in [
+        ("XREADGROUP GROUP g c COUNT 1 STREAMS s >", Some(8_i64)),
+        ("XTRIM s MAXLEN 4", Some(4)),
+        ("XREADGROUP GROUP g c COUNT 1 STREAMS s >", Some(3)),
+        ("XDEL s 7", None),
+        ("XREADGROUP GROUP g c STREAMS s >", Some(0)),
+        ("XADD s MAXLEN 0 10 a b", Some(0)),
+    ] {
+        memory.run(line);
+        assert_eq!(described(&memory, 1000, "XINFO GROUPS s", "lag"), Reply::from(lag), "{line}");
+    }
+}
+
+#[test]
+fn a_wait_for_the_newest_entry_misses_none() {
+    let wait = at(&with_group(), 1, "XREAD BLOCK 50 STREAMS s +").wait.unwrap();
+    assert_eq!(wait.retry, job(&["XREAD BLOCK 50 STREAMS s 0-0"]).commands.pop());
+}
+
+#[test]
+fn trimming_acknowledged_entries_keeps_pending_and_unread_ones() {
+    let memory = with_group();
+    (1..=9).for_each(|id| drop(memory.run(&format!("XADD s {id} a b"))));
+    memory.run("XREADGROUP GROUP g c COUNT 7 STREAMS s >");
+    memory.run("XACK s g 1 3 4 6 7");
+    let lines = ["XTRIM s MAXLEN ~ 0 LIMIT 2 ACKED", "XTRIM s MAXLEN 0 ACKED", "XDEL s 2 5 8 9"];
+    assert_eq!(lines.map(|line| memory.run(line)), [2, 3, 4].map(Reply::Integer));
 }
