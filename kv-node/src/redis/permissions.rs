@@ -10,7 +10,6 @@ use kv_proto::pb::v1::UserRange;
 use kv_values::commands::find;
 use kv_values::round::may_write;
 use kv_values::rows::keyspace;
-use kv_values::spec::Flag;
 
 use super::Redis;
 use crate::security::access::caller::{Caller, CallerPermissions};
@@ -52,7 +51,7 @@ impl Redis {
         let used = RequestUsage {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
-            adds: known().any(|(spec, _)| spec.flags.contains(&Flag::DenyOom)),
+            adds: known().any(|(spec, words)| spec.needs_storage(words)),
             keys: &|| known().flat_map(|(spec, words)| spec.keys.of(words)).map(|key| &key[..]).collect(),
         };
         self.server.account(caller, &view, policy, &used)

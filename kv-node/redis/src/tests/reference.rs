@@ -13,7 +13,7 @@ This page lists every Redis command that a node recognizes. [Redis](redis.md) ex
 differences from Redis. `COMMAND DOCS`, and `help` in redis-cli, show the same summaries.
 
 A command marked † may use more storage. It is refused while the database's tenant is over its storage quota, as Redis refuses
-`denyoom` commands at `maxmemory`.
+`denyoom` commands at `maxmemory`. `SORT` and the `GEORADIUS` commands are refused only if they store their result.
 ";
 
 /// The heading for each command group, in the order of the page.

@@ -123,10 +123,21 @@ mod tests {
     use super::*;
     use crate::spec::{Effect, Flag};
 
+    #[test]
+    fn a_command_that_may_store_its_result_needs_storage_only_if_it_does() {
+        for query in ["SORT a GET store", "GEORADIUS a 0 0 1 km", "GEORADIUSBYMEMBER a store 1 km"] {
+            let commands = crate::memory::job(&[query, &format!("{query} STORE a")]).commands;
+            let needs = commands.iter().map(|command| find(&command.words).unwrap().needs_storage(&command.words));
+            assert_eq!(needs.collect::<Vec<_>>(), [false, true], "{query}");
+        }
+    }
+
     /// A new write command must either declare `DenyOom` or be added to this list.
     #[test]
     fn only_the_listed_write_commands_are_exempt_from_the_storage_quota() {
         let exempt = "
+            blmove getex hexpire hexpireat hgetdel hgetex hpersist hpexpire hpexpireat lmove persist rename renamenx
+            smove xackdel xdelex xgroup|setid
             blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin del evalsha_ro expire expireat flushdb getdel
             hdel lmpop lpop lrem ltrim move pexpire pexpireat rpop rpoplpush script|exists script|flush script|help
             script|kill spop srem swapdb unlink xack xdel xgroup|delconsumer xgroup|destroy xtrim zmpop zpopmax

@@ -34,6 +34,8 @@ pub enum Flag {
     /// The command may use more storage, so it is refused while the tenant is over its storage quota. This is the
     /// counterpart of Redis's `denyoom`.
     DenyOom,
+    /// `DenyOom` applies only if a STORE option names a second key.
+    OptionalStore,
 }
 
 /// How a command accesses keys.
@@ -120,6 +122,13 @@ impl Keys {
 }
 
 impl Spec {
+    /// Returns whether this call is refused while the tenant is over its storage quota.
+    #[must_use]
+    pub fn needs_storage(&self, words: &[Bytes]) -> bool {
+        self.flags.contains(&Flag::DenyOom)
+            && (!self.flags.contains(&Flag::OptionalStore) || self.keys.of(words).len() > 1)
+    }
+
     /// Returns the number of words in the name: 2 for a subcommand, otherwise 1.
     #[must_use]
     pub fn name_words(&self) -> usize {

@@ -28,7 +28,7 @@ commands! {
         "key", "Returns a key's expiry time, as Unix time in seconds.";
     "pexpiretime" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::AT_MS),
         "key", "Returns a key's expiry time, as Unix time in milliseconds.";
-    "persist" 2 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()),
+    "persist" 2 Writes Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()),
         "key", "Removes a key's TTL.";
 }
 

@@ -32,14 +32,16 @@ commands! {
         "destination source <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX \
          width height <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
         "Stores the members within a circle or a box under another key.";
-    "georadius" -6 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundPoint),
+    "georadius" -6 Writes + DenyOom + OptionalStore Keys::Found(keys)
+        => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the members within a radius of a point.";
     "georadius_ro" -6 Reads Keys::FIRST => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]",
         "Finds the members within a radius of a point.";
-    "georadiusbymember" -5 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundMember),
+    "georadiusbymember" -5 Writes + DenyOom + OptionalStore Keys::Found(keys)
+        => |db, args| search::run(db, args, Form::AroundMember),
         "key member radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the members within a radius of another member.";

@@ -26,9 +26,9 @@ commands! {
     "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist.";
     "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist, like EXISTS.";
     "type" 2 Reads Keys::FIRST => kind, "key", "Returns the data type of a key.";
-    "rename" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK),
+    "rename" 3 Writes Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK),
         "key newkey", "Renames a key, replacing any key with the new name.";
-    "renamenx" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, false).map(Reply::from),
+    "renamenx" 3 Writes Keys::TWO => |db, args| rename(db, args, false).map(Reply::from),
         "key newkey", "Renames a key unless the new name is taken.";
     "copy" -3 Writes + DenyOom Keys::TWO => copy,
         "source destination [DB destination-db] [REPLACE]", "Copies a key within its database.";

@@ -40,10 +40,10 @@ commands! {
     "blmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => ends::pop_many_or_wait,
         "timeout numkeys key [key ...] <LEFT|RIGHT> [COUNT count]",
         "Pops elements from the first non-empty list, blocking while all are empty.";
-    "lmove" 5 Writes + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None),
+    "lmove" 5 Writes Keys::TWO => |db, args| ends::transfer(db, args, None),
         "source destination <LEFT|RIGHT> <LEFT|RIGHT>",
         "Moves an element from an end of one list to an end of another.";
-    "blmove" 6 BlocksToWrite + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None),
+    "blmove" 6 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, None),
         "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout",
         "Moves an element between lists, blocking while the source is empty.";
     "rpoplpush" 3 Writes Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))),

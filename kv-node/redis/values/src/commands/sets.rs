@@ -23,7 +23,7 @@ commands! {
         "key member [member ...]", "Adds members to a set, and returns how many were new.";
     "srem" -3 Writes Keys::FIRST => |db, mut args| Ok(remove(db, args.take()?, args.rest(), "srem")?.into()),
         "key member [member ...]", "Removes members from a set.";
-    "smove" 4 Writes + DenyOom Keys::TWO => transfer,
+    "smove" 4 Writes Keys::TWO => transfer,
         "source destination member", "Transfers a member between two sets.";
     "scard" 2 Reads Keys::FIRST => |db, mut args| Ok(algebra::length(db, args.take()?)?.into()),
         "key", "Counts the members of a set.";

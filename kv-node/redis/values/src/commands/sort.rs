@@ -19,7 +19,7 @@ use crate::spec::Keys;
 use crate::value::Kind;
 
 commands! {
-    "sort" -2 Writes + DenyOom Keys::Found(keys) => sort,
+    "sort" -2 Writes + DenyOom + OptionalStore Keys::Found(keys) => sort,
         "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE destination]",
         "Sorts the elements of a list, a set or a sorted set, and returns or stores them.";
     "sort_ro" -2 Reads Keys::FIRST => sort,

@@ -49,7 +49,7 @@ commands! {
         "Delivers new entries to a member of a consumer group, or redelivers its pending entries.";
     "xgroup|create" -5 Writes + DenyOom SECOND => groups::create,
         "key group <id|$> [MKSTREAM] [ENTRIESREAD count]", "Creates a consumer group that starts reading after an ID.";
-    "xgroup|setid" -5 Writes + DenyOom SECOND => groups::set_id,
+    "xgroup|setid" -5 Writes SECOND => groups::set_id,
         "key group <id|$> [ENTRIESREAD count]", "Changes the ID after which a consumer group reads.";
     "xgroup|destroy" 4 Writes SECOND => groups::destroy,
         "key group", "Deletes a consumer group and its list of pending entries.";

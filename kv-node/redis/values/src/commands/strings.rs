@@ -31,7 +31,7 @@ commands! {
         "key milliseconds value", "Sets a key to a string with a TTL in milliseconds.";
     "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and returns the old value.";
     "getdel" 2 Writes Keys::FIRST => take, "key", "Reads a string and deletes its key.";
-    "getex" -2 Writes + DenyOom Keys::FIRST => get_and_expire,
+    "getex" -2 Writes Keys::FIRST => get_and_expire,
         "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         "Reads a string and changes its TTL.";
     "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Reads several strings atomically.";
