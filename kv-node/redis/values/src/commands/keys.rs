@@ -7,9 +7,7 @@ pub(crate) mod picking;
 pub(crate) mod scanning;
 
 use bytes::Bytes;
-use kv_proto::slot::SLOTS;
 use kv_resp::Reply;
-use rand::seq::IndexedRandom as _;
 
 use self::scanning::{Options, Pattern};
 use super::commands;
@@ -39,7 +37,7 @@ commands! {
     "keys" 2 Scans Keys::None => all, "pattern", "Lists every key that matches a glob pattern.";
     "scan" -2 Scans Keys::None => scan,
         "cursor [MATCH pattern] [COUNT count] [TYPE type]", "Returns a page of keys, and the next cursor.";
-    "randomkey" 1 Scans Keys::None => any, "", "Picks a key at random.";
+    "randomkey" 1 Scans Keys::None => |db, _| Ok(db.random_key()?.into()), "", "Picks a key at random.";
     "object|encoding" 3 Reads Keys::Range(2, 2, 1) => object::encoding,
         "key", "Returns the encoding that Redis would use for a value of this size.";
     "object|refcount" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 1_i64).into()),
@@ -59,8 +57,6 @@ const OTHER_DATABASE: CommandError =
 /// The page limit of SCAN with TYPE. It reads every key's head row, and all must fit one round's memory even if they
 /// are strings of the maximum size.
 const TYPED_KEYS_MAX: usize = 200;
-/// RANDOMKEY picks among this many consecutive keys, to reduce the bias towards a key that follows many empty slots.
-const CANDIDATES: usize = 16;
 
 fn delete(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let mut count = 0_u64;
@@ -136,24 +132,11 @@ fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
             found.push(key);
         }
     }
-    Ok(scanning::reply(next.into(), found))
+    Ok(scanning::reply(next, found))
 }
 
 fn is_of(db: &mut Db, key: &Bytes, wanted: &[u8]) -> Result<bool> {
     Ok(db.kind(key)?.is_some_and(|kind| wanted.eq_ignore_ascii_case(kind.name().as_bytes())))
-}
-
-fn any(db: &mut Db, _: Args<'_>) -> Result<Reply> {
-    let mut found = Vec::new();
-    for first in [rand::random_range(0..SLOTS), 0] {
-        let mut from = Some(first);
-        while let Some(slot) = from.filter(|_| found.len() < CANDIDATES) {
-            let (next, keys) = db.scan(slot.into(), b"", CANDIDATES)?;
-            found.extend(keys);
-            from = Some(next).filter(|next| *next != 0);
-        }
-    }
-    Ok(found.choose(&mut rand::rng()).cloned().into())
 }
 
 fn help(_: &mut Db, _: Args<'_>) -> Result<Reply> {

@@ -2,7 +2,6 @@
 //! and the read behind WATCH.
 
 use kv_proto::pb::redis::v1::Publication;
-use kv_proto::slot::SLOTS;
 use kv_resp::Reply;
 
 use super::commands;
@@ -20,13 +19,13 @@ commands! {
         "channel message", "Sends a message to the subscribers of a shard channel.";
     "watch" -2 Reads Keys::ALL => watch,
         "key [key ...]", "Makes the next EXEC fail if any of these keys changes first.";
-    "dbsize" 1 Scans Keys::None => count,
-        "", "Counts the keys of the database. Above 100,000 keys the result is an estimate.";
+    "dbsize" 1 Scans Keys::None => |db, _| Ok(db.count_keys()?.into()),
+        "", "Counts the keys of the database. Above a million keys the result is an estimate.";
     "flushdb" -1 Writes Keys::None => flush, "[ASYNC|SYNC]", "Deletes all keys of the database.";
 }
 
-/// DBSIZE counts up to this many keys, then extrapolates from the fraction of slots scanned.
-const COUNTED_MAX: usize = 100_000;
+/// FLUSHDB lists this many keys at a time, so that it stops early in a database that is too large.
+const FLUSH_PAGE_KEYS: usize = 4000;
 
 fn ping(_: &mut Db, args: Args<'_>) -> Result<Reply> {
     match args.rest() {
@@ -54,18 +53,21 @@ fn watch(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     args.rest().iter().map(version).collect::<Result<_>>().map(Reply::Array)
 }
 
-fn count(db: &mut Db, _: Args<'_>) -> Result<Reply> {
-    let (next, keys) = db.scan(0, b"", COUNTED_MAX)?;
-    Ok((keys.len() * usize::from(SLOTS) / usize::from(if next == 0 { SLOTS } else { next })).into())
-}
-
-/// Deletes all keys atomically, which works only for a small database. The frontend flushes a large one in chunks.
+/// Deletes all keys atomically, within the limits of one job. Outside a job, the frontend flushes in chunks.
 fn flush(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let _ = args.keyword("ASYNC") || args.keyword("SYNC");
     args.end()?;
     db.permit_all()?;
-    for key in db.scan(0, b"", kv_proto::limits::BATCH_OPERATIONS_MAX + 1)?.1 {
-        db.delete(&key)?;
+    let mut cursor = 0;
+    loop {
+        let (next, keys) = db.scan(cursor, b"", FLUSH_PAGE_KEYS)?;
+        db.prefetch(keys.iter().cloned());
+        for key in keys {
+            db.delete(&key)?;
+        }
+        if next == 0 {
+            return Ok(Reply::OK);
+        }
+        cursor = next;
     }
-    Ok(Reply::OK)
 }
