@@ -12,7 +12,7 @@ const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
 const CHANGES_SHOWN = 200;
 const REDIS_HEAD = "\xffkv\x01";
-const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream"];
+const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream", "long string"];
 
 /** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Field */
 /** @typedef {{name: string, before: string, after: string}} Difference */

@@ -5,20 +5,25 @@
 //! - Edits and deletes are conditional on the version that the form showed.
 //! - A value that a browser would alter is edited in base64.
 
+mod redis_values;
+
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures::future::join_all;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
-use kv_proto::redis_rows::{collection_type, database};
+use kv_proto::redis_rows::{collection_type, database, user_key};
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::text::{shorten, show, utf8};
 use maud::{Markup, html};
 
+use self::redis_values::RedisValue;
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, chosen};
@@ -31,6 +36,8 @@ use crate::url;
 const PAGE_KEYS: u8 = 100;
 /// Keys and values in the table are truncated to this length.
 const CHARS_SHOWN: usize = 56;
+/// The most Redis values that one page reads concurrently.
+const READS_AT_ONCE: usize = 25;
 
 /// Returns whether the keyspace holds a Redis database.
 fn is_redis(keyspace: &str) -> bool {
@@ -98,8 +105,10 @@ async fn content(context: &PageContext) -> PageResult {
     };
     if let Some(key) = context.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
+        let details = one(context, &entry).await;
+        let title = html! { code { (show(&name(keyspace, &entry))) } };
         return Ok(
-            html! { (card(html! { code { (show(key)) } }, buttons(&entry), one(keyspace, &entry))) (watch(keyspace, "key", key)) },
+            html! { (card(title, buttons(&entry), details)) (watch(keyspace, "key", key)) },
         );
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
@@ -114,15 +123,23 @@ async fn content(context: &PageContext) -> PageResult {
         ScanRequest { prefix: Bytes::copy_from_slice(prefix), page_size: PAGE_KEYS.into(), ..Default::default() };
     let (mut entries, cursor) = keys::page(call, keyspace, scan, context.text("cursor")).await?;
     // These rows hold the elements of collections.
-    entries.retain(|entry| !(is_redis(keyspace) && entry.key.starts_with(&[255])));
+    entries.retain(|entry| !(is_redis(keyspace) && user_key(&entry.key).is_none()));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
     let title = human::count(entries.len(), "key") + if cursor.is_some() { ", and there may be more" } else { "" };
+    let mut summaries = HashMap::new();
+    for entries in entries.chunks(READS_AT_ONCE) {
+        let reads: Vec<_> = entries.iter().map(|entry| summary(context, entry)).collect();
+        summaries.extend(join_all(reads).await);
+    }
     let table = Table::new("keys", entries)
         .rows_max(PAGE_KEYS.into())
-        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&entry.key)) } } })
+        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&name(keyspace, entry))) } } })
         .text("Type", |entry| collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value)))
-        .prose("Value", |entry| known(bytes(keyspace, entry).map(|value| html! { code { (brief(value)) } })))
-        .right("Size", |entry| size(keyspace, entry))
+        .prose("Value", |entry| match summaries.get(&entry.key).and_then(|summary| summary.preview.as_ref()) {
+            Some(preview) => html! { code { (preview) } },
+            None => html! { a href=(of(entry)) { "Show" } },
+        })
+        .right("Size", |entry| known(summaries.get(&entry.key).and_then(|summary| summary.size.as_ref())))
         .right("Expires", expiry)
         .buttons(may_write, buttons)
         .render(
@@ -138,29 +155,46 @@ async fn content(context: &PageContext) -> PageResult {
     Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
 }
 
-/// Returns the value, unless it is a Redis collection.
-fn bytes<'e>(keyspace: &str, entry: &'e KeyValue) -> Option<&'e [u8]> {
-    collection(keyspace, entry).is_none().then_some(&entry.value)
+/// Returns a key as its client wrote it. A Redis database escapes the empty key and keys that begin with the byte 255.
+fn name(keyspace: &str, entry: &KeyValue) -> Bytes {
+    user_key(&entry.key).filter(|_| is_redis(keyspace)).unwrap_or_else(|| entry.key.clone())
 }
 
-fn size(keyspace: &str, entry: &KeyValue) -> Markup {
-    known(bytes(keyspace, entry).map(|value| human::size(value.len() as u64)))
+/// A value in the list of keys. If a part could not be read, the key's own page shows the error.
+struct ValueSummary {
+    preview: Option<String>,
+    size: Option<String>,
 }
 
-fn one(keyspace: &str, entry: &KeyValue) -> Markup {
+async fn summary(context: &PageContext, entry: &KeyValue) -> (Bytes, ValueSummary) {
+    let summary = match RedisValue::of(context, entry) {
+        Some(value) => ValueSummary {
+            size: value.size().await.ok(),
+            preview: value.preview().await.map(|line| shorten(&line, CHARS_SHOWN)),
+        },
+        None => ValueSummary { preview: Some(brief(&entry.value)), size: Some(human::size(entry.value.len() as u64)) },
+    };
+    (entry.key.clone(), summary)
+}
+
+async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
+    let keyspace = context.keyspace();
+    let (size, content) = match RedisValue::of(context, entry) {
+        Some(value) => (value.size().await.ok(), value.content().await.unwrap_or_else(|problem| refusal(&problem))),
+        None => {
+            let text = plain(&entry.value).unwrap_or_else(|| show(&entry.value));
+            (Some(human::size(entry.value.len() as u64)), html! { pre.value { "\n" (text) } })
+        }
+    };
     html! {
         (facts(&[
             ("Type", html! { (collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value))) }),
-            ("Size", size(keyspace, entry)),
+            ("Size", known(size)),
             ("Expires", expiry(entry)),
             ("Written", html! { (human::moment(Timestamp(entry.commit_timestamp).millis())) }),
             ("Version", html! { (entry.commit_timestamp) }),
         ]))
-        @if let Some(value) = bytes(keyspace, entry) {
-            pre.value { "\n" (plain(value).unwrap_or_else(|| show(value))) }
-        } @else {
-            (empty("Use a Redis client to read or change this value."))
-        }
+        (content)
     }
 }
 
@@ -206,7 +240,7 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
             ));
         }
         "edit" if collection(context.keyspace(), &entry).is_some() => {
-            return Err(invalid("key", "is a Redis collection: change it with a Redis client"));
+            return Err(invalid("key", "is a Redis collection or long string: change it with a Redis client"));
         }
         "edit" if entry.lease_id != 0 => Some(
             value(form("Edit", "written"), &entry.value)
