@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::latest::changefeed::barrier_timestamp;
-use kv_client::{Client, Keyspace, Timestamp};
+use kv_client::{Client, Keyspace, Outcome, ServiceError, Timestamp};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
 
@@ -408,7 +408,19 @@ async fn check_tenants(
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
     let admin = client.admin().latest();
     let request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) };
-    admin.create_keyspace(request).await.doing(|| format!("create keyspace {name}"))?;
+    let until = Instant::now() + READY_TIMEOUT;
+    let mut may_exist = false;
+    // If a node fails before it responds, the next attempt shows whether it created the keyspace.
+    while let Err(error) = admin.create_keyspace(request.clone()).await {
+        if may_exist && matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) {
+            break;
+        }
+        may_exist = error.outcome() == Outcome::Unknown;
+        if !may_exist || Instant::now() > until {
+            return Err(error).doing(|| format!("create keyspace {name}"));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
     let until = Instant::now() + READY_TIMEOUT;
     loop {
         let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
