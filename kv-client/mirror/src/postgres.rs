@@ -40,6 +40,7 @@ pub use self::name::{NoTableName, TableName};
 pub use self::reader::{Cell, Column, Field, MirrorColumns, MirroredEntry, TableReader};
 pub use self::row::{KEY_TEXT_MAX, Values};
 pub use self::server::Server;
+pub use self::strings::LONG_STRING;
 pub use self::table::{Counts, Rejection};
 
 /// As many small entries as fit into one response.
@@ -84,7 +85,7 @@ pub use self::MirrorEvent as News;
 pub enum Warning {
     /// A sentence about the current connection, for example that it fell back to plain text.
     Connection(String),
-    /// PostgreSQL refused a row.
+    /// PostgreSQL refused a row, or the value is a [`LONG_STRING`].
     Rejected(Rejection),
 }
 
@@ -156,7 +157,7 @@ impl Mirror {
         };
         loop {
             let window = feed.next().await?;
-            let changes = self.mirrored(window.changes);
+            let changes = self.mirrored(window.changes, rejected);
             if !changes.is_empty() {
                 table.change(&changes).await?;
                 table.rejections.drain(..).for_each(rejected);
@@ -185,12 +186,16 @@ impl Mirror {
         loop {
             tokio::select! {
                 window = feed.next() => {
-                    let changes = self.mirrored(window?.changes);
+                    let changes = self.mirrored(window?.changes, rejected);
                     table.change(&changes).await?;
                     changed.extend(changes.into_iter().filter_map(key));
                 }
                 page = pages.try_next() => {
-                    let Some(page) = page? else { break };
+                    let Some(mut page) = page? else { break };
+                    if self.is_database() {
+                        page.iter().filter_map(rejection).for_each(rejected);
+                        page = page.into_iter().filter_map(strings::entry).collect();
+                    }
                     table.put(page.iter().filter(|entry| !changed.contains(&entry.key))).await?;
                 }
             }
@@ -205,20 +210,28 @@ impl Mirror {
         stream::try_unfold(Some(None), |cursor| async {
             let Some(cursor) = cursor else { return Ok(None) };
             let (entries, next) = self.keyspace.scan().page_size(PAGE_ENTRIES).page(cursor).in_full().await?;
-            let entries =
-                if self.is_database() { entries.into_iter().filter_map(strings::entry).collect() } else { entries };
             Ok(Some((entries, next.map(Some))))
         })
     }
 
     /// The changes that concern the table.
-    fn mirrored(&self, changes: Vec<KeyChange>) -> Vec<KeyChange> {
-        if self.is_database() { changes.into_iter().filter_map(strings::change).collect() } else { changes }
+    fn mirrored(&self, changes: Vec<KeyChange>, rejected: &impl Fn(Rejection)) -> Vec<KeyChange> {
+        if !self.is_database() {
+            return changes;
+        }
+        changes.iter().filter_map(|change| rejection(change.entry.as_ref()?)).for_each(rejected);
+        changes.into_iter().filter_map(strings::change).collect()
     }
 
     fn is_database(&self) -> bool {
         database(self.keyspace.name()).is_some()
     }
+}
+
+/// Reports a Redis string that is stored in pages. Unlike a collection, the user expects it to have a row.
+fn rejection(entry: &KeyValue) -> Option<Rejection> {
+    let key = String::from_utf8_lossy(&strings::long_string_key(entry)?).into_owned();
+    Some(Rejection { key, cause: LONG_STRING.to_owned(), has_row: false })
 }
 
 fn key(change: KeyChange) -> Option<Bytes> {

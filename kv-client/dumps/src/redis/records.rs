@@ -31,6 +31,7 @@ pub struct Reader<R = File> {
     expires_ms: Option<u64>,
     templates: Templates,
     summary: Summary,
+    libraries: Vec<Bytes>,
     had_idempotency: bool,
     has_ended: bool,
 }
@@ -49,6 +50,7 @@ impl<R: Read + Seek> Reader<R> {
             expires_ms: None,
             templates: Templates::new(),
             summary: Summary { has_checksum, ..Summary::default() },
+            libraries: Vec::new(),
             had_idempotency: false,
             has_ended: false,
         })
@@ -72,6 +74,12 @@ impl<R> Reader<R> {
     #[must_use]
     pub fn summary(&self) -> &Summary {
         &self.summary
+    }
+
+    /// Returns the code of the function libraries read so far.
+    #[must_use]
+    pub fn libraries(&self) -> &[Bytes] {
+        &self.libraries
     }
 
     /// Whether the last key of [`Self::next_key`] was a stream with idempotency state, which is left out: producers
@@ -130,7 +138,7 @@ impl<R: Read> Reader<R> {
                     self.summary.module_data += 1;
                 }
                 245 => {
-                    self.input.string()?;
+                    self.libraries.push(self.input.string()?);
                     self.summary.functions += 1;
                 }
                 // The number of a hash slot, and how many keys it has and how many of them expire.

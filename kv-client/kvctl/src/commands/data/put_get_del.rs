@@ -90,6 +90,7 @@ impl Context {
         let Some((entry, ttl)) = found else {
             return Err(Failure::no("KEY_NOT_FOUND", format!("key {shown} not found")));
         };
+        self.check_short_string(&entry.key, &entry.value)?;
         let is_piped = self.global.output.unwrap_or(Format::Value) == Format::Value && !std::io::stdout().is_terminal();
         if args.out.is_some() || is_piped {
             self.check_plain_value(&entry.key, &entry.value)?;

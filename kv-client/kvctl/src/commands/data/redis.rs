@@ -71,12 +71,11 @@ enum RedisSubcommand {
 impl Context {
     /// Runs `redis`.
     pub(crate) async fn redis(&self, args: &RedisArgs) -> Result<Exit, Failure> {
-        let redis = self.client.redis(args.database);
         match &args.subcommand {
-            Some(RedisSubcommand::Show(show)) => self.show_typed(&redis, show).await,
-            Some(RedisSubcommand::Keys(keys)) => self.list_typed(&redis, keys).await,
+            Some(RedisSubcommand::Show(show)) => self.show_typed(args.database, show).await,
+            Some(RedisSubcommand::Keys(keys)) => self.list_typed(args.database, keys).await,
             Some(RedisSubcommand::Check(check)) => self.check_redis(check).await,
-            None => self.run_redis(&redis, args).await,
+            None => self.run_redis(&self.client.redis(args.database), args).await,
         }
     }
 
@@ -154,6 +153,15 @@ impl Context {
         let Some((database, kind)) = self.displayed_database().zip(collection_type(value)) else { return Ok(()) };
         Err(Failure::no("WRONGTYPE", format!("key {} is a Redis {kind}, not a string", self.show_key(key)))
             .advise(format!("`kvctl redis -n {database} show KEY` shows it, and `kvctl export --prefix KEY` saves it")))
+    }
+
+    /// Refuses a Redis string that is stored in pages, in every output format: its head would pass for its value.
+    pub(crate) fn check_short_string(&self, key: &[u8], value: &[u8]) -> Result<(), Failure> {
+        let (Some(database), Some("string")) = (database(&self.global.keyspace), collection_type(value)) else {
+            return Ok(());
+        };
+        let why = format!("key {} is a Redis string that is too long for one row", self.show_key(key));
+        Err(Failure::no("WRONGTYPE", why).advise(format!("`kvctl redis -n {database} GET KEY` reads it")))
     }
 
     /// Returns the keyspace's Redis database number, unless the output shows raw rows.

@@ -78,7 +78,7 @@ struct MirrorReporter<'c> {
     /// The rejections whose key has a row.
     raw_keys: Cell<u64>,
     /// Already reported, so that reconnections do not repeat them.
-    connection_warnings: RefCell<BTreeSet<String>>,
+    shown_warnings: RefCell<BTreeSet<String>>,
 }
 
 impl Context {
@@ -96,7 +96,7 @@ impl Context {
             self.output.warn(warning);
         }
         if kv_proto::redis_rows::database(name).is_some() {
-            self.output.warn("only the strings of a Redis database have rows; `kvctl export` copies all its types");
+            self.output.warn("only the strings of a Redis database have rows, up to 1 MiB; `kvctl export` copies all keys");
         }
         let bar = Progress::endless(&self.output);
         let reporter = MirrorReporter {
@@ -107,7 +107,7 @@ impl Context {
             follows: Cell::default(),
             rejections: Cell::default(),
             raw_keys: Cell::default(),
-            connection_warnings: RefCell::default(),
+            shown_warnings: RefCell::default(),
         };
         let follow = async {
             loop {
@@ -186,12 +186,17 @@ impl MirrorReporter<'_> {
 
     fn note_warning(&self, warning: Warning) {
         match warning {
-            Warning::Connection(text) => {
-                if self.connection_warnings.borrow_mut().insert(text.clone()) {
-                    self.warn(&text);
-                }
+            Warning::Connection(text) => self.warn_once(text),
+            Warning::Rejected(Rejection { key, cause, .. }) if cause == kv_mirror::postgres::LONG_STRING => {
+                self.warn_once(format!("key {} has no row: {cause}", values::show(key.as_bytes())));
             }
             Warning::Rejected(rejection) => self.note_rejection(&rejection),
+        }
+    }
+
+    fn warn_once(&self, text: String) {
+        if self.shown_warnings.borrow_mut().insert(text.clone()) {
+            self.warn(&text);
         }
     }
 

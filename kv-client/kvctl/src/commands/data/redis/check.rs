@@ -41,10 +41,10 @@ impl Context {
         let info = server.info("all").await?;
         let mut databases = info.databases();
         databases.retain(|number, _| address.includes(*number));
-        let mut findings = of_server(&info, &address);
+        let mut findings = of_server(&info);
         let keys = databases.values().sum::<u64>();
         let progress = Progress::share(&self.output, keys);
-        let mut check = SizeCheck { server, findings: &mut findings, progress, seen: 0, sampled: 0 };
+        let mut check = SizeCheck { server, findings: &mut findings, progress, seen: 0, sampled: 0, large: Vec::new() };
         for (database, keys) in databases {
             if database >= DATABASES.into() {
                 check.findings.add(Topic::DATABASE, keys, || format!("database {database}"));
@@ -53,6 +53,7 @@ impl Context {
         }
         let seen = check.seen;
         let sampled = check.sampled;
+        let unchecked = unchecked(&info, &check.large);
         drop(check);
         // Every Valkey reports 7.2.4 as its `redis_version`.
         let version = match info.get("valkey_version") {
@@ -66,6 +67,7 @@ impl Context {
             "keys_checked": seen,
             "keys_sampled": sampled,
             "findings": findings.json(),
+            "not_checked": unchecked,
         });
         self.output.show(json, |style| {
             let checked = format!(
@@ -74,7 +76,7 @@ impl Context {
                 human::grouped(keys)
             );
             match findings.len() {
-                0 => format!("{checked}; {}", style.paint("no compatibility issues", Tone::Good)),
+                0 => format!("{checked}; {}", style.paint("no compatibility issues found in the data or the command names", Tone::Good)),
                 found => format!(
                     "{}\n\n{checked}; found {}",
                     findings.render(style),
@@ -82,6 +84,9 @@ impl Context {
                 ),
             }
         })?;
+        for subject in &unchecked {
+            self.output.note(&format!("not checked: {subject}"));
+        }
         self.note_limitations(&info, sampled);
         Ok(if findings.len() == 0 { Exit::Ok } else { Exit::Problems })
     }
@@ -103,8 +108,30 @@ impl Context {
     }
 }
 
+/// Describes the possible failures that a server's data and statistics cannot show.
+fn unchecked(info: &Info, large_keys: &[String]) -> Vec<String> {
+    let calls = |names: &[&str]| {
+        let counts = info.parts("cmdstat_", "calls").filter(|(name, _)| names.contains(name));
+        counts.filter_map(|(_, calls)| calls.parse().ok()).fold(0, usize::saturating_add)
+    };
+    let scripts = human::count(calls(&["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"]), "script");
+    let transactions = human::count(calls(&["exec"]), "transaction");
+    let mut subjects = vec![
+        format!(
+            "the sizes of commands, and of the {transactions} and {scripts} that the server has run. In kv each may \
+             send 128 MiB, access 1,048,576 keys, change 131,072 keys and hold 256 MiB, in one database"
+        ),
+        "the options of commands, the running time of scripts, and values that exist only briefly".to_owned(),
+    ];
+    if !large_keys.is_empty() {
+        let keys = large_keys.join(", ");
+        subjects.push(format!("whether one command reads a whole collection of more than 256 MiB, such as {keys}"));
+    }
+    subjects
+}
+
 /// Returns the findings that follow from `INFO` alone.
-fn of_server(info: &Info, address: &Address) -> Findings {
+fn of_server(info: &Info) -> Findings {
     let mut findings = Findings::default();
     if info.is_cluster() {
         findings.add(Topic::CLUSTER, 1, || "cluster_enabled:1".to_owned());
@@ -112,17 +139,6 @@ fn of_server(info: &Info, address: &Address) -> Findings {
     let policy = info.get("maxmemory_policy");
     if !matches!(policy, "" | "noeviction") {
         findings.add(Topic::EVICTION, 1, || policy.to_owned());
-    }
-    if let Ok(libraries @ 1..) = info.get("number_of_libraries").parse() {
-        findings.add(Topic::FUNCTIONS, libraries, || "see FUNCTION LIST".to_owned());
-    }
-    // Redis and Valkey name this count differently.
-    for (database, keys) in info.parts("db", "subexpiry").chain(info.parts("db", "keys_with_volatile_items")) {
-        if let (Ok(database), Ok(keys @ 1..)) = (database.parse(), keys.parse())
-            && address.includes(database)
-        {
-            findings.add(Topic::EXPIRING_FIELDS, keys, || format!("database {database}"));
-        }
     }
     for (name, calls) in info.parts("cmdstat_", "calls") {
         if let (Some(topic), Ok(calls @ 1..)) = (unsupported::topic(name), calls.parse()) {

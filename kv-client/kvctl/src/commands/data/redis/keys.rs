@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::{Redis, Reply};
+use kv_client::{Redis, Reply, ServiceError};
 use kv_view::human::{self, NOTHING};
 use serde_json::{Map, Value, json};
 
@@ -13,7 +13,7 @@ use super::kind::RedisType;
 use super::printed;
 use super::replies::{Scan, Words, bytes, count, items, page, plain, read_failure, refused, words};
 use crate::context::Context;
-use crate::io::exit::{Exit, Failure};
+use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, facts};
 use crate::io::style::{Style, Tone};
 use crate::io::values;
@@ -60,12 +60,14 @@ struct Elements {
 
 impl Context {
     /// Runs `redis keys`.
-    pub(super) async fn list_typed(&self, redis: &Redis, args: &KeysArgs) -> Result<Exit, Failure> {
+    pub(super) async fn list_typed(&self, database: u32, args: &KeysArgs) -> Result<Exit, Failure> {
+        let redis = &self.client.redis(database);
         let pattern = args.pattern.as_deref().map_or(Ok("*".into()), |pattern| self.key(pattern))?;
         let mut scan = Scan::new(redis, pattern);
         let mut keys = Vec::new();
         let limit = args.limit as usize;
-        while keys.len() <= limit
+        let exists = self.has_database(database).await?;
+        while exists && keys.len() <= limit
             && let Some(page) = scan.next().await?
         {
             keys.extend(page);
@@ -73,6 +75,7 @@ impl Context {
         let is_truncated = keys.len() > limit;
         keys.truncate(limit);
         keys.sort();
+        keys.dedup();
         let mut all = Vec::new();
         for keys in keys.chunks(SUMMARY_BATCH_KEYS) {
             all.extend(measure(redis, keys).await?);
@@ -92,9 +95,11 @@ impl Context {
     }
 
     /// Runs `redis show`.
-    pub(super) async fn show_typed(&self, redis: &Redis, args: &ShowArgs) -> Result<Exit, Failure> {
+    pub(super) async fn show_typed(&self, database: u32, args: &ShowArgs) -> Result<Exit, Failure> {
+        let redis = &self.client.redis(database);
         let key = self.key(&args.key)?;
-        let Some(measured) = measure(redis, std::slice::from_ref(&key)).await?.pop() else {
+        let keys = if self.has_database(database).await? { std::slice::from_ref(&key) } else { &[] };
+        let Some(measured) = measure(redis, keys).await?.pop() else {
             return Err(Failure::no("KEY_NOT_FOUND", format!("key {} not found", self.show_key(&key))));
         };
         let elements = first_elements(redis, &measured, args.limit.into()).await?;
@@ -114,6 +119,15 @@ impl Context {
             self.output.note(&format!("the first {} of {}; --limit shows more", args.limit, measured.size()));
         }
         Ok(Exit::Ok)
+    }
+
+    /// Returns whether a database exists. Any Redis command would create it.
+    async fn has_database(&self, database: u32) -> Result<bool, Failure> {
+        match self.client.keyspace(format!("redis{database}")).routes().await {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => Ok(false),
+            Err(error) => Err(error.read("list keys")),
+        }
     }
 
     fn table(&self, elements: &Elements, style: Style) -> String {

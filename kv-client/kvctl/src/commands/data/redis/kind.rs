@@ -1,16 +1,23 @@
 //! The Redis data types, the command that returns the length of each (`STRLEN`, `HLEN` and so on), and the cluster's
-//! limit on element size.
+//! limits on their sizes.
 //!
 //! Not here: their storage format (kv-values, which kvctl does not link because it embeds Lua).
 
 use bytes::Bytes;
-use kv_proto::limits::VALUE_BYTES_MAX;
-use kv_proto::redis_rows::TYPED;
+use kv_proto::redis_rows::{TYPED, collection_type};
 
 use super::replies::{Words, words};
 
-/// Maximum size of a member, a hash field with its value, or a stream entry.
-pub(super) const ELEMENT_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
+/// Maximum size of a string, a member, a field name or a field's value.
+pub(super) const STRING_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a hash field with its value, or of a stream entry. The cluster adds a few bytes of its own.
+const ELEMENT_BYTES_MAX: usize = STRING_BYTES_MAX + (1 << 20) - 64;
+
+/// Returns the size of an element that consists of these strings, if the cluster cannot store it.
+pub(super) fn oversized<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> Option<usize> {
+    let (total, longest) = parts.into_iter().fold((0, 0), |(total, longest), part| (total + part.len(), part.len().max(longest)));
+    (total > ELEMENT_BYTES_MAX || longest > STRING_BYTES_MAX).then_some(total)
+}
 
 /// A Redis data type.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,7 +30,6 @@ pub(super) struct RedisType {
     pub(super) units: (&'static str, &'static str),
 }
 
-/// All types, indexed by their tag in stored rows.
 static KINDS: [RedisType; 6] = [
     RedisType { name: "string", length: "STRLEN", units: ("byte", "bytes") },
     RedisType { name: "hash", length: "HLEN", units: ("field", "fields") },
@@ -40,7 +46,8 @@ impl RedisType {
 
     /// Returns the type in a head row's tag, or `None` for an untagged string.
     pub(super) fn of_head(row: &[u8]) -> Option<&'static Self> {
-        KINDS.get(usize::from(*row.strip_prefix(TYPED)?.first()?))
+        let is_escaped_string = row.strip_prefix(TYPED)?.starts_with(&[0]);
+        Self::named(collection_type(row).or(is_escaped_string.then_some("string"))?.as_bytes())
     }
 
     pub(super) fn is_string(&self) -> bool {

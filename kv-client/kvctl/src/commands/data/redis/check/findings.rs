@@ -26,23 +26,19 @@ impl Topic {
     pub(super) const KEY: Self =
         Self::of_keys("key_size", "keys above 4 KiB", "shorten them, for example by hashing the long part");
     pub(super) const STRING: Self =
-        Self::of_keys("string_size", "strings above 1 MiB", "compress them, or split them into several keys");
+        Self::of_keys("string_size", "strings above 64 MiB", "compress them, or split them into several keys");
     pub(super) const ELEMENT: Self =
-        Self::of_keys("element_size", "elements above 1 MiB - 64 bytes", "compress them, or split them into several");
+        Self::of_keys("element_size", "elements above 64 MiB", "compress them, or split them into several");
     pub(super) const TYPE: Self =
         Self::of_keys("module_type", "module types", "keep them in strings or hashes, or leave them on Redis");
     pub(super) const DATABASE: Self =
         Self::of_keys("database", "databases above 15", "move their keys to a free database from 0 to 15");
-    pub(super) const EXPIRING_FIELDS: Self =
-        Self::of_keys("expiring_fields", "hashes with fields that expire", "store such fields as separate keys");
     pub(super) const EVICTION: Self = Self {
         id: "eviction",
         what: "an eviction policy",
         unit: "",
-        advice: "kv does not evict keys: give them a TTL, or set --max-age on their keyspace",
+        advice: "kv does not evict keys: give them a TTL",
     };
-    pub(super) const FUNCTIONS: Self =
-        Self { id: "functions", what: "function libraries", unit: "", advice: "send their code with EVAL" };
     pub(super) const CLUSTER: Self = Self {
         id: "cluster",
         what: "cluster mode",

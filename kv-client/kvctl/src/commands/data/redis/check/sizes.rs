@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use kv_client::Reply;
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::limits::KEY_BYTES_MAX;
 use kv_view::human;
 
 use super::findings::{Findings, Topic};
-use crate::commands::data::redis::kind::{ELEMENT_BYTES_MAX, RedisType};
+use crate::commands::data::redis::kind::{RedisType, STRING_BYTES_MAX, oversized};
 use crate::commands::data::redis::replies::{bytes, count, items, page, refused, words};
 use crate::commands::data::redis::server::RedisConnection;
 use crate::io::exit::Failure;
@@ -21,6 +21,9 @@ const ELEMENTS_MAX: u64 = 10_000;
 const PAGE_ELEMENTS: u64 = 100;
 /// Maximum number of characters shown of a key.
 const KEY_CHARS_MAX: usize = 24;
+/// The most data that one command of the cluster reads or returns.
+const DATA_BYTES_MAX: u64 = 256 << 20;
+const LARGE_KEYS_NAMED_MAX: usize = 5;
 
 /// The state of a scan over all databases.
 pub(super) struct SizeCheck<'a> {
@@ -31,6 +34,8 @@ pub(super) struct SizeCheck<'a> {
     pub(super) seen: u64,
     /// The number of keys whose elements were only partly read.
     pub(super) sampled: u64,
+    /// The first collections that may be too large for one command to read whole.
+    pub(super) large: Vec<String>,
 }
 
 impl SizeCheck<'_> {
@@ -73,7 +78,7 @@ impl SizeCheck<'_> {
             let size = count(&allowed(size)?).unwrap_or(0);
             if !kind.is_string() {
                 collections.push((key, kind, size));
-            } else if size > VALUE_BYTES_MAX as u64 {
+            } else if size > STRING_BYTES_MAX as u64 {
                 self.findings.add(Topic::STRING, 1, || example(database, key, &human::size(size)));
             }
         }
@@ -85,10 +90,14 @@ impl SizeCheck<'_> {
         let (short, mut suspects): (Vec<_>, Vec<_>) = all.into_iter().partition(|(.., size)| *size <= ELEMENTS_MAX);
         self.sampled += suspects.len() as u64;
         let request: Vec<_> = short.iter().map(|(key, ..)| words!["MEMORY", "USAGE", key, "SAMPLES", "0"]).collect();
-        let is_small = |memory: &Reply| count(memory).is_some_and(|bytes| bytes < ELEMENT_BYTES_MAX as u64);
+        let is_small = |memory: &Reply| count(memory).is_some_and(|bytes| bytes < STRING_BYTES_MAX as u64);
         let weighed = short.into_iter().zip(self.server.pipeline(&request).await?);
         suspects.extend(weighed.filter(|(_, memory)| !is_small(memory)).map(|(one, _)| one));
         for (key, kind, _) in suspects {
+            let memory = count(&self.server.try_call(words!["MEMORY", "USAGE", key]).await?).unwrap_or(0);
+            if memory > DATA_BYTES_MAX && self.large.len() < LARGE_KEYS_NAMED_MAX {
+                self.large.push(example(database, key, &human::size(memory)));
+            }
             if let Some(size) = self.too_large(key, kind).await? {
                 self.findings.add(Topic::ELEMENT, 1, || example(database, key, &human::size(size as u64)));
             }
@@ -102,7 +111,7 @@ impl SizeCheck<'_> {
         let mut read = 0;
         while let Some(at) = cursor.filter(|_| read < ELEMENTS_MAX) {
             let (next, sizes) = self.elements(key, kind, &at, read).await?;
-            if let Some(size) = sizes.iter().find(|size| **size > ELEMENT_BYTES_MAX) {
+            if let Some(size) = sizes.iter().flatten().next() {
                 return Ok(Some(*size));
             }
             (cursor, read) = (next, read + sizes.len().max(1) as u64);
@@ -110,27 +119,28 @@ impl SizeCheck<'_> {
         Ok(None)
     }
 
-    /// Returns the next cursor and the sizes of one page of elements. The page is empty if the key's type has changed.
+    /// Returns the next cursor and, for each element of one page, its size if it is too large.
+    /// The page is empty if the key's type has changed.
     async fn elements(
         &mut self,
         key: &Bytes,
         kind: &RedisType,
         at: &Bytes,
         read: u64,
-    ) -> Result<(Option<Bytes>, Vec<usize>), Failure> {
+    ) -> Result<(Option<Bytes>, Vec<Option<usize>>), Failure> {
         let limit = PAGE_ELEMENTS.to_string();
         let (command, width) = match kind.name {
             "list" => {
                 let request = words!["LRANGE", key, read.to_string(), (read + PAGE_ELEMENTS - 1).to_string()];
                 let found = allowed(self.server.try_call(request).await?)?;
-                return Ok((items(&found).last().map(|_| at.clone()), items(&found).iter().map(length).collect()));
+                return Ok((items(&found).last().map(|_| at.clone()), items(&found).iter().map(|one| oversized(&strings(one))).collect()));
             }
             "stream" => {
                 let found = allowed(self.server.try_call(words!["XRANGE", key, at, "+", "COUNT", limit]).await?)?;
                 let last = items(&found).last().and_then(|entry| items(entry).first());
                 return Ok((
                     last.map(|id| [b"(", &*bytes(id)].concat().into()),
-                    items(&found).iter().map(length).collect(),
+                    items(&found).iter().map(|one| oversized(&strings(one))).collect(),
                 ));
             }
             "hash" => ("HSCAN", 2),
@@ -138,7 +148,7 @@ impl SizeCheck<'_> {
             _ => ("SSCAN", 1),
         };
         let (next, found) = page(&allowed(self.server.try_call(words![command, key, at, "COUNT", limit]).await?)?);
-        Ok((next, found.chunks(width).map(|parts| parts.iter().map(Bytes::len).sum()).collect()))
+        Ok((next, found.chunks(width).map(oversized).collect()))
     }
 }
 
@@ -152,9 +162,9 @@ fn allowed(reply: Reply) -> Result<Reply, Failure> {
     Ok(reply)
 }
 
-/// Returns the total length of the strings in a reply.
-fn length(reply: &Reply) -> usize {
-    bytes(reply).len() + items(reply).iter().map(length).sum::<usize>()
+/// Returns all strings in a reply.
+fn strings(reply: &Reply) -> Vec<Bytes> {
+    if let Reply::Array(items) = reply { items.iter().flat_map(strings).collect() } else { vec![bytes(reply)] }
 }
 
 fn example(database: u64, key: &[u8], about: &str) -> String {

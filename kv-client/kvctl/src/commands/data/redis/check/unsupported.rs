@@ -7,29 +7,17 @@ use super::findings::Topic;
 const MODULES: Topic = calls("module_commands", "module commands", "avoid them, or leave their keys on Redis");
 
 /// Command names as in `INFO commandstats`. A name without `|` includes its subcommands.
-const UNSUPPORTED: [(&str, Topic); 10] = [
-    ("function fcall fcall_ro", calls("function_commands", "function commands", "use EVAL and EVALSHA")),
-    (
-        "dump restore restore-asking migrate",
-        calls("dump_commands", "serialized values", "use COPY; between clusters, kvctl backup or kvctl replicate"),
-    ),
+const UNSUPPORTED: [(&str, Topic); 7] = [
+    ("restore-asking migrate", calls("dump_commands", "key migration", "use DUMP and RESTORE, or kvctl replicate")),
     (
         "move swapdb",
         calls("database_commands", "cross-database commands", "keep such keys in one database, and RENAME them"),
     ),
-    (
-        "client|tracking client|caching",
-        calls("tracking", "client-side caching", "turn it off, or drop cached keys on keyspace notifications"),
-    ),
-    ("monitor", calls("monitor", "command monitoring", "use kvctl watch for changes, and kvctl slow")),
-    (
-        "hexpire hexpireat hpexpire hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex",
-        calls("field_expiry", "hash field expiry", "store such fields as separate keys"),
-    ),
+    ("debug", calls("debug", "DEBUG", "remove it from the application")),
     ("acl|setuser acl|deluser acl|load acl|save", calls("acl", "ACL user management", "use kvctl user and kvctl role")),
     (
-        "hgetdel xdelex xackdel delex msetex digest delifeq increx xnack xcfgset xidmprecord",
-        calls("newer_commands", "commands newer than Redis 7.2", "do the same in a transaction or a script"),
+        "delex digest increx xnack xcfgset xidmprecord",
+        calls("newer_commands", "some commands of Redis 8", "do the same in a transaction or a script"),
     ),
     (
         "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
@@ -59,8 +47,8 @@ mod tests {
     #[test]
     fn a_subcommand_is_judged_by_itself_or_by_its_command() {
         let ids =
-            ["function|load", "client|tracking", "json.get", "client|setname", "get"].map(|name| Some(topic(name)?.id));
-        assert_eq!(ids, [Some("function_commands"), Some("tracking"), Some("module_commands"), None, None]);
+            ["debug|sleep", "acl|setuser", "json.get", "acl|list", "get"].map(|name| Some(topic(name)?.id));
+        assert_eq!(ids, [Some("debug"), Some("acl"), Some("module_commands"), None, None]);
     }
 
     #[test]

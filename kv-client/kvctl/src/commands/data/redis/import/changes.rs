@@ -19,8 +19,8 @@ pub(super) enum ReplicatedCommand {
     Exec,
     FlushDatabase,
     FlushAll,
-    /// Function libraries were loaded. They belong to no database.
-    LoadFunctions,
+    /// Function libraries were changed. At the source they belong to no database.
+    Functions(Words),
     /// A write to the selected database.
     Write(Words),
 }
@@ -36,11 +36,21 @@ pub(super) fn classify(mut words: Words) -> ReplicatedCommand {
         b"EXEC" => ReplicatedCommand::Exec,
         b"FLUSHDB" => ReplicatedCommand::FlushDatabase,
         b"FLUSHALL" => ReplicatedCommand::FlushAll,
-        b"FUNCTION" => match words.get(1).map(|word| word.to_ascii_uppercase()).as_deref() {
-            Some(b"DELETE" | b"FLUSH") => ReplicatedCommand::None,
-            Some(_) | None => ReplicatedCommand::LoadFunctions,
-        },
+        b"FUNCTION" => ReplicatedCommand::Functions(replacing(words)),
         _ => ReplicatedCommand::Write(words),
+    }
+}
+
+/// Makes a FUNCTION command overwrite the libraries that an earlier import has left.
+fn replacing(words: Words) -> Words {
+    match words.as_slice() {
+        [name, verb, code] if verb.eq_ignore_ascii_case(b"LOAD") => words![name, verb, "REPLACE", code],
+        [name, verb, payload, policy @ ..]
+            if verb.eq_ignore_ascii_case(b"RESTORE") && policy.iter().all(|word| word.eq_ignore_ascii_case(b"APPEND")) =>
+        {
+            words![name, verb, payload, "REPLACE"]
+        }
+        _ => words,
     }
 }
 
@@ -64,6 +74,10 @@ fn with_deferred_expiry(words: Words, database: u64, expiries: &mut DeferredExpi
         (b"SETEX" | b"PSETEX", [amount, value]) => defer(name, amount).map(|at| words!["SET", key, value, "PXAT", at]),
         (b"SET", [value, unit, amount]) => {
             defer(unit, amount).map(|at| vec![name.clone(), key.clone(), value.clone(), "PXAT".into(), at.into()])
+        }
+        (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT", [amount, fields @ ..]) => {
+            let at = expiry_ms(&name.slice(1..), amount, now_ms).map(|at| expiries.defer_field(database, key, at));
+            at.map(|at| [words!["HPEXPIREAT", key, at.to_string()], fields.to_vec()].concat())
         }
         (b"RENAME" | b"RENAMENX" | b"COPY", [to, ..]) => {
             expiries.pass_on(database, key, to);

@@ -1,12 +1,10 @@
-//! Translates replicated writes that the cluster does not serve, mostly those of Redis 8 and Valkey 9, into commands
-//! that it serves.
+//! Translates replicated writes into commands that have the same effect in the cluster.
 //!
-//! For example, Redis 8 replicates `HINCRBYFLOAT h f 2.5` as `HSETEX h KEEPTTL FIELDS 1 f 12.5`, which becomes `HSET h
-//! f 12.5`.
+//! For example, `HSETEX h FNX PXAT 7 FIELDS 1 f v` becomes `HSET h f v` and `HPEXPIREAT h 7 FIELDS 1 f`.
 //!
 //! Invariants:
 //! - conditions (`NX`, `IFEQ`, `FXX`) are dropped, because a primary replicates a conditional write only if it was
-//!   applied (the exception is `XADD ... IDMP`);
+//!   applied (the exceptions are `XADD ... IDMP`, and `HEXPIRE`, whose condition applies to each field);
 //! - an effect that has no equivalent is returned as a loss;
 //! - a command with an unknown name or option stays unchanged, so the cluster refuses it and the report names it.
 //!
@@ -14,11 +12,12 @@
 
 use bytes::Bytes;
 use kv_dumps::redis::Payload;
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::limits::KEY_BYTES_MAX;
 
 use super::parts::ELEMENTS_MAX;
 use super::rebuild;
 use super::report::reason;
+use crate::commands::data::redis::kind::STRING_BYTES_MAX;
 use crate::commands::data::redis::replies::{Words, words};
 
 const DELETE_ENTRIES_SCRIPT: &str = include_str!("delete_entries.lua");
@@ -67,12 +66,13 @@ fn equivalent(words: &[Bytes]) -> Option<Translation> {
         b"BITOP" => combine_bits(arguments),
         b"HSETEX" => set_fields(key, rest),
         b"HGETDEL" => Some(Translation::of([words!["HDEL", key], listed(rest, "FIELDS", 1)?.0.to_vec()].concat())),
-        // When a field expires, the primary replicates an HDEL.
         b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT" => {
-            Some(Translation::default().losing(reason::FIELD_EXPIRY, key))
+            let (names, options) = listed(rest, "FIELDS", 1)?;
+            let head = [words![name, key], options].concat();
+            Some(Translation { commands: rebuild::for_fields(&head, names), losses: Vec::new() })
         }
-        // No imported field has an expiry time, and PFDEBUG changes only the encoding.
-        b"HPERSIST" | b"PFDEBUG" => Some(Translation::default()),
+        // PFDEBUG changes only the encoding.
+        b"PFDEBUG" => Some(Translation::default()),
         b"XADD" | b"XTRIM" => add_or_trim(name, key, rest),
         b"XDELEX" => delete_entries(key, None, rest),
         b"XACKDEL" => delete_entries(key, Some(rest.first()?), rest.get(1..)?),
@@ -83,7 +83,7 @@ fn equivalent(words: &[Bytes]) -> Option<Translation> {
 }
 
 fn has_oversized_pair(pairs: &[Bytes]) -> bool {
-    pairs.as_chunks::<2>().0.iter().any(|[key, value]| key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX)
+    pairs.as_chunks::<2>().0.iter().any(|[key, value]| key.len() > KEY_BYTES_MAX || value.len() > STRING_BYTES_MAX)
 }
 
 /// Returns one SET for each key and value.
@@ -93,7 +93,7 @@ fn set_strings(pairs: &[Bytes], options: &[Bytes]) -> Option<Translation> {
     for [key, value] in pairs.as_chunks::<2>().0 {
         if key.len() > KEY_BYTES_MAX {
             translation = translation.losing(reason::LARGE_KEY, key);
-        } else if value.len() > VALUE_BYTES_MAX {
+        } else if value.len() > STRING_BYTES_MAX {
             // As in a snapshot, the key is then missing. Its previous value would be wrong.
             translation.commands.push(words!["DEL", key]);
             translation = translation.losing(reason::LARGE_STRING, key);
@@ -151,9 +151,21 @@ fn combine_bits(arguments: &[Bytes]) -> Option<Translation> {
 
 fn set_fields(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
     let (pairs, options) = listed(arguments, "FIELDS", 2)?;
-    let translation = Translation::of([words!["HSET", key], pairs.to_vec()].concat());
-    let has_expiry_time = matches!(expiry_option(&options)?, [_unit, _time]);
-    Some(if has_expiry_time { translation.losing(reason::FIELD_EXPIRY, key) } else { translation })
+    let mut translation = Translation::of([words!["HSET", key], pairs.to_vec()].concat());
+    match expiry_option(&options)? {
+        [] => {}
+        [unit, time] => {
+            let commands = [("EX", "HEXPIRE"), ("PX", "HPEXPIRE"), ("EXAT", "HEXPIREAT"), ("PXAT", "HPEXPIREAT")];
+            let (_, expire) = commands.into_iter().find(|(known, _)| is(unit, known))?;
+            let names: Words = pairs.iter().step_by(2).cloned().collect();
+            translation.commands.extend(rebuild::for_fields(&words![expire, key, time], &names));
+        }
+        _ => {
+            let head = words!["HSETEX", key, "KEEPTTL", "FIELDS", (pairs.len() / 2).to_string()];
+            translation = Translation::of([head, pairs.to_vec()].concat());
+        }
+    }
+    Some(translation)
 }
 
 /// Extracts the expiry option of SET, MSETEX or HSETEX: `KEEPTTL`, a unit with its time, or nothing. Returns `None` if
@@ -265,7 +277,7 @@ mod tests {
     /// Returns the commands, then the losses. LONG stands for an oversized key and HUGE for an oversized value.
     fn translated(line: &str) -> String {
         let long = "k".repeat(KEY_BYTES_MAX + 1);
-        let huge = "v".repeat(VALUE_BYTES_MAX + 1);
+        let huge = if line.contains("HUGE") { "v".repeat(STRING_BYTES_MAX + 1) } else { String::new() };
         let line = line.replace("LONG", &long).replace("HUGE", &huge);
         let Translation { commands, losses } = translate(line.split(' ').map(|word| word.to_owned().into()).collect());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -288,10 +300,12 @@ mod tests {
             ("RESTORE-ASKING k 7 \0\x01vPPCHECKSUM absttl", "DEL k; SET k v; PEXPIREAT k 7"),
             ("BITOP diff b a b c", "BITOP OR b b c; BITOP AND b b a; BITOP XOR b b a"),
             ("BITOP ONE a a b", "BITOP XOR a a b"),
-            ("HSETEX h KEEPTTL FIELDS 1 f 12.5", "HSET h f 12.5"),
+            ("HSETEX h FXX KEEPTTL FIELDS 1 f 12.5", "HSETEX h KEEPTTL FIELDS 1 f 12.5"),
+            ("HSETEX k FIELDS 1 f v PXAT 7", "HSET k f v; HPEXPIREAT k 7 FIELDS 1 f"),
+            ("HPEXPIREAT k 7 FIELDS 1 f NX", "HPEXPIREAT k 7 NX FIELDS 1 f"),
             ("HSETEX fields fields 2 FIELDS 1 PXAT 2 FXX", "HSET fields FIELDS 1 PXAT 2"),
             ("HGETDEL h FIELDS 2 a b", "HDEL h a b"),
-            ("HPERSIST h FIELDS 1 a", ""),
+            ("HPERSIST h FIELDS 1 a", "HPERSIST h FIELDS 1 a"),
             ("XADD s NOMKSTREAM KEEPREF MAXLEN = 3 LIMIT 9 3-1 acked b", "XADD s NOMKSTREAM MAXLEN = 3 3-1 acked b"),
             ("XADD s ACKED 3-1 a b", "XADD s 3-1 a b"),
             ("XTRIM s MINID 5 KEEPREF", "XTRIM s MINID 5"),
@@ -306,8 +320,6 @@ mod tests {
     #[test]
     fn an_effect_without_an_equivalent_is_a_loss() {
         for (replicated, commands, why) in [
-            ("HSETEX k FIELDS 1 f v PXAT 7", "HSET k f v; ", reason::FIELD_EXPIRY),
-            ("HPEXPIREAT k 7 NX FIELDS 1 f", "", reason::FIELD_EXPIRY),
             ("XADD k IDMP limit acked 1-1 a b", "XADD k 1-1 a b; ", reason::IDEMPOTENCY),
             ("XADD k IDMPAUTO p 1-1 a b", "XADD k 1-1 a b; ", reason::IDEMPOTENCY),
             ("XADD k IDMP p duplicate MAXLEN 1 * a b", "", reason::IDEMPOTENCY),
@@ -324,7 +336,7 @@ mod tests {
 
     #[test]
     fn an_oversized_key_or_value_does_not_fail_the_other_keys_of_its_command() {
-        let expected = "SET a 1; DEL b; SET c 4; b: a string above 1 MiB; LONG: a key above 4 KiB";
+        let expected = "SET a 1; DEL b; SET c 4; b: a string above 64 MiB; LONG: a key above 4 KiB";
         assert_eq!(translated("MSET a 1 b HUGE LONG 3 c 4"), expected);
         assert_eq!(translated("UNLINK a LONG b"), "DEL a; DEL b");
     }

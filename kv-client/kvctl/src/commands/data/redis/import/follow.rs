@@ -18,7 +18,6 @@ use super::changes::{ReplicatedCommand, classify, rewritten, spans_databases};
 use super::deferred_expiry::DeferredExpiries;
 use super::equivalents::Translation;
 use super::replica::Spool;
-use super::report::reason;
 use super::writer::Writer;
 use crate::commands::data::redis::replies::{Words, bytes, items};
 use crate::commands::data::redis::server::RedisConnection;
@@ -162,7 +161,7 @@ impl<'a> Follower<'a> {
                     self.writer.empty(database).await?;
                 }
             }
-            ReplicatedCommand::LoadFunctions => drop(self.writer.report.miss_some(reason::FUNCTIONS, 1)),
+            ReplicatedCommand::Functions(words) => self.writer.change_functions(words).await?,
             ReplicatedCommand::Write(words) => self.write(words).await?,
         }
         Ok(())

@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::commands::data::redis::replies::Words;
 
-/// Maximum arguments per request. Each may change a row in two trees, and a request may change at most 4,096 rows.
+/// Maximum arguments per request. Each may change a row in two trees, and up to 4,096 rows take one commit.
 pub(super) const WORDS_MAX: usize = 1500;
-/// Maximum bytes per request. A request may change at most 4 MiB, and each changed page counts in full.
+/// Maximum bytes per request. Up to 4 MiB of changes take one commit, and each changed page counts in full.
 pub(super) const BYTES_MAX: usize = 1 << 20;
 /// Maximum elements per part. Small parts let the writer halve a batch that is too large.
 pub(super) const ELEMENTS_MAX: usize = 128;

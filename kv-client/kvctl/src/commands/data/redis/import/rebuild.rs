@@ -7,25 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kv_dumps::redis::{Stream, StreamId, Typed};
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::limits::KEY_BYTES_MAX;
 
-use super::parts::bytes_of;
+use super::deferred_expiry::FIELD_EXPIRES_MS_MAX;
+use super::parts::ELEMENTS_MAX;
 use super::report::reason;
-use crate::commands::data::redis::kind::ELEMENT_BYTES_MAX;
+use crate::commands::data::redis::kind::{STRING_BYTES_MAX, oversized};
 use crate::commands::data::redis::replies::{Words, words};
 
 /// Returns the reason why the cluster cannot store a key, if any.
 pub(super) fn obstacle(name: &[u8], value: &Typed) -> Option<&'static str> {
-    let largest = match value {
+    let too_large = match value {
         _ if name.len() > KEY_BYTES_MAX => return Some(reason::LARGE_KEY),
         Typed::Unread(what) => return Some(what),
-        Typed::String(string) => return (string.len() > VALUE_BYTES_MAX).then_some(reason::LARGE_STRING),
-        Typed::List(all) | Typed::Set(all) => all.iter().map(Bytes::len).max(),
-        Typed::SortedSet(members) => members.iter().map(|(member, _)| member.len()).max(),
-        Typed::Hash(fields) => fields.iter().map(|(name, value, _)| name.len() + value.len()).max(),
-        Typed::Stream(stream) => stream.entries.iter().map(|(_, fields)| bytes_of(fields)).max(),
+        Typed::String(string) => return (string.len() > STRING_BYTES_MAX).then_some(reason::LARGE_STRING),
+        Typed::List(all) | Typed::Set(all) => all.iter().find_map(|element| oversized([element])),
+        Typed::SortedSet(members) => members.iter().find_map(|(member, _)| oversized([member])),
+        Typed::Hash(fields) => fields.iter().find_map(|(name, value, _)| oversized([name, value])),
+        Typed::Stream(stream) => stream.entries.iter().find_map(|(_, fields)| oversized(fields)),
     };
-    (largest? > ELEMENT_BYTES_MAX).then_some("a key with an element above 1 MiB - 64 bytes")
+    too_large.map(|_| "a key with an element above 64 MiB")
 }
 
 /// Returns the reasons for which a key is imported only in part.
@@ -34,9 +35,6 @@ pub(super) fn losses(value: &Typed, had_idempotency: bool) -> impl Iterator<Item
 }
 
 fn loss(value: &Typed) -> Option<&'static str> {
-    if let Typed::Hash(fields) = value {
-        return fields.iter().any(|(.., ends)| ends.is_some()).then_some(reason::FIELD_EXPIRY);
-    }
     let Typed::Stream(stream) = value else { return None };
     let mut pending = stream.groups.iter().flat_map(|group| group.pending.values());
     pending.any(|one| one.consumer.is_none()).then_some(reason::UNOWNED_PENDING)
@@ -52,11 +50,34 @@ pub(super) fn commands(key: &Bytes, value: Typed) -> Vec<Words> {
             let scored = |(member, score)| [kv_resp::double_text(score).into(), member];
             ("ZADD", members.into_iter().flat_map(scored).collect())
         }
-        Typed::Hash(fields) => ("HSET", fields.into_iter().flat_map(|(name, value, _)| [name, value]).collect()),
+        Typed::Hash(fields) => return of_hash(key, fields),
         Typed::Stream(stream) => return of_stream(key, *stream),
         Typed::Unread(_) => return Vec::new(),
     };
     Vec::from_iter((!elements.is_empty()).then(|| [name.into(), key.clone()].into_iter().chain(elements).collect()))
+}
+
+/// Returns the commands that recreate a hash with the expiry times of its fields.
+fn of_hash(key: &Bytes, fields: Vec<(Bytes, Bytes, Option<u64>)>) -> Vec<Words> {
+    let mut set = words!["HSET", key];
+    let mut expiring = BTreeMap::<u64, Words>::new();
+    for (name, value, expires_ms) in fields {
+        if let Some(at_ms) = expires_ms {
+            expiring.entry(at_ms.min(FIELD_EXPIRES_MS_MAX)).or_default().push(name.clone());
+        }
+        set.extend([name, value]);
+    }
+    let mut all = Vec::from_iter((set.len() > 2).then_some(set));
+    for (at_ms, names) in expiring {
+        all.extend(for_fields(&words!["HPEXPIREAT", key, at_ms.to_string()], &names));
+    }
+    all
+}
+
+/// Returns commands of the form `HEAD... FIELDS COUNT NAME...` that together cover all names.
+pub(super) fn for_fields(head: &[Bytes], names: &[Bytes]) -> Vec<Words> {
+    let command = |names: &[Bytes]| [head, &["FIELDS".into(), names.len().to_string().into()], names].concat();
+    names.chunks(ELEMENTS_MAX).map(command).collect()
 }
 
 /// Returns the commands that recreate a stream. Only an existing entry can be made pending, so deleted entries that are

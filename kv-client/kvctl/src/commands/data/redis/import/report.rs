@@ -22,13 +22,11 @@ const TABLE_KEYS_MAX: usize = 5;
 /// Why a key, or a part of it, is not imported. Scripts may match these texts in the JSON report.
 pub(super) mod reason {
     pub(crate) const LARGE_KEY: &str = "a key above 4 KiB";
-    pub(crate) const LARGE_STRING: &str = "a string above 1 MiB";
-    pub(crate) const FIELD_EXPIRY: &str = "the expiry of single fields, which stay for good";
+    pub(crate) const LARGE_STRING: &str = "a string above 64 MiB";
     pub(crate) const UNOWNED_PENDING: &str = "pending entries that no consumer has";
     pub(crate) const IDEMPOTENCY: &str = "the idempotency state of a stream (IDMP)";
     pub(crate) const TRIM_POLICY: &str = "the policy DELREF or ACKED of a stream's trim";
     pub(crate) const UNKNOWN_PAYLOAD: &str = "RESTORE: its value has an unknown format";
-    pub(crate) const FUNCTIONS: &str = "libraries of functions";
 }
 
 /// The statistics of an import.

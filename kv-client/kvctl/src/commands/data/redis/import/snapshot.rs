@@ -18,7 +18,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::deferred_expiry::DeferredExpiries;
 use super::rebuild::{commands, losses, obstacle};
-use super::report::reason;
 use super::writer::{ExistingKeys, Writer};
 use crate::commands::data::redis::replies::words;
 use crate::io::exit::Failure;
@@ -32,7 +31,7 @@ const PAGE_BYTES: usize = 1 << 20;
 struct DumpReader<'a> {
     /// Each key, and whether it is a stream that had idempotency state.
     pages: Receiver<Vec<(Key, bool)>>,
-    reader: JoinHandle<Result<Summary, DumpError>>,
+    reader: JoinHandle<Result<(Summary, Vec<Bytes>), DumpError>>,
     name: &'a str,
 }
 
@@ -44,14 +43,15 @@ impl<'a> DumpReader<'a> {
             loop {
                 let page = next_page(&mut reader)?;
                 if page.is_empty() || sender.blocking_send(page).is_err() {
-                    return Ok(reader.summary().clone());
+                    return Ok((reader.summary().clone(), reader.libraries().to_vec()));
                 }
             }
         });
         Self { pages, reader, name }
     }
 
-    async fn end(self) -> Result<Summary, Failure> {
+    /// Returns the summary and the code of the function libraries.
+    async fn end(self) -> Result<(Summary, Vec<Bytes>), Failure> {
         self.reader.await.unwrap_or_else(|error| Err(DumpError::Io(error.into()))).map_err(|error| {
             if let DumpError::Io(error) = &error {
                 return Failure::local("read", self.name.as_ref(), error);
@@ -105,12 +105,12 @@ pub(super) async fn load(
             seen += 1;
         }
     }
-    let summary = reading.end().await?;
-    for (count, what) in [(summary.functions, reason::FUNCTIONS), (summary.module_data, "data of modules beside keys")]
-    {
-        if count > 0 {
-            writer.report.miss_some(what, count);
-        }
+    let (summary, libraries) = reading.end().await?;
+    if summary.module_data > 0 {
+        writer.report.miss_some("data of modules beside keys", summary.module_data);
+    }
+    for code in libraries {
+        writer.change_functions(words!["FUNCTION", "LOAD", "REPLACE", code]).await?;
     }
     writer.flush().await
 }
@@ -119,7 +119,7 @@ async fn import_key(
     key: Key,
     had_idempotency: bool,
     writer: &mut Writer<'_>,
-    expiries: Option<&mut DeferredExpiries>,
+    mut expiries: Option<&mut DeferredExpiries>,
 ) -> Result<(), Failure> {
     let Key { database, name, mut value, expires_ms } = key;
     if expiries.is_none() && expire(&mut value, expires_ms, timestamp::now_ms()) {
@@ -132,6 +132,11 @@ async fn import_key(
     }
     for what in losses(&value, had_idempotency) {
         writer.report.miss(what, database, &name);
+    }
+    if let (Typed::Hash(fields), Some(expiries)) = (&mut value, &mut expiries) {
+        for at_ms in fields.iter_mut().filter_map(|(.., expires_ms)| expires_ms.as_mut()) {
+            *at_ms = expiries.defer_field(database, &name, *at_ms);
+        }
     }
     let expires_ms =
         expires_ms.map(|at| expiries.map_or(at.min(EXPIRES_MS_MAX), |expiries| expiries.defer(database, &name, at)));

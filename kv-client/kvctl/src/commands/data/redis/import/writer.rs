@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, Grant, Verb};
 use kv_client::{Outcome, Redis, RedisError, Reply, ServiceError};
-use kv_proto::limits::{BATCH_BYTES_MAX, TIMEOUT_MS_MAX};
+use kv_proto::limits::TIMEOUT_MS_MAX;
 
 use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, split_command};
 use super::report::Report;
+use crate::commands::data::redis::kind::STRING_BYTES_MAX;
 use crate::commands::data::redis::replies::{DATABASES, Scan, Words, failure, words};
 use crate::context::Context;
 use crate::io::exit::Failure;
@@ -46,12 +47,14 @@ pub(super) struct Writer<'a> {
     pub(super) existing: ExistingKeys,
     /// The pending batch of each claimed database.
     batches: BTreeMap<u64, Batch>,
+    /// The FUNCTION commands so far, to be repeated in databases that are claimed later.
+    function_changes: Vec<Words>,
     pub(super) report: Report,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(context: &'a Context, only: Option<u64>, existing: ExistingKeys) -> Self {
-        Self { context, only, existing, batches: BTreeMap::new(), report: Report::default() }
+        Self { context, only, existing, batches: BTreeMap::new(), function_changes: Vec::new(), report: Report::default() }
     }
 
     /// Returns whether the user selected this database.
@@ -112,7 +115,22 @@ impl<'a> Writer<'a> {
             if self.existing == ExistingKeys::Deleted {
                 self.empty(database).await?;
             }
+            for command in self.function_changes.clone() {
+                self.send(database, vec![command]).await?;
+            }
         }
+        Ok(())
+    }
+
+    /// Applies a FUNCTION command to every target database, since each has its own libraries. The default database is
+    /// a target even if the source has no keys in it.
+    pub(super) async fn change_functions(&mut self, command: Words) -> Result<(), Failure> {
+        let mut databases = BTreeSet::from_iter(self.claimed());
+        databases.extend(Some(self.only.unwrap_or(0)).filter(|database| self.takes(*database)));
+        for database in databases {
+            self.send(database, vec![command.clone()]).await?;
+        }
+        self.function_changes.push(command);
         Ok(())
     }
 
@@ -138,8 +156,8 @@ impl<'a> Writer<'a> {
         let parts: Vec<Words> = commands.into_iter().flat_map(split_command).collect();
         self.flush_if_full(database, &parts).await?;
         for part in parts {
-            if bytes_of(&part) > BATCH_BYTES_MAX {
-                self.miss(database, &part, "it is larger than 4 MiB");
+            if part.iter().any(|word| word.len() > STRING_BYTES_MAX) {
+                self.miss(database, &part, "it has an argument above 64 MiB");
                 continue;
             }
             self.flush_if_full(database, std::slice::from_ref(&part)).await?;
@@ -205,6 +223,7 @@ impl<'a> Writer<'a> {
         let word = |at: usize| command.get(at).map(|word| values::show(word)).unwrap_or_default();
         let (name, key) = match word(0).as_str() {
             name @ ("XGROUP" | "BITOP") => (name.to_owned(), command.get(2)),
+            "FUNCTION" => (format!("FUNCTION {}", word(1)), None),
             // The script of `equivalents`, whose arguments name the command that it replaces.
             "EVAL" if matches!(word(5).as_str(), "XDELEX" | "XACKDEL") => (word(5), command.get(3)),
             name => (name.to_owned(), command.get(1)),
