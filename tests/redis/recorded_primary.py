@@ -48,7 +48,7 @@ def as_json(value: object) -> object:
 
 
 def state(server: Connection) -> dict[str, object]:
-    """The type, value and expiry time of each key of the selected database, and the groups of each stream."""
+    """The type, value and expiry time of each key of the selected database, with a stream's groups or fields' times."""
     found: dict[str, object] = {}
     keys = contents(server)
     expiry_times = server.ask_all([("PEXPIRETIME", key) for key, *_ in keys])
@@ -56,8 +56,23 @@ def state(server: Connection) -> dict[str, object]:
         # The bytes of a HyperLogLog include a cached count and depend on its encoding.
         content = server.ask("PFCOUNT", key) if value.text.startswith(b"HYLL") else value
         stream = groups(server, key) if kind.text == b"stream" else []
-        found[key.decode(ENCODING)] = as_json([kind, content, expiry_time, stream])
+        fields = field_expiry_times(server, key, value) if kind.text == b"hash" else []
+        found[key.decode(ENCODING)] = as_json([kind, content, expiry_time, stream or fields])
     return found
+
+
+def field_expiry_times(server: Connection, key: bytes, pairs: Reply) -> list[tuple[Reply, Reply]]:
+    """The fields that expire, with their times. Redis 7.0 refuses the command, and has no such fields."""
+    names = pairs.items[::2]
+    times = server.ask("HPEXPIRETIME", key, "FIELDS", len(names), *(name.text for name in names)).items
+    return [(name, at) for name, at in zip(names, times, strict=False) if at.text != b"-1"]
+
+
+def has_ending_fields(server: Connection, key: bytes) -> bool:
+    """Valkey hides an expired field at once, but counts it until a background job replicates its deletion."""
+    pairs = server.ask("HGETALL", key)
+    is_ending = any(int(at.text) < time.time() * 1000 + 2 for _, at in field_expiry_times(server, key, pairs))
+    return is_ending or len(pairs.items) != 2 * int(server.ask("HLEN", key).text)
 
 
 def settled_state(server: Connection) -> dict[str, object]:
@@ -65,6 +80,9 @@ def settled_state(server: Connection) -> dict[str, object]:
     deadline = time.monotonic() + HANG_SECONDS
     while any(0 <= int(ttl.text) <= 1 for ttl in server.ask_all([("PTTL", key) for key in key_names(server)])):
         assert time.monotonic() < deadline, "a key does not expire"
+    for hash_key in server.ask("SCAN", 0, "COUNT", 1 << 30, "TYPE", "hash").items[1].items:
+        while has_ending_fields(server, hash_key.text):
+            assert time.monotonic() < deadline, "the server does not delete its expired fields"
     while len(key_names(server)) != int(server.ask("DBSIZE").text):
         assert time.monotonic() < deadline, "the server does not delete its expired keys"
     return state(server)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from containers import cluster_of, until
 from recorded_primary import settled_state
-from test_import_versions import FIELD_EXPIRY, IDEMPOTENCY, Case, missed_keys, nodes, url
+from test_import_versions import IDEMPOTENCY, Case, missed_keys, nodes, url
 from tiers import long_tier, seed
 from wire import Address, Connection, redis_server
 from write_commands import Workload, write_commands
@@ -51,11 +51,6 @@ class RealServers(Case):
         self.assertEqual(self.kvctl(0, "redis", "-n", "2", "KEYS", "*"), "kept\n")
         print(f"{workload.product}: {len(expected)} keys are equal after {len(workload.episodes)} episodes")
 
-    def assert_expired_fields_are_deleted(self, server: Connection) -> None:
-        """Valkey hides an expired field at once, but counts it until a background job replicates its deletion."""
-        for key in server.ask("SCAN", 0, "COUNT", 10_000, "TYPE", "hash").items[1].items:
-            self.assertEqual(len(server.ask("HKEYS", key.text).items), int(server.ask("HLEN", key.text).text), key)
-
     def assert_losses_are_named(self, source: Address, workload: Workload) -> None:
         library = b"#!lua name=library\nredis.register_function('f', function() return 1 end)"
         workload.changes([b"HSETEX", b"in-snapshot", b"EX", b"9000", b"FIELDS", b"1", b"f", b"v"])
@@ -72,11 +67,12 @@ class RealServers(Case):
             functions = workload.server.ask("FUNCTION", "DUMP").text
             for arguments in ([b"DELETE", b"library"], [b"RESTORE", functions], [b"FLUSH"]):
                 workload.changes([b"FUNCTION", *arguments])
-            until(lambda: self.assert_expired_fields_are_deleted(workload.server))
+            workload.changes([b"FUNCTION", b"RESTORE", functions])
         missed = missed_keys(report)
         self.assertIsNone(report["paused_until_ms"])
-        self.assertIn("in-snapshot", missed[FIELD_EXPIRY])
-        self.assertLessEqual({"libraries of functions", "SWAPDB: it spans two databases"}, missed.keys())
+        self.assertEqual(self.ours.ask("FCALL", "f", 0).text, b"1")
+        self.assertEqual([why for why in missed if why.startswith("FUNCTION")], [])
+        self.assertIn("SWAPDB: it spans two databases", missed)
         if is_redis:
             self.assertIn("set-up", missed[IDEMPOTENCY])
             entries = ("XRANGE", "retried", "-", "+")
@@ -84,10 +80,6 @@ class RealServers(Case):
         named = {key.split(":")[0] for keys in missed.values() for key in keys}
         self.assertEqual([workload.episodes[one] for one in workload.effective if str(one) not in named], [])
         self.assertEqual(self.ours.ask("EXISTS", "in-snapshot").text, b"0")
-        # Apart from their fields' expiry times, hashes are complete.
-        for key in workload.server.ask("SCAN", 0, "COUNT", 10_000, "TYPE", "hash").items[1].items:
-            theirs, ours = (sorted(one.ask("HGETALL", key.text).items) for one in (workload.server, self.ours))
-            self.assertEqual(ours, theirs, key)
 
     def assert_check_names_missing_commands(self, source: Address, server: Connection) -> None:
         """Each write command that this cluster lacks is a finding of `redis check` by itself."""
@@ -108,8 +100,18 @@ class RealServers(Case):
         self.assert_losses_are_named(source, lossy)
         self.assertEqual(write_commands(lossy.server) - exact.used - lossy.used - EXCLUDED.keys(), set())
         findings = self.report(5, "redis", "check", url(source))["findings"]
-        self.assertIn("expiring_fields", [finding["id"] for finding in findings])
+        self.assertIn("database_commands", [finding["id"] for finding in findings])
         self.assert_check_names_missing_commands(source, lossy.server)
+
+    def test_a_field_expires_only_after_the_cut_over_and_at_its_own_time(self) -> None:
+        source, workload = self.start("redis", "REDIS_8_SERVER")
+        server = workload.server
+        server.ask_all([("HSETEX", "wide", "EX", 9000 + n, "FIELDS", 1, n, "v") for n in range(1500)])
+        with self.following(source, 0):
+            server.ask_all([("RENAME", "wide", "renamed"), ("SET", "wide", "string")])
+            until(lambda: self.assertEqual(self.ours.ask("GET", "wide").text, b"string"))
+            self.assertGreater(int(self.ours.ask("HTTL", "renamed", "FIELDS", 1, 0).items[0].text), 10**10)
+        self.assertEqual(self.differences(settled_state(server)), {})
 
     def test_every_write_command_of_redis_8_is_imported_or_named(self) -> None:
         self.assert_every_write_command("redis", "REDIS_8_SERVER")

@@ -12,14 +12,15 @@ from typing import Any
 
 from containers import BINARIES, NET, ROOT, Node, cluster_of, plain, until
 from ports import GRPC_PORT, REDIS_PORT
-from recorded_primary import Recording, load, replay, state
+from recorded_primary import Recording, field_expiry_times, load, replay, state
+from tiers import long_tier
 from wire import Address, Connection, needs_redis, redis_server
 
 HOSTS = [f"{NET}.6{number}" for number in (5, 6, 7)]
 KVCTL = [str(BINARIES / "kvctl"), "--endpoints", f"{HOSTS[0]}:{GRPC_PORT}", "--timeout", "60s"]
 DUMPS = ROOT / "kv-client/dumps/tests/files"
 MIB = 1 << 20
-FIELD_EXPIRY = "the expiry of single fields, which stay for good"
+STRING_BYTES_MAX = 64 * MIB
 IDEMPOTENCY = "the idempotency state of a stream (IDMP)"
 
 
@@ -113,12 +114,13 @@ class Recorded(Case):
         expected = {
             "a value of a module": ["vectors"],
             "an array": ["array", "ring"],
-            "libraries of functions": [],
             "pending entries that no consumer has": ["released"],
             IDEMPOTENCY: ["idempotent"],
-            FIELD_EXPIRY: ["ending-fields", "many-ending-fields"],
         }
         self.assertEqual(missed_keys(report), expected)
+        for key in (b"ending-fields", b"many-ending-fields"):
+            self.assertTrue(field_expiry_times(self.ours, key, self.ours.ask("HGETALL", key)), key)
+        self.assertEqual(len(self.ours.ask("FUNCTION", "LIST").items), 1)
 
     def test_fields_that_have_expired_in_a_dump_are_not_imported(self) -> None:
         past, never = (1000).to_bytes(8, "little"), b"\xff" * 8
@@ -138,25 +140,38 @@ class Limits(Case):
         source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
         names = [f"a-name-that-is-longer-than-forty-characters-{number}" for number in range(7)]
         server = self.connect(source)
-        server.ask_all([("SETRANGE", name, MIB, "x") for name in names])
+        server.ask_all([("SETRANGE", "long string", 9 * MIB, "x"), ("RPUSH", "long element", "x" * 5 * MIB)])
         # Redis 7.0 stores an element of this length in a way of its own.
         server.ask_all([("SET", "", "empty"), ("XADD", "stream", "1-1", "f", "x" * 16_378)])
-        expected = {key: value for key, value in state(server).items() if key not in names}
+        expected = state(server)
+        server.ask("SETRANGE", names[0], STRING_BYTES_MAX, "x")
+        server.ask_all([("SET", name.ljust(4097, "k"), "x") for name in names[1:]])
         printed = self.kvctl(5, "import", url(source), "--overwrite")
         self.assertEqual([name for name in names if name not in printed], [])
         self.assertEqual(self.differences(expected), {})
 
     def test_an_oversized_change_is_named_and_the_rest_of_its_command_is_applied(self) -> None:
         source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
-        server, long, large = self.connect(source), "k" * 4097, "x" * (MIB + 1)
+        server, long, large = self.connect(source), "k" * 4097, "x" * (STRING_BYTES_MAX + 1)
         server.ask("MSET", "grown", "old", "deleted", "old")
         with self.following(source, 5) as report:
             server.ask("MSET", "before", 1, long, 2, "", 3, "grown", large, "after", 4)
             server.ask_all([("EXPIRE", long, 3600), ("DEL", long, "deleted"), ("SADD", "set", large)])
-            server.ask_all([("HSET", "hash", "f", "x" * 20 * MIB), ("SET", "last", 5)])
+            server.ask_all([("HSET", "hash", "f", large), ("SET", "last", 5)])
         named = {key[:5] for keys in missed_keys(report).values() for key in keys}
         self.assertEqual(named, {"kkkkk", "grown", "set", "hash"})
         self.assertEqual(sorted(state(self.ours)), ["", "after", "before", "last", "marker"])
+
+    @long_tier("it writes 256 MiB to three nodes")
+    def test_the_largest_strings_and_elements_are_imported(self) -> None:
+        source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
+        server, largest = self.connect(source), os.urandom(STRING_BYTES_MAX)
+        server.ask_all([("SET", "string", largest), ("HSET", "hash", "field", largest)])
+        with self.following(source, 0):
+            server.ask_all([("SET", "later", largest), ("RPUSH", "list", largest)])
+        self.kvctl(0, "redis", "check", url(source))
+        for read in ("GET string", "HGET hash field", "GET later", "LINDEX list 0"):
+            self.assertTrue(self.ours.ask(*read.split()).text == largest, read)
 
 
 if __name__ == "__main__":

@@ -190,6 +190,38 @@ class Commands(Case):
         for words in (["scan"], ["get", "board", "-o", "table"]):
             self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *words))
 
+    def test_looking_at_a_database_does_not_create_it(self) -> None:
+        self.assertEqual(self.document(0, "redis", "-n", "15", "keys")["keys"], [])
+        self.assertIn("not found", self.kvctl(1, "redis", "-n", "15", "show", "none"))
+        self.assertNotIn("redis15", self.kvctl(0, "keyspace", "list"))
+
+    def test_a_long_string_is_read_whole_or_named(self) -> None:
+        redis, keyspace = ("redis", "-n", "13"), ("-k", "redis13")
+        self.kvctl(0, *redis, "SETRANGE", "long", str(9 * MIB), "x")
+        for output in ("value", "table", "json"):
+            self.assertIn("kvctl redis -n 13 GET KEY", self.kvctl(1, *keyspace, "-o", output, "get", "long"))
+        self.assertIn("(string: kvctl redis -n 13 show KEY)", self.kvctl(0, *keyspace, "scan"))
+        file = str(NODES[0].folder / "long.jsonl")
+        self.kvctl(0, *keyspace, "export", file)
+        self.kvctl(0, *redis, "DEL", "long")
+        self.kvctl(0, *keyspace, "import", file)
+        self.assertTrue(self.kvctl(0, *redis, "GET", "long") == "\0" * 9 * MIB + "x\n")
+
+    def test_a_scan_of_one_hash_tag_continues_on_other_nodes(self) -> None:
+        self.kvctl(0, "redis", "-n", "14", "SET", "other", "1")
+        servers = [self.connect((host, REDIS_PORT), 14) for host in HOSTS]
+        keys = [b"{queue}:%04d" % number for number in range(1500)]
+        self.send(servers[0], [("MSET", *(word for key in keys for word in (key, b"v")))])
+        for pattern in ("*:*", "{queue}:*"):
+            cursor, pages = 0, list[list[bytes]]()
+            while cursor or not pages:
+                reply = servers[len(pages) % 3].ask("SCAN", cursor, "MATCH", pattern, "COUNT", 100)
+                # As JavaScript clients parse it.
+                cursor = int(float(reply.items[0].text))
+                pages.append([key.text for key in reply.items[1].items])
+            self.assertEqual([key for page in pages for key in page], keys)
+            self.assertLess(max(map(len, pages)), 120)
+
 
 @needs_redis
 class Check(Case):
@@ -200,15 +232,24 @@ class Check(Case):
         for _ in range(2):
             self.assertIn("no compatibility issues", self.kvctl(0, "redis", "check", url(source)))
 
+    def test_the_sizes_of_scripts_and_transactions_are_named_as_not_checked(self) -> None:
+        source = self.source([("EVAL", "return 1", 0), ("SETRANGE", "page", 2 * MIB, "x")])
+        self.assertRegex(self.kvctl(0, "redis", "check", url(source)), "not checked: .* 1 script .* 131,072 keys")
+
     def test_each_thing_that_would_not_work_is_named(self) -> None:
-        large = "x" * (MIB + 1)
+        large = "x" * (64 * MIB + 1)
         commands: list[Command] = [("SET", "k" * 4097, 1), ("SET", "page", large), ("HSET", "h", "f", large)]
-        commands += [("RPUSH", "l", *range(300), large), ("XADD", "s", "*", "f", large), ("DUMP", "none")]
+        commands += [
+            ("RPUSH", "l", *range(300), large),
+            ("XADD", "s", "*", "f", large),
+            ("DUMP", "none"),
+            ("MOVE", "none", 1),
+        ]
         commands += [("FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() return 1 end)")]
         commands += [("SELECT", 16), ("SET", "far", 1)]
         source = self.source(commands, "--databases", "20", "--maxmemory-policy", "allkeys-lru")
         found = {one["id"]: one["count"] for one in self.document(5, "redis", "check", url(source))["findings"]}
-        ones = ["key_size", "string_size", "database", "eviction", "functions", "function_commands", "dump_commands"]
+        ones = ["key_size", "string_size", "database", "eviction", "database_commands"]
         self.assertEqual(found, dict.fromkeys(ones, 1) | {"element_size": 3})
 
     def test_a_password_comes_from_the_url_or_a_variable_and_is_never_printed(self) -> None:
@@ -297,9 +338,11 @@ class Import(Case):
         self.assert_same(source, 7)
 
     def test_what_cannot_be_brought_is_named_and_the_source_is_not_paused(self) -> None:
-        source = self.source([("SELECT", 8), ("SET", "page", "x" * (MIB + 1)), ("SET", "small", 1)])
+        source = self.source([("SELECT", 8), ("SET", "page", "x" * (64 * MIB + 1)), ("SET", "small", 1)])
         report = self.document(5, "import", url(source), "--cut-over")
-        self.assertEqual(report["missed"], [{"why": "a string above 1 MiB", "count": 1, "keys": ["page (database 8)"]}])
+        self.assertEqual(
+            report["missed"], [{"why": "a string above 64 MiB", "count": 1, "keys": ["page (database 8)"]}]
+        )
         self.send(self.connect(source, 8), [("SET", "written", 1)])
         report = self.document(5, "import", url(source), "--cut-over", "--overwrite", "--incomplete")
         self.assertEqual(report["counts"], [{"database": 8, "source": 3, "here": 2}])

@@ -86,7 +86,7 @@ FAMILIES = [
         HSETEX {a} [(FNX|FXX)] [KEEPTTL] FIELDS 2 {m} {v} {m} {v}; HSETEX {a} PXAT 1 FIELDS 1 a {v}
         redis: HSETEX {a} FIELDS 1 {m} {v} (FNX|FXX|KEEPTTL); valkey: HSETEX ({a}|{b}) (NX|XX) FIELDS 1 {m} {v}
         HEXPIRE {a} 0 FIELDS 2 {m} {m}
-        """,
+        """
         f"""
         HEXPIRE {{a}} 2000000000 [NX] FIELDS 1 {{m}}; HPEXPIRE {{a}} 2000000000123 FIELDS 1 {{m}}
         HEXPIREAT {{a}} 4102444800 FIELDS 1 {{m}}; HPEXPIREAT {{a}} 4102444800123 FIELDS 1 {{m}}
@@ -95,7 +95,6 @@ FAMILIES = [
     ),
     Family(
         "HSET {a} a 1 b 2; HPEXPIREAT {a} 4102444800123 FIELDS 1 a",
-        "",
         "HPERSIST {a} FIELDS 1 a; HINCRBY {a} a {n}; HINCRBYFLOAT {a} a {float}; HPEXPIRE {a} 1 FIELDS 1 a",
     ),
     Family(

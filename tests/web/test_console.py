@@ -204,7 +204,7 @@ class Console(InBrowser):
         self.press("Preview")
         self.shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
 
-    def test_a_collection_of_redis_is_shown_by_its_type(self) -> None:
+    def test_a_collection_of_redis_is_shown_with_its_size_and_elements(self) -> None:
         kvctl(self.nodes, "keyspace", "create", "redis7")
         self.addCleanup(self.rest, "DELETE /v1/keyspaces/redis7?confirm=redis7")
         await_catalog(self.nodes)
@@ -212,15 +212,49 @@ class Console(InBrowser):
         self.press("Watch")
         self.shows("#watching", "Watching")
         self.rest("PUT /v1/keyspaces/redis7/keys/%FFpage", b"elements")
-        self.rest("PUT /v1/keyspaces/redis7/keys/scores", b"\xffkv\x01\x04head")
+        redis = ("redis", "-n", "7")
+        kvctl(self.nodes, *redis, "ZADD", "scores", "1.5", "<b>ann")
         self.shows("#changes", "scores (zset)")
         expect(self.page.locator("#changes li")).to_have_count(1)
         self.open("keys?keyspace=redis7&prefix=")
         expect(self.page.locator("#keys tbody td")).to_have_text(
-            ["scores", "zset", "\u2013", "\u2013", "never", "Delete"]
+            ["scores", "zset", "<b>ann: 1.5", "1 member", "never", "Delete"]
         )
         self.open("slow?keyspace=redis7")
         self.shows("main", "too few requests")
+        names = [f"job-{number}-{'x' * 60}" for number in range(6000)]
+        kvctl(self.nodes, *redis, "RPUSH", "queue", *names)
+        kvctl(self.nodes, *redis, "SADD", "set", *names[:200])
+        kvctl(self.nodes, *redis, "HSET", "hash", "name", "Ada", "about", "€" * 1000)
+        kvctl(self.nodes, *redis, "EVAL", "for n = 1, 51 do redis.call('XADD', 'log', n, 'n', n) end", "0")
+        kvctl(self.nodes, *redis, "EVAL", "redis.call('SET', 'page', string.rep('text ', 2^19))", "0")
+        self.open("keys?keyspace=redis7&prefix=")
+        sizes = ["2 fields", "51 entries", "2.5 MiB", "6,000 elements", "1 member", "200 members"]
+        expect(self.page.locator("#keys tbody td:nth-child(4)")).to_have_text(sizes)
+        next_page = self.page.get_by_role("link", name="Next page")
+        expect(next_page).to_have_count(0)
+        self.look("redis")
+        for key, *pages in [
+            ("queue", "job-49-", "job-50-"),
+            ("log", "n=50", "n=51"),
+            ("hash", "€€… 2.9 KiB"),
+            ("page", "text text"),
+        ]:
+            self.open(f"keys?keyspace=redis7&key={key}")
+            self.look(f"redis-{key}")
+            for number, text in enumerate(pages):
+                if number:
+                    next_page.click()
+                self.shows("main", text)
+        query: str | None = "?keyspace=redis7&key=set"
+        members = []
+        while query:
+            self.open(f"keys{query}")
+            members += self.page.locator("#elements td").all_inner_texts()
+            query = next_page.get_attribute("href") if next_page.count() else None
+        self.assertCountEqual(members, names[:200])
+        refused = ask(self.nodes[0], "GET /v1/keyspaces/redis7/keys/page", headers=self.key)
+        self.assertIn("too long for one row", refused.json["detail"])
 
     def test_a_setting_is_changed_after_its_diff(self) -> None:
         self.log_in("ann", "settings")

@@ -123,7 +123,7 @@ impl Context {
 
     /// Returns whether a database exists. Any Redis command would create it.
     async fn has_database(&self, database: u32) -> Result<bool, Failure> {
-        match self.client.keyspace(format!("redis{database}")).routes().await {
+        match self.client.keyspace(&format!("redis{database}")).routes().await {
             Ok(_) => Ok(true),
             Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => Ok(false),
             Err(error) => Err(error.read("list keys")),
