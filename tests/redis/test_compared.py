@@ -7,7 +7,8 @@ import os
 import random
 import unittest
 
-from compare import REDIS_7, REDIS_8, VALKEY_9, differences, program, sequence, tables
+from compare import REDIS_7, SERVERS, differences, program, sequence, tables
+from compare_newer import newer_differences
 from containers import Node
 from doors import cluster, connect, create_database
 from ports import REDIS_PORT
@@ -28,6 +29,11 @@ NOT_COMPARED = {
 }
 
 
+def seeds() -> list[int]:
+    kept = random.Random(seed()).sample(KEPT_SEEDS, choose(3, len(KEPT_SEEDS)))
+    return [*kept, *range(seed(), seed() + FRESH_SEQUENCES)]
+
+
 class Compared(unittest.TestCase):
     """The shards have several leaders, so that the node evaluates some commands and passes others on."""
 
@@ -41,29 +47,26 @@ class Compared(unittest.TestCase):
 
     @needs_redis
     def test_no_answer_differs(self) -> None:
-        self.compare_with(REDIS_7)
-
-    @long_tier("it needs Redis 8, which the gate does not install")
-    def test_no_answer_differs_from_redis_8(self) -> None:
-        self.compare_with(REDIS_8)
-
-    @long_tier("it needs Valkey 9, which the gate does not install")
-    def test_no_answer_differs_from_valkey_9(self) -> None:
-        self.compare_with(VALKEY_9)
-
-    def compare_with(self, server: str) -> None:
-        if not (installed := program(server)):
-            self.skipTest(f"{server} is not installed")
-        served = {name: table for name, table in tables().items() if server in table.servers}
+        served = {name: table for name, table in tables().items() if REDIS_7 in table.servers}
         self.assertTrue(served)
-        kept = random.Random(seed()).sample(KEPT_SEEDS, choose(3, len(KEPT_SEEDS)))
-        seeds = [*kept, *range(seed(), seed() + FRESH_SEQUENCES)]
-        with redis_server(program=installed) as redis:
+        with redis_server() as redis:
             for name, table in served.items():
                 with self.subTest(name):
-                    first = next(differences(table, [redis, (self.nodes[0].host, REDIS_PORT)], seeds), None)
-                    if first:
+                    if first := next(differences(table, [redis, (self.nodes[0].host, REDIS_PORT)], seeds()), None):
                         self.fail(first)
+
+    @long_tier("it needs Redis 8 and Valkey 9, which the gate does not install")
+    def test_no_answer_differs_from_both_redis_8_and_valkey_9(self) -> None:
+        addresses = {}
+        for server in SERVERS:
+            if not (installed := program(server)):
+                self.skipTest(f"{server} is not installed")
+            addresses[server] = self.enterContext(redis_server(program=installed))
+        for name, table in tables().items():
+            with self.subTest(name):
+                found = newer_differences(table, addresses, (self.nodes[0].host, REDIS_PORT), seeds())
+                if first := next(found, None):
+                    self.fail(first)
 
     def test_each_command_that_takes_keys_is_compared_or_has_a_reason(self) -> None:
         with connect(self.nodes[0]) as server:
