@@ -107,9 +107,7 @@ async fn content(context: &PageContext) -> PageResult {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
         let details = one(context, &entry).await;
         let title = html! { code { (show(&name(keyspace, &entry))) } };
-        return Ok(
-            html! { (card(title, buttons(&entry), details)) (watch(keyspace, "key", key)) },
-        );
+        return Ok(html! { (card(title, buttons(&entry), details)) (watch(keyspace, "key", key)) });
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
     let Some(prefix) = context.bytes("prefix") else {

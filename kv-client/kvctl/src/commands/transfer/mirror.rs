@@ -96,7 +96,8 @@ impl Context {
             self.output.warn(warning);
         }
         if kv_proto::redis_rows::database(name).is_some() {
-            self.output.warn("only the strings of a Redis database have rows, up to 1 MiB; `kvctl export` copies all keys");
+            self.output
+                .warn("only the strings of a Redis database have rows, up to 1 MiB; `kvctl export` copies all keys");
         }
         let bar = Progress::endless(&self.output);
         let reporter = MirrorReporter {

@@ -76,7 +76,10 @@ impl Context {
                 human::grouped(keys)
             );
             match findings.len() {
-                0 => format!("{checked}; {}", style.paint("no compatibility issues found in the data or the command names", Tone::Good)),
+                0 => format!(
+                    "{checked}; {}",
+                    style.paint("no compatibility issues found in the data or the command names", Tone::Good)
+                ),
                 found => format!(
                     "{}\n\n{checked}; found {}",
                     findings.render(style),

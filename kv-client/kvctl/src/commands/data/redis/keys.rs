@@ -67,7 +67,8 @@ impl Context {
         let mut keys = Vec::new();
         let limit = args.limit as usize;
         let exists = self.has_database(database).await?;
-        while exists && keys.len() <= limit
+        while exists
+            && keys.len() <= limit
             && let Some(page) = scan.next().await?
         {
             keys.extend(page);

@@ -15,7 +15,8 @@ const ELEMENT_BYTES_MAX: usize = STRING_BYTES_MAX + (1 << 20) - 64;
 
 /// Returns the size of an element that consists of these strings, if the cluster cannot store it.
 pub(super) fn oversized<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> Option<usize> {
-    let (total, longest) = parts.into_iter().fold((0, 0), |(total, longest), part| (total + part.len(), part.len().max(longest)));
+    let (total, longest) =
+        parts.into_iter().fold((0, 0), |(total, longest), part| (total + part.len(), part.len().max(longest)));
     (total > ELEMENT_BYTES_MAX || longest > STRING_BYTES_MAX).then_some(total)
 }
 

@@ -133,7 +133,10 @@ impl SizeCheck<'_> {
             "list" => {
                 let request = words!["LRANGE", key, read.to_string(), (read + PAGE_ELEMENTS - 1).to_string()];
                 let found = allowed(self.server.try_call(request).await?)?;
-                return Ok((items(&found).last().map(|_| at.clone()), items(&found).iter().map(|one| oversized(&strings(one))).collect()));
+                return Ok((
+                    items(&found).last().map(|_| at.clone()),
+                    items(&found).iter().map(|one| oversized(&strings(one))).collect(),
+                ));
             }
             "stream" => {
                 let found = allowed(self.server.try_call(words!["XRANGE", key, at, "+", "COUNT", limit]).await?)?;

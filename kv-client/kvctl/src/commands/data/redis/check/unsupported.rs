@@ -46,8 +46,7 @@ mod tests {
 
     #[test]
     fn a_subcommand_is_judged_by_itself_or_by_its_command() {
-        let ids =
-            ["debug|sleep", "acl|setuser", "json.get", "acl|list", "get"].map(|name| Some(topic(name)?.id));
+        let ids = ["debug|sleep", "acl|setuser", "json.get", "acl|list", "get"].map(|name| Some(topic(name)?.id));
         assert_eq!(ids, [Some("debug"), Some("acl"), Some("module_commands"), None, None]);
     }
 

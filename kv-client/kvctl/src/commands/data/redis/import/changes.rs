@@ -46,7 +46,8 @@ fn replacing(words: Words) -> Words {
     match words.as_slice() {
         [name, verb, code] if verb.eq_ignore_ascii_case(b"LOAD") => words![name, verb, "REPLACE", code],
         [name, verb, payload, policy @ ..]
-            if verb.eq_ignore_ascii_case(b"RESTORE") && policy.iter().all(|word| word.eq_ignore_ascii_case(b"APPEND")) =>
+            if verb.eq_ignore_ascii_case(b"RESTORE")
+                && policy.iter().all(|word| word.eq_ignore_ascii_case(b"APPEND")) =>
         {
             words![name, verb, payload, "REPLACE"]
         }

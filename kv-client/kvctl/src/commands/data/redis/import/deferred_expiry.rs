@@ -50,7 +50,9 @@ impl DeferredExpiries {
 
     /// Records that `to` inherits the expiry of `from`, as after RENAME or COPY.
     pub(super) fn pass_on(&mut self, database: u64, from: &[u8], to: &[u8]) {
-        if let Some(keys) = self.0.get_mut(&database) && let Some(&has_fields) = keys.get(from) {
+        if let Some(keys) = self.0.get_mut(&database)
+            && let Some(&has_fields) = keys.get(from)
+        {
             *keys.entry(Bytes::copy_from_slice(to)).or_default() |= has_fields;
         }
     }
@@ -95,7 +97,8 @@ async fn release_fields(writer: &mut Writer<'_>, database: u64, hashes: &[&Bytes
     let mut fields = PAGE_KEYS;
     while !scans.is_empty() {
         let group = scans.split_off(scans.len().saturating_sub(width));
-        let commands = group.iter().map(|(key, cursor)| words!["HSCAN", key, cursor, "COUNT", fields.to_string(), "NOVALUES"]);
+        let commands =
+            group.iter().map(|(key, cursor)| words!["HSCAN", key, cursor, "COUNT", fields.to_string(), "NOVALUES"]);
         let replies = match redis.transaction(commands).await {
             // The values count towards the limit of a transaction, although they are not returned.
             Err(RedisError::Reply(_)) if fields > 1 => {
@@ -112,7 +115,9 @@ async fn release_fields(writer: &mut Writer<'_>, database: u64, hashes: &[&Bytes
             scans.extend(next.map(|cursor| (key, cursor)));
             pages.extend((!names.is_empty()).then_some((key, names)));
         }
-        let commands = pages.iter().map(|(key, names)| [words!["HPEXPIRETIME", key, "FIELDS", names.len().to_string()], names.clone()].concat());
+        let commands = pages.iter().map(|(key, names)| {
+            [words!["HPEXPIRETIME", key, "FIELDS", names.len().to_string()], names.clone()].concat()
+        });
         for ((key, names), times) in pages.iter().zip(checked(redis.transaction(commands).await)?) {
             let restore = |(name, time): (&Bytes, &Reply)| {
                 let at_ms = count(time)?.checked_sub(FIELD_SHIFT_MS)?;
@@ -128,7 +133,9 @@ async fn release_fields(writer: &mut Writer<'_>, database: u64, hashes: &[&Bytes
 fn checked(replies: Result<Vec<Reply>, RedisError>) -> Result<Vec<Reply>, Failure> {
     let replies = replies.map_err(|error| read_failure(&error, "reading expiry"))?;
     for reply in &replies {
-        if let Reply::Error(text) = reply && !text.starts_with("WRONGTYPE") {
+        if let Reply::Error(text) = reply
+            && !text.starts_with("WRONGTYPE")
+        {
             return Err(refused(text).doing("reading expiry"));
         }
     }

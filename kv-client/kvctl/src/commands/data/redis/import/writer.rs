@@ -54,7 +54,14 @@ pub(super) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(super) fn new(context: &'a Context, only: Option<u64>, existing: ExistingKeys) -> Self {
-        Self { context, only, existing, batches: BTreeMap::new(), function_changes: Vec::new(), report: Report::default() }
+        Self {
+            context,
+            only,
+            existing,
+            batches: BTreeMap::new(),
+            function_changes: Vec::new(),
+            report: Report::default(),
+        }
     }
 
     /// Returns whether the user selected this database.
