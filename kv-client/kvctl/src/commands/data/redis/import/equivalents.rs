@@ -158,7 +158,7 @@ fn set_fields(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
             let commands = [("EX", "HEXPIRE"), ("PX", "HPEXPIRE"), ("EXAT", "HEXPIREAT"), ("PXAT", "HPEXPIREAT")];
             let (_, expire) = commands.into_iter().find(|(known, _)| is(unit, known))?;
             let names: Words = pairs.iter().step_by(2).cloned().collect();
-            translation.commands.extend(rebuild::for_fields(&words![expire, key, time], &names));
+            translation.commands.extend(rebuild::for_fields(&[expire.into(), key.clone(), time.clone()], &names));
         }
         _ => {
             let head = words!["HSETEX", key, "KEEPTTL", "FIELDS", (pairs.len() / 2).to_string()];

@@ -69,7 +69,7 @@ fn of_hash(key: &Bytes, fields: Vec<(Bytes, Bytes, Option<u64>)>) -> Vec<Words> 
     }
     let mut all = Vec::from_iter((set.len() > 2).then_some(set));
     for (at_ms, names) in expiring {
-        all.extend(for_fields(&words!["HPEXPIREAT", key, at_ms.to_string()], &names));
+        all.extend(for_fields(&["HPEXPIREAT".into(), key.clone(), at_ms.to_string().into()], &names));
     }
     all
 }
