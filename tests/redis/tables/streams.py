@@ -10,6 +10,8 @@ MOST = "18446744073709551615"
 # By the clock, or about how Redis keeps a stream.
 UNTOLD = {b"radix-tree-keys", b"radix-tree-nodes", b"idle", b"seen-time"}
 SINCE_7_2 = {b"inactive", b"active-time"}
+# Each server counts differently once entries are removed. `stream_references` compares these with Redis 8.
+COUNTERS = {b"entries-read", b"lag"}
 # Redis 7.0 makes a consumer only once it is served, 7.2 when it asks. So those that ask are made with their groups, and
 # groups and consumers that come and go are only asked in ways that both versions treat alike.
 GROUPS, CONSUMERS = [b"g", b"g\xff"], [b"c", b"cc", b""]
@@ -45,7 +47,7 @@ def described(reply: Reply) -> Reply:
     for name, value in zip(reply.items[::2], reply.items[1::2], strict=True):
         if name.text in UNTOLD:
             items += [name, Reply(value.kind)]
-        elif name.text not in SINCE_7_2:
+        elif name.text not in SINCE_7_2 | COUNTERS:
             items += [name, timeless(value) if name.text == b"pending" else described(value)]
     return Reply(reply.kind, items=tuple(items))
 
@@ -70,6 +72,9 @@ def skips(command: Command) -> bool:
     # Redis trims roughly by whole nodes, we exactly: alike only where all or nothing goes.
     is_rough = b"~" in command and command[command.index(b"~") + 1 :][:1] not in ([b"5000"], [b"-1"])
     if command[0] == b"XDEL" and f"{MOST}-{MOST}".encode() in command:
+        return True
+    # Redis 7.0 lacks this ID, which `stream_references` compares.
+    if command[0] in (b"XREAD", b"XREADGROUP") and b"+" in command:
         return True
     return (asks and command[3] not in CONSUMERS) or is_rough or (b"~" in command and b"MINID" in command)
 
