@@ -9,7 +9,7 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use crate::error::DumpError;
 use crate::foreign;
 
-const CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+pub(super) static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 const CHECKSUM_BYTES: u64 = 8;
 /// The name of the format and its version.
 const HEADER_BYTES: usize = 9;
@@ -21,9 +21,9 @@ pub(super) const END: u8 = 255;
 /// Versions before this one have no checksum.
 const CHECKSUM_SINCE: u32 = 5;
 /// The format version of Redis 8.10.
-const REDIS_NEWEST: u32 = 15;
+pub(super) const REDIS_NEWEST: u32 = 15;
 /// The format version of Valkey 10.
-const VALKEY_NEWEST: u32 = 82;
+pub(super) const VALKEY_NEWEST: u32 = 82;
 
 /// The RDB dialect. Redis and Valkey use some type numbers for different types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,6 +12,8 @@ use super::lzf;
 use crate::error::DumpError;
 
 const BUFFER_BYTES: usize = 256 << 10;
+/// The estimated memory of a decoded element, without its content.
+const ELEMENT_BYTES: u64 = 64;
 
 /// A sequential, bounds-checked reader over a dump's records.
 #[derive(Debug)]
@@ -19,6 +21,8 @@ pub(super) struct Input<R> {
     source: BufReader<R>,
     at: u64,
     end: u64,
+    /// The memory that decoded data may still use, or `None` once the budget was exceeded.
+    budget: Option<u64>,
 }
 
 /// A decoded length prefix.
@@ -32,7 +36,25 @@ impl<R: Read> Input<R> {
     /// Wraps a source that is positioned at offset `at` and whose records end at `end`.
     pub(super) fn new(source: R, at: u64, end: u64) -> Self {
         let capacity = usize::try_from(end).map_or(BUFFER_BYTES, |end| end.min(BUFFER_BYTES));
-        Self { source: BufReader::with_capacity(capacity, source), at, end }
+        Self { source: BufReader::with_capacity(capacity, source), at, end, budget: Some(u64::MAX) }
+    }
+
+    /// Limits the memory of the decoded data, which compression makes far larger than the input.
+    pub(super) fn with_budget(self, bytes: u64) -> Self {
+        Self { budget: Some(bytes), ..self }
+    }
+
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.budget.is_none()
+    }
+
+    pub(super) fn charge_elements(&mut self, count: usize) -> Result<(), DumpError> {
+        self.charge(ELEMENT_BYTES.saturating_mul(count as u64))
+    }
+
+    fn charge(&mut self, bytes: u64) -> Result<(), DumpError> {
+        self.budget = self.budget.and_then(|left| left.checked_sub(bytes));
+        self.budget.map(drop).ok_or_else(|| self.damaged("a value is too large for memory"))
     }
 
     /// Returns the current byte offset.
@@ -71,6 +93,7 @@ impl<R: Read> Input<R> {
 
     pub(super) fn bytes(&mut self, count: u64) -> Result<Bytes, DumpError> {
         self.advance(count)?;
+        self.charge(count)?;
         let mut bytes = vec![0; usize::try_from(count).map_err(|_| self.damaged("a string is too long for memory"))?];
         self.source.read_exact(&mut bytes)?;
         Ok(bytes.into())
@@ -95,6 +118,7 @@ impl<R: Read> Input<R> {
     }
 
     pub(super) fn string(&mut self) -> Result<Bytes, DumpError> {
+        self.charge_elements(1)?;
         match self.length_or_special()? {
             Length::Plain(length) => self.bytes(length),
             Length::Special(0) => self.array().map(i8::from_le_bytes).map(decimal),
@@ -109,6 +133,7 @@ impl<R: Read> Input<R> {
         let packed = self.length()?;
         let length = self.length()?;
         let packed = self.bytes(packed)?;
+        self.charge(length)?;
         let unpacked = usize::try_from(length).ok().and_then(|length| lzf::unpack(&packed, length));
         unpacked.map(Bytes::from).ok_or_else(|| self.damaged("invalid LZF-compressed string"))
     }
@@ -121,7 +146,9 @@ impl<R: Read> Input<R> {
 
     /// Reads a string and decodes its elements with `layout`.
     pub(super) fn packed(&mut self, layout: fn(Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, DumpError> {
-        layout(self.string()?).ok_or_else(|| self.damaged("invalid collection encoding"))
+        let elements = layout(self.string()?).ok_or_else(|| self.damaged("invalid collection encoding"))?;
+        self.charge_elements(elements.len())?;
+        Ok(elements)
     }
 
     /// Reads a length prefix. Its top two bits select a 6-bit length, a 14-bit length, a 32- or 64-bit length, or a

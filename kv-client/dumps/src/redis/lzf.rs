@@ -29,6 +29,9 @@ pub(super) fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
             let back = (usize::from(first & 31) << 8) + usize::from(packed.try_get_u8().ok()?) + 1;
             repeat(&mut out, back, count)?;
         }
+        if out.len() > length {
+            return None;
+        }
     }
     (out.len() == length).then_some(out)
 }
@@ -36,8 +39,9 @@ pub(super) fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
 /// Copies a back-reference, which may overlap its own output, as in a run of equal bytes.
 fn repeat(out: &mut Vec<u8>, back: usize, count: usize) -> Option<()> {
     let begin = out.len().checked_sub(back)?;
-    for at in begin..begin + count {
-        out.push(*out.get(at)?);
+    let end = out.len() + count;
+    while out.len() < end {
+        out.extend_from_within(begin..out.len().min(begin + end - out.len()));
     }
     Some(())
 }

@@ -13,11 +13,13 @@
 //! The reader skips and counts streams, arrays, functions, module data, keys outside the selected database, and expired
 //! keys and fields. Hash fields lose their individual expiry times.
 //!
-//! [`Reader::next_key`] instead returns typed values from all databases, including streams. [`Payload`] reads the
-//! single value that `DUMP` returns and `RESTORE` takes.
+//! [`Reader::next_key`] instead returns typed values from all databases, including streams. [`Payload`] reads and
+//! writes the single value that `DUMP` returns and `RESTORE` takes.
 
 mod records;
 mod payload;
+mod output;
+mod invariants;
 mod summary;
 mod json;
 mod typed;
@@ -34,9 +36,9 @@ use std::fs::File;
 use std::path::Path;
 
 pub use self::check::is_redis;
-pub use self::payload::Payload;
+pub use self::payload::{Payload, PayloadError};
 pub use self::records::Reader;
-pub use self::stream::{Group, Pending, Stream, StreamId};
+pub use self::stream::{Consumer, Group, Pending, Stream, StreamId};
 pub use self::summary::Summary;
 pub use self::typed::{Key, Typed};
 use crate::error::DumpError;

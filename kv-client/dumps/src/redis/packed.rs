@@ -11,13 +11,16 @@ use super::input::decimal;
 
 /// The terminator of every encoding except [`intset`].
 const END: u8 = 0xff;
+/// The most elements of one compact collection, since two bytes decode to tens of bytes of memory. By default, Redis
+/// changes to another encoding at a few hundred or thousand.
+const ELEMENTS_MAX: usize = 1 << 21;
 
 /// Decodes a listpack (Redis 7 and later). Each element is followed by its length, for backward traversal.
 pub(super) fn listpack(mut packed: Bytes) -> Option<Vec<Bytes>> {
     // Skip the byte length and the element count, which saturates and so is unreliable.
     take(&mut packed, 6)?;
     let mut elements = Vec::new();
-    loop {
+    while elements.len() <= ELEMENTS_MAX {
         let before = packed.len();
         let first = packed.try_get_u8().ok()?;
         if first == END {
@@ -36,6 +39,7 @@ pub(super) fn listpack(mut packed: Bytes) -> Option<Vec<Bytes>> {
         let padding = usize::from(packed.first() == Some(&0));
         take(&mut packed, bytes_behind + padding)?;
     }
+    None
 }
 
 fn listpack_element(first: u8, packed: &mut Bytes) -> Option<Bytes> {
@@ -69,7 +73,7 @@ pub(super) fn ziplist(mut packed: Bytes) -> Option<Vec<Bytes>> {
     // Skip the byte length, the tail offset and the saturating element count.
     take(&mut packed, 10)?;
     let mut elements = Vec::new();
-    loop {
+    while elements.len() <= ELEMENTS_MAX {
         match packed.try_get_u8().ok()? {
             END => return packed.is_empty().then_some(elements),
             // The length takes four more bytes.
@@ -78,6 +82,7 @@ pub(super) fn ziplist(mut packed: Bytes) -> Option<Vec<Bytes>> {
         }
         elements.push(ziplist_element(&mut packed)?);
     }
+    None
 }
 
 fn ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
@@ -108,7 +113,7 @@ fn ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
 pub(super) fn intset(mut packed: Bytes) -> Option<Vec<Bytes>> {
     let width = packed.try_get_u32_le().ok()? as usize;
     let count = packed.try_get_u32_le().ok()? as usize;
-    if !matches!(width, 2 | 4 | 8) || width.checked_mul(count)? != packed.len() {
+    if count > ELEMENTS_MAX || !matches!(width, 2 | 4 | 8) || width.checked_mul(count)? != packed.len() {
         return None;
     }
     (0..count).map(|_| signed(&mut packed, width)).collect()
@@ -119,7 +124,7 @@ pub(super) fn zipmap(mut packed: Bytes) -> Option<Vec<Bytes>> {
     // Skip the saturating pair count.
     take(&mut packed, 1)?;
     let mut elements = Vec::new();
-    loop {
+    while elements.len() <= ELEMENTS_MAX {
         let first = packed.try_get_u8().ok()?;
         if first == END {
             return packed.is_empty().then_some(elements);
@@ -133,6 +138,7 @@ pub(super) fn zipmap(mut packed: Bytes) -> Option<Vec<Bytes>> {
         elements.push(take(&mut packed, length)?);
         take(&mut packed, unused.into())?;
     }
+    None
 }
 
 fn zipmap_length(first: u8, packed: &mut Bytes) -> Option<usize> {

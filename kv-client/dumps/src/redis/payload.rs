@@ -1,16 +1,36 @@
 //! The payload of `DUMP` and `RESTORE`: a type byte, one value as in an RDB file, the format's version and a checksum.
+//! The payload of `FUNCTION DUMP` has a record for each library instead of the value.
 //!
 //! Not here: whole files (records).
 
-use super::check::Family;
+use bytes::Bytes;
+
+use super::check::{CRC64, Family, REDIS_NEWEST, VALKEY_NEWEST};
 use super::hash::Templates;
 use super::input::Input;
+use super::output::{Output, REDIS_7_0};
 use super::typed::Typed;
-use super::value;
+use super::{invariants, value};
 use crate::error::DumpError;
 
 /// Valkey numbers its own formats from here on. Its earlier formats are those of Redis.
 const VALKEY_FIRST_VERSION: u16 = 80;
+/// The record that holds the source of a function library.
+const LIBRARY: u8 = 245;
+
+/// Why a payload from a client is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PayloadError {
+    /// The version is unknown, or the checksum does not match.
+    #[error("the payload has an unknown version or a wrong checksum")]
+    Footer,
+    /// The content is not a valid value.
+    #[error("the payload is malformed")]
+    Malformed,
+    /// The decoded content exceeds the caller's memory budget.
+    #[error("the decoded payload is too large")]
+    TooLarge,
+}
 
 /// A value that `DUMP` serialized.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,17 +45,87 @@ pub struct Payload {
 impl Payload {
     /// Reads a payload that a server has accepted. The checksum is not verified again.
     pub fn read(bytes: &[u8]) -> Result<Self, DumpError> {
-        let (body, [low, high, ..]) = bytes.split_last_chunk::<10>().ok_or(DumpError::CutShort)?;
-        let version = u16::from_le_bytes([*low, *high]);
+        let (mut input, version) = open(bytes).ok_or(DumpError::CutShort)?;
+        Self::decode(&mut input, version)
+    }
+
+    /// Reads a payload from a client, in about `budget_bytes` of memory. Verifies the version, the checksum, and the
+    /// invariants of the value's type.
+    pub fn read_untrusted(bytes: &[u8], budget_bytes: u64) -> Result<Self, PayloadError> {
+        let (mut input, version) = open_untrusted(bytes, budget_bytes)?;
+        let payload = Self::decode(&mut input, version).ok();
+        payload.filter(|payload| invariants::hold(&payload.value)).ok_or_else(|| refusal(&input))
+    }
+
+    /// Serializes a value in the oldest format that can hold it. Returns `None` for [`Typed::Unread`].
+    #[must_use]
+    pub fn write(value: &Typed) -> Option<Bytes> {
+        let mut output = Output::default();
+        let version = output.value(value)?;
+        Some(with_footer(output, version))
+    }
+
+    /// Reads the sources in a payload of `FUNCTION DUMP` from a client, in about `budget_bytes` of memory.
+    pub fn read_libraries(bytes: &[u8], budget_bytes: u64) -> Result<Vec<Bytes>, PayloadError> {
+        let (mut input, _) = open_untrusted(bytes, budget_bytes)?;
+        let mut sources = Vec::new();
+        while !input.is_at_end() {
+            if input.byte().ok() != Some(LIBRARY) {
+                return Err(PayloadError::Malformed);
+            }
+            sources.push(input.string().map_err(|_| refusal(&input))?);
+        }
+        Ok(sources)
+    }
+
+    /// Serializes the sources of function libraries for `FUNCTION RESTORE`.
+    #[must_use]
+    pub fn write_libraries(sources: &[Bytes]) -> Bytes {
+        let mut output = Output::default();
+        for source in sources {
+            output.0.push(LIBRARY);
+            output.string(source);
+        }
+        with_footer(output, REDIS_7_0)
+    }
+
+    fn decode(input: &mut Input<&[u8]>, version: u16) -> Result<Self, DumpError> {
         let family = if version < VALKEY_FIRST_VERSION { Family::Redis } else { Family::Valkey };
-        let mut input = Input::new(body, 0, body.len() as u64);
         let kind = input.byte()?;
-        let value = value::read(&mut input, family, kind, &Templates::new())?;
+        let value = value::read(input, family, kind, &Templates::new())?;
         if !input.is_at_end() {
             return Err(input.damaged("more bytes follow the value"));
         }
-        Ok(Self { had_idempotency: value.had_idempotency(), value: Typed::of(value, &input)? })
+        Ok(Self { had_idempotency: value.had_idempotency(), value: Typed::of(value, input)? })
     }
+}
+
+/// Returns a payload's content and version.
+fn open(bytes: &[u8]) -> Option<(Input<&[u8]>, u16)> {
+    let (body, [low, high, ..]) = bytes.split_last_chunk::<10>()?;
+    Some((Input::new(body, 0, body.len() as u64), u16::from_le_bytes([*low, *high])))
+}
+
+fn open_untrusted(bytes: &[u8], budget_bytes: u64) -> Result<(Input<&[u8]>, u16), PayloadError> {
+    let (input, version) = open(bytes).ok_or(PayloadError::Footer)?;
+    let (covered, checksum) = bytes.split_last_chunk::<8>().ok_or(PayloadError::Footer)?;
+    let newest = if version < VALKEY_FIRST_VERSION { REDIS_NEWEST } else { VALKEY_NEWEST };
+    if u32::from(version) > newest || CRC64.checksum(covered) != u64::from_le_bytes(*checksum) {
+        return Err(PayloadError::Footer);
+    }
+    Ok((input.with_budget(budget_bytes), version))
+}
+
+fn refusal(input: &Input<&[u8]>) -> PayloadError {
+    if input.is_over_budget() { PayloadError::TooLarge } else { PayloadError::Malformed }
+}
+
+fn with_footer(Output(mut bytes): Output, version: u16) -> Bytes {
+    bytes.reserve_exact(size_of::<u16>() + size_of::<u64>());
+    bytes.extend(version.to_le_bytes());
+    let checksum = CRC64.checksum(&bytes);
+    bytes.extend(checksum.to_le_bytes());
+    bytes.into()
 }
 
 #[cfg(test)]

@@ -101,7 +101,7 @@ impl<R: Read> Reader<R> {
         let name = self.input.string()?;
         let value = value::read(&mut self.input, self.family, kind, &self.templates)?;
         self.had_idempotency = value.had_idempotency();
-        let value = Typed::of(value, &self.input)?;
+        let value = Typed::of(value, &mut self.input)?;
         self.has_ended = false;
         Ok(Some(Key { database: self.selected, name, value, expires_ms: self.expires_ms.take() }))
     }

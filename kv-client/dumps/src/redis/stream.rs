@@ -15,7 +15,7 @@ use crate::error::DumpError;
 const ID_BYTES: u64 = 16;
 /// Flags of an entry.
 const DELETED: i64 = 1;
-const SAME_FIELDS: i64 = 2;
+pub(super) const SAME_FIELDS: i64 = 2;
 /// Redis's default for `XCFGSET ... IDMP-DURATION`.
 const DEFAULT_IDMP_SECONDS: u64 = 100;
 /// Redis's default for `XCFGSET ... IDMP-MAXSIZE`.
@@ -55,10 +55,21 @@ pub struct Group {
     pub last_id: StreamId,
     /// How many entries were delivered, if that is known.
     pub entries_read: Option<u64>,
-    /// The consumers' names.
-    pub consumers: Vec<Bytes>,
+    /// The consumers.
+    pub consumers: Vec<Consumer>,
     /// The pending entries list: delivered but not acknowledged. The entries themselves may have been deleted.
     pub pending: BTreeMap<StreamId, Pending>,
+}
+
+/// A member of a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Consumer {
+    /// The consumer's name.
+    pub name: Bytes,
+    /// The time of its last attempt to read, in Unix milliseconds.
+    pub seen_ms: u64,
+    /// The time at which it last received entries, if ever. Formats before Redis 7.2 repeat `seen_ms`.
+    pub active_ms: Option<u64>,
 }
 
 /// An entry that waits to be acknowledged.
@@ -83,11 +94,13 @@ pub(super) struct PackedStream {
 }
 
 impl PackedStream {
-    /// Decodes the entries. Returns `None` if they are malformed.
-    pub(super) fn unpack(self) -> Option<Stream> {
+    /// Decodes the entries. Returns `None` if they are malformed, or exceed the memory budget of `input`.
+    pub(super) fn unpack<R: Read>(self, input: &mut Input<R>) -> Option<Stream> {
         let mut stream = self.rest;
         for (base, run) in self.runs {
-            unpack_run(raw_id(base.as_ref().try_into().ok()?), packed::listpack(run)?, &mut stream.entries)?;
+            let elements = packed::listpack(run)?;
+            input.charge_elements(elements.len()).ok()?;
+            unpack_run(raw_id(base.as_ref().try_into().ok()?), elements, &mut stream.entries)?;
         }
         Some(stream)
     }
@@ -114,20 +127,21 @@ fn group<R: Read>(input: &mut Input<R>, version: u8) -> Result<Group, DumpError>
     let entries_read = if version >= 2 { Some(input.length()?).filter(|read| *read != u64::MAX) } else { None };
     let mut group = Group { name, last_id, entries_read, consumers: Vec::new(), pending: BTreeMap::new() };
     for _ in 0..input.length()? {
+        input.charge_elements(1)?;
         let id = raw_id(input.array()?);
         let delivered_ms = hash::since_1970(input.signed()?);
         group.pending.insert(id, Pending { consumer: None, delivered_ms, deliveries: input.length()? });
     }
     for _ in 0..input.length()? {
         let consumer = input.string()?;
-        // Skip the consumer's seen time and, from version 3, its active time.
-        input.skip(if version >= 3 { 16 } else { 8 })?;
+        let seen_ms = hash::since_1970(input.signed()?);
+        let active_ms = if version >= 3 { u64::try_from(input.signed()?).ok() } else { Some(seen_ms) };
         for _ in 0..input.length()? {
             if let Some(pending) = group.pending.get_mut(&raw_id(input.array()?)) {
                 pending.consumer = Some(consumer.clone());
             }
         }
-        group.consumers.push(consumer);
+        group.consumers.push(Consumer { name: consumer, seen_ms, active_ms });
     }
     if version >= 5 {
         // Skip the ids that consumers released.

@@ -45,7 +45,7 @@ pub enum Typed {
 
 impl Typed {
     /// `input` has just read the value, and gives an error its position.
-    pub(super) fn of<R: Read>(value: Value, input: &Input<R>) -> Result<Self, DumpError> {
+    pub(super) fn of<R: Read>(value: Value, input: &mut Input<R>) -> Result<Self, DumpError> {
         Ok(match value {
             Value::String(string) => Self::String(string),
             Value::List(elements) => Self::List(elements),
@@ -55,7 +55,7 @@ impl Typed {
                 Self::Hash(fields.into_iter().map(|field| (field.name, field.value, field.expires_ms)).collect())
             }
             Value::Stream(packed) => {
-                Self::Stream(Box::new(packed.unpack().ok_or_else(|| input.damaged("invalid stream entries"))?))
+                Self::Stream(Box::new(packed.unpack(input).ok_or_else(|| input.damaged("invalid stream entries"))?))
             }
             Value::Skipped(skipped) => Self::Unread(skipped.in_words()),
         })

@@ -96,7 +96,7 @@ fn of_stream(key: &Bytes, stream: Stream) -> Vec<Words> {
     for group in stream.groups {
         let read = group.entries_read.map(|read| words!["ENTRIESREAD", read.to_string()]).unwrap_or_default();
         all.push([words!["XGROUP", "CREATE", key, group.name, group.last_id.to_string()], read].concat());
-        all.extend(group.consumers.iter().map(|name| words!["XGROUP", "CREATECONSUMER", key, group.name, name]));
+        all.extend(group.consumers.iter().map(|one| words!["XGROUP", "CREATECONSUMER", key, group.name, one.name]));
         all.extend(group.pending.into_iter().filter_map(|(id, pending)| {
             let id = id.to_string();
             let at = pending.delivered_ms.to_string();
