@@ -9,6 +9,7 @@ mod clients;
 mod pubsub;
 mod cluster;
 mod bulk_delete;
+mod functions;
 mod settings;
 mod slow_log;
 mod describe;
@@ -176,6 +177,7 @@ pub(crate) fn special_handler(session: &Session, command: &Command, words: &[Byt
             Some(|session, args| Box::pin(bulk_delete::delete(session, args)))
         }
         "flushdb" => Some(|session, args| Box::pin(bulk_delete::flush(session, args))),
+        "function|delete" if is_cluster => Some(|session, args| Box::pin(functions::delete(session, args))),
         // Cluster clients send these to every primary and combine the results, so each node must report only its own
         // slots.
         "keys" if is_cluster => Some(|session, args| Box::pin(cluster::keys(session, args))),

@@ -4,6 +4,7 @@
 //! as Redis, so that it returns the same error.
 
 mod scripts;
+mod serialization;
 mod streams;
 mod geo;
 mod sort;
@@ -57,13 +58,14 @@ macro_rules! commands {
 pub(crate) use commands;
 
 /// The command tables, each with the group that COMMAND DOCS reports.
-const GROUPS: [(&str, &[Command]); 14] = [
+const GROUPS: [(&str, &[Command]); 16] = [
     ("string", strings::COMMANDS),
     ("bitmap", bits::COMMANDS),
     ("hyperloglog", hyperloglog::COMMANDS),
     ("generic", keys::COMMANDS),
     ("generic", expiry::COMMANDS),
     ("generic", sort::COMMANDS),
+    ("generic", serialization::COMMANDS),
     ("hash", hashes::COMMANDS),
     ("list", lists::COMMANDS),
     ("set", sets::COMMANDS),
@@ -71,6 +73,7 @@ const GROUPS: [(&str, &[Command]); 14] = [
     ("geo", geo::COMMANDS),
     ("stream", streams::COMMANDS),
     ("scripting", scripts::COMMANDS),
+    ("scripting", scripts::FUNCTION_COMMANDS),
     ("server", server::COMMANDS),
 ];
 
@@ -138,6 +141,8 @@ mod tests {
         let exempt = "
             blmove getex hexpire hexpireat hgetdel hgetex hpersist hpexpire hpexpireat lmove persist rename renamenx
             smove xackdel xdelex xgroup|setid
+            fcall_ro function|delete function|dump function|flush function|help function|kill function|list
+            function|stats
             blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin del evalsha_ro expire expireat flushdb getdel
             hdel lmpop lpop lrem ltrim move pexpire pexpireat rpop rpoplpush script|exists script|flush script|help
             script|kill spop srem swapdb unlink xack xdel xgroup|delconsumer xgroup|destroy xtrim zmpop zpopmax

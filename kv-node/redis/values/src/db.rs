@@ -11,7 +11,9 @@
 mod effects;
 mod flush;
 mod field_expiry;
+mod functions;
 mod scan;
+mod script_clock;
 mod scripts;
 
 use std::collections::HashMap;
@@ -24,6 +26,8 @@ use kv_proto::pb::redis::v1::Rights;
 use kv_proto::pb::v1::UserRange;
 
 pub use self::effects::Effects;
+pub(crate) use self::functions::{FunctionEntry, LibraryEntry};
+pub(crate) use self::script_clock::ScriptClock;
 use crate::args::quoted;
 use crate::errors::{CommandError, Result, TOO_LONG, WRONG_TYPE, damaged, needs_upgrade};
 use crate::rows::{Edit, Rows, Sort, head_key};
@@ -96,6 +100,7 @@ pub struct Db {
     saw_expired: bool,
     permissions: Option<Rights>,
     effects: Effects,
+    functions: Option<functions::RegistryState>,
 }
 
 impl Db {
@@ -111,6 +116,7 @@ impl Db {
             saw_expired: false,
             permissions: None,
             effects,
+            functions: None,
         }
     }
 

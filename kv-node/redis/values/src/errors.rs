@@ -28,6 +28,8 @@ pub const WRONG_TYPE: CommandError = error("WRONGTYPE Operation against a key ho
 pub const NOT_INTEGER: CommandError = error("ERR value is not an integer or out of range");
 /// An argument or stored value is not a float.
 pub const NOT_FLOAT: CommandError = error("ERR value is not a valid float");
+/// The text of the error for deleting a function library that does not exist.
+pub const NO_LIBRARY: &str = "ERR Library not found";
 /// The command requires an existing key.
 pub const NO_KEY: CommandError = error("ERR no such key");
 /// A string does not fit one row.

@@ -76,6 +76,11 @@ pub trait Rows {
     /// Hints that these rows are about to be read, so that remote reads can run concurrently.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
 
+    /// Returns whether [`Self::get`] may read this row from a replica that is behind, instead of linearizably.
+    fn may_be_stale(&self, _key: &Bytes) -> bool {
+        true
+    }
+
     /// Returns the version of each row, or `None` for a row that does not exist.
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
         keys.iter().map(|key| Ok(self.get(key)?.map(|row| row.version))).collect()

@@ -3,15 +3,20 @@
 //! A script's writes are buffered until its job commits. The script is therefore atomic, may access keys that it did
 //! not declare, and can be aborted at any time without side effects.
 //!
-//! Not here: isolation and resource limits (`sandbox`); script storage (`db`).
+//! Not here: FUNCTION and FCALL (`functions`); isolation and resource limits (`sandbox`); script storage (`db`).
 
+mod functions;
+mod library;
 mod sandbox;
 mod redis;
+mod server;
 mod replies;
 mod json;
+mod json_settings;
 mod message_pack;
 mod structs;
 mod numbers;
+mod long_strings;
 mod strings;
 mod pattern;
 mod native;
@@ -19,7 +24,8 @@ mod native;
 use bytes::Bytes;
 use kv_resp::Reply;
 
-use self::sandbox::Script;
+use self::native::SCRIPT_SOURCE;
+use self::sandbox::{Invocation, Script};
 use super::commands;
 use super::streams::help;
 use crate::args::{Args, quoted};
@@ -29,6 +35,11 @@ use crate::spec::Keys;
 
 const KEYS: Keys = Keys::Counted { before: 0, at: 2 };
 const NO_SCRIPT: CommandError = error("NOSCRIPT No matching script. Please use EVAL.");
+const NOT_BUSY: CommandError = error("NOTBUSY No scripts in execution right now.");
+const NOT_READ_ONLY: CommandError = error("ERR Can not execute a script with write flag using *_ro command.");
+/// The flags of scripts and functions. Only the first has an effect.
+const FLAGS: [&str; 5] = [NO_WRITES, "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+const NO_WRITES: &str = "no-writes";
 /// The length of a SHA-1 in hexadecimal.
 const NAME_BYTES: usize = 40;
 
@@ -44,10 +55,12 @@ commands! {
     "script|load" 3 Script + DenyOom Keys::None => load, "script", "Stores a script, and returns its SHA-1.";
     "script|exists" -3 Script Keys::None => exists, "sha1 [sha1 ...]", "Checks which of the given scripts are stored.";
     "script|flush" -2 Script Keys::None => flush, "[ASYNC|SYNC]", "Deletes all scripts of the database.";
-    "script|kill" 2 Script Keys::None => |_, _| Err(error("NOTBUSY No scripts in execution right now.")),
-        "", "Always returns NOTBUSY: scripts are aborted automatically after five seconds.";
+    "script|kill" 2 Script Keys::None => |_, _| Err(NOT_BUSY),
+        "", "Always returns NOTBUSY: scripts are aborted automatically at their time limit.";
     "script|help" 2 Script Keys::None => |_, _| Ok(help(COMMANDS, "script|")), "", "Lists the subcommands of SCRIPT.";
 }
+
+pub(super) const FUNCTION_COMMANDS: &[super::Command] = functions::COMMANDS;
 
 fn sha1(text: &[u8]) -> String {
     sha1_smol::Sha1::from(text).digest().to_string()
@@ -78,14 +91,18 @@ fn parse<'a>(name: &'a str, text: &'a [u8]) -> Result<Script<'a>> {
         let flags =
             word.strip_prefix(b"flags=").ok_or_else(|| format!("ERR Unknown lua shebang option: {}", quoted(word)))?;
         for flag in flags.split(|byte| *byte == b',').filter(|_| !flags.is_empty()) {
-            match flag {
-                b"no-writes" => script.may_write = false,
-                b"allow-oom" | b"allow-stale" | b"no-cluster" | b"allow-cross-slot-keys" => {}
-                _ => return Err(format!("ERR Unexpected flag in script shebang: {}", quoted(flag)).into()),
+            if !FLAGS.iter().any(|known| known.as_bytes() == flag) {
+                return Err(format!("ERR Unexpected flag in script shebang: {}", quoted(flag)).into());
             }
+            script.may_write &= flag != NO_WRITES.as_bytes();
         }
     }
     Ok(script)
+}
+
+fn take_keys<'a>(count: i64, args: &mut Args<'a>) -> Result<&'a [Bytes]> {
+    let count = usize::try_from(count).map_err(|_| error("ERR Number of keys can't be negative"))?;
+    args.take_many(count).map_err(|_| error("ERR Number of keys can't be greater than number of args"))
 }
 
 fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -94,26 +111,27 @@ fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if is_by_name && given.len() != NAME_BYTES {
         return Err(NO_SCRIPT);
     }
-    let count = usize::try_from(args.integer()?).map_err(|_| error("ERR Number of keys can't be negative"))?;
-    let keys = args.take_many(count).map_err(|_| error("ERR Number of keys can't be greater than number of args"))?;
+    let keys = take_keys(args.integer()?, &mut args)?;
     let (name, text) = if is_by_name { stored(db, given)?.ok_or(NO_SCRIPT)? } else { (sha1(given), given.clone()) };
     let mut script = parse(&name, &text)?;
-    sandbox::with(db.scripts_began(), |sandbox| {
+    sandbox::with(*db.script_clock(), SCRIPT_SOURCE, |sandbox| {
         let function = sandbox.compiled(&script)?;
         if !is_by_name {
             db.keep_script(&name, &text, false)?;
         }
         if args.name().ends_with("_ro") && std::mem::take(&mut script.may_write) && text.starts_with(b"#!") {
-            return Err(error("ERR Can not execute a script with write flag using *_ro command."));
+            return Err(NOT_READ_ONLY);
         }
-        sandbox.run(db, &script, function, [keys, args.rest()])
+        let invocation =
+            Invocation { name: &name, is_function: false, may_write: script.may_write, keys, arguments: args.rest() };
+        sandbox.run(db, function, &invocation)
     })
 }
 
 fn load(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let text = args.take()?;
     let name = sha1(text);
-    sandbox::with(db.scripts_began(), |sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
+    sandbox::with(*db.script_clock(), SCRIPT_SOURCE, |sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
     db.keep_script(&name, text, true)?;
     Ok(name.into())
 }

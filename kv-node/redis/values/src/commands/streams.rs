@@ -2,6 +2,7 @@
 //!
 //! Not here: the storage layout (`stream`, `group`).
 
+pub(super) mod serialized;
 mod info;
 mod pending;
 mod read;

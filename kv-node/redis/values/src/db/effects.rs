@@ -1,11 +1,9 @@
 //! The side effects of a Redis job other than writes: pub/sub messages, keyspace notifications, and a request to block.
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Publication, Rights, Wait};
 
-use super::Db;
+use super::{Db, ScriptClock};
 use crate::errors::{CommandError, Result};
 
 /// The side effects of the running job.
@@ -14,8 +12,8 @@ pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
     pub(crate) wrote: bool,
-    /// When the job's first script started.
-    scripts_began: Option<Instant>,
+    /// Started by the job's first script.
+    script_clock: Option<ScriptClock>,
     /// The error that aborted the job. No further command runs, even if a script catches it.
     pub(crate) fault: Option<CommandError>,
 }
@@ -73,9 +71,9 @@ impl Db {
         self.effects.fault.is_some()
     }
 
-    /// Returns when the job's first script started. All scripts of a job share one time limit.
-    pub(crate) fn scripts_began(&mut self) -> Instant {
-        *self.effects.scripts_began.get_or_insert_with(Instant::now)
+    /// Returns the time limit that all scripts of the job share.
+    pub(crate) fn script_clock(&mut self) -> &mut ScriptClock {
+        self.effects.script_clock.get_or_insert_with(ScriptClock::start)
     }
 
     pub(crate) fn begin_job(&mut self, permissions: Option<Rights>) {

@@ -21,6 +21,7 @@ impl Db {
     pub(crate) fn flush(mut self) -> RoundWrites {
         self.store_field_expiry();
         let mut batch = Batch { conditions: Vec::new(), edits: self.edits };
+        batch.conditions.extend(self.functions.and_then(|registry| registry.condition()));
         let mut unseen = Vec::new();
         for (key, head) in self.heads {
             let row = head_key(&key);

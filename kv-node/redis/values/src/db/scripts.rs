@@ -6,13 +6,13 @@ use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::Db;
 use crate::errors::{CommandError, Result, error};
-use crate::rows::{Edit, Sort, below};
+use crate::rows::{Among, Edit, Sort};
 
 /// A script stored by EVAL rather than SCRIPT LOAD expires after a week, because some applications generate a new
 /// script for every call.
 const EVAL_SCRIPT_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 
-fn key(name: &str) -> Bytes {
+pub(super) fn key(name: &str) -> Bytes {
     [&Sort::Script.prefix(), name.as_bytes()].concat().into()
 }
 
@@ -45,11 +45,16 @@ impl Db {
     /// Deletes all scripts of the database.
     pub fn forget_scripts(&mut self) -> Result<()> {
         self.permit_all()?;
-        let among = below(Sort::Script.prefix());
+        // Hexadecimal names sort before the hash tag with which the rows of function libraries begin.
+        self.delete_rows(&(key(""), key("{")))
+    }
+
+    /// Deletes a range of rows that are not part of any Redis key.
+    pub(super) fn delete_rows(&mut self, among: &Among) -> Result<()> {
         let mut from = None;
-        self.edits.retain(|edit| !edit.key.starts_with(&among.0));
+        self.edits.retain(|edit| edit.key < among.0 || edit.key >= among.1);
         loop {
-            let (keys, next) = self.source.rows.keys(&among, from.as_ref(), 1024)?;
+            let (keys, next) = self.source.rows.keys(among, from.as_ref(), 1024)?;
             self.edits.extend(keys.into_iter().map(Edit::delete));
             from = next;
             if from.is_none() {
@@ -67,7 +72,7 @@ impl Db {
         Err(CommandError::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))
     }
 
-    fn stored_script(&self, key: &Bytes) -> Result<Option<(Bytes, Option<u64>)>> {
+    pub(super) fn stored_script(&self, key: &Bytes) -> Result<Option<(Bytes, Option<u64>)>> {
         if let Some(own) = self.edits.iter().rev().find(|edit| edit.key == key) {
             return Ok(own.value.clone().map(|text| (text, own.expires)));
         }

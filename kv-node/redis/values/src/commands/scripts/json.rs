@@ -1,35 +1,56 @@
-//! The `cjson` library for Lua scripts, with Redis's default settings. Strings are bytes and need not be UTF-8.
+//! The `cjson` library for Lua scripts. Strings are bytes and need not be UTF-8.
+//!
+//! Not here: its settings (`json_settings`).
+
+use std::cell::Cell;
+use std::rc::Rc;
 
 use mlua::{Result, Table, Value};
 
+use super::json_settings::{self, JsonSettings, PRECISION_MAX};
 use super::native::{Call, DEPTH_MAX, Library, as_number, fail, type_name};
 
-/// An array may have gaps while it is this short, or at least half full.
-const SPARSE_LENGTH: i64 = 10;
+/// The field of a metatable that marks its table as an array.
+const ARRAY_MARK: &str = "__is_cjson_array";
 /// Pairs of a byte and its backslash escape letter.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];
 
-pub(super) fn add(json: &Library<'_>) -> Result<()> {
+/// Registers an instance of the library, and returns its settings.
+pub(super) fn add(json: &Library<'_>) -> Result<Rc<Cell<JsonSettings>>> {
+    let settings = Rc::new(Cell::new(JsonSettings::DEFAULT));
+    json_settings::add(json, &settings)?;
+    let run = Rc::clone(json.run);
+    json.add("new", move |call| {
+        let instance = Library { lua: call.lua, run: &run, table: call.lua.create_table()? };
+        add(&instance)?;
+        Ok(instance.table)
+    })?;
     let only_one = |call: &Call<'_>| if call.values.len() == 1 { Ok(()) } else { call.bad(1, "expected 1 argument") };
     json.table.raw_set("null", Value::NULL)?;
+    json.table.raw_set("_NAME", "cjson")?;
+    json.table.raw_set("_VERSION", "2.1.0")?;
+    let current = Rc::clone(&settings);
     json.add("encode", move |call| {
         only_one(call)?;
-        let mut writer = Writer { call, out: Vec::new() };
+        let mut writer = Writer { call, settings: current.get(), out: Vec::new() };
         writer.value(call.value(1), 1)?;
         call.lua.create_string(writer.out)
     })?;
+    let current = Rc::clone(&settings);
     json.add("decode", move |call| {
         only_one(call)?;
-        let mut reader = Reader { call, text: &call.string(1)?.as_bytes(), at: 0, began: 0 };
+        let mut reader = Reader { call, settings: current.get(), text: &call.string(1)?.as_bytes(), at: 0, began: 0 };
         let value = reader.token().and_then(|first| reader.value(first, 1))?;
         let last = reader.token()?;
         if matches!(last, Token::End) { Ok(value) } else { reader.expected("the end", &last) }
-    })
+    })?;
+    Ok(settings)
 }
 
 struct Writer<'a> {
     call: &'a Call<'a>,
+    settings: JsonSettings,
     out: Vec<u8>,
 }
 
@@ -44,8 +65,8 @@ impl Writer<'_> {
             return self.string(&text.as_bytes());
         } else if let Value::Table(table) = value {
             return self.table(table, depth);
-        } else if as_number(value).is_some() {
-            return self.number(value);
+        } else if let Some(number) = as_number(value) {
+            return self.number(number);
         }
         self.out.extend_from_slice(match value.as_boolean() {
             Some(true) => b"true",
@@ -56,11 +77,18 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes a number with 14 significant digits, as Lua does.
-    fn number(&mut self, value: &Value) -> Result<()> {
-        match self.call.lua.coerce_string(value.clone())? {
-            Some(text) if as_number(value).is_some_and(f64::is_finite) => self.out.extend_from_slice(&text.as_bytes()),
-            Some(_) | None => return unfit(value, "must not be NaN or Inf"),
+    fn number(&mut self, number: f64) -> Result<()> {
+        let value = Value::Number(number);
+        if !number.is_finite() {
+            match self.settings.encodes_invalid {
+                Some(false) => return unfit(&value, "must not be NaN or Inf"),
+                Some(true) => self.out.extend(number.to_string().to_lowercase().bytes()),
+                None => self.out.extend_from_slice(b"null"),
+            }
+        } else if self.settings.precision < PRECISION_MAX {
+            self.out.extend(rounded(number, self.settings.precision).bytes());
+        } else if let Some(text) = self.call.lua.coerce_string(value)? {
+            self.out.extend_from_slice(&text.as_bytes());
         }
         Ok(())
     }
@@ -84,21 +112,25 @@ impl Writer<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
-        if depth > DEPTH_MAX {
+        if depth > self.settings.encode_depth.min(DEPTH_MAX) {
             return fail(format!("Cannot serialise, excessive nesting ({depth})"));
         }
         let (count, length) = shape(self.call, table)?;
-        if length > SPARSE_LENGTH.max(count * 2) {
+        let is_marked = table.metatable().map_or(Ok(false), |meta| meta.raw_get::<bool>(ARRAY_MARK))?;
+        let length = if is_marked { table.raw_len() as i64 } else { length };
+        let is_too_sparse = !is_marked && self.settings.is_too_sparse(count as usize, length as usize);
+        let is_array = is_marked || (length > 0 && !is_too_sparse);
+        if is_too_sparse && !self.settings.converts_sparse {
             return fail("Cannot serialise table: excessively sparse array");
         }
-        self.out.push(if length > 0 { b'[' } else { b'{' });
-        if length > 0 {
+        self.out.push(if is_array { b'[' } else { b'{' });
+        if is_array {
             (1..=length).try_for_each(|at| self.item(&table.raw_get(at)?, depth))?;
         } else {
             table.for_each(|key, value| self.key(&key).and_then(|()| self.item(&value, depth)))?;
         }
         self.out.pop_if(|last| *last == b',');
-        self.out.push(if length > 0 { b']' } else { b'}' });
+        self.out.push(if is_array { b']' } else { b'}' });
         Ok(())
     }
 
@@ -111,6 +143,18 @@ impl Writer<'_> {
             return unfit(key, "table key must be a number or string");
         };
         self.string(&text.as_bytes()).map(|()| self.out.push(b':'))
+    }
+}
+
+/// Formats a finite number with `digits` significant digits, like C's `%g`.
+fn rounded(number: f64, digits: usize) -> String {
+    let scientific = format!("{number:.*e}", digits - 1);
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or_default();
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    if (-4..digits as i32).contains(&exponent) {
+        scientific.parse().unwrap_or(number).to_string()
+    } else {
+        format!("{}e{exponent:+03}", mantissa.trim_end_matches('0').trim_end_matches('.'))
     }
 }
 
@@ -137,6 +181,7 @@ enum Token {
 
 struct Reader<'a> {
     call: &'a Call<'a>,
+    settings: JsonSettings,
     text: &'a [u8],
     at: usize,
     /// The offset of the last token, or of the error within it.
@@ -151,10 +196,13 @@ impl Reader<'_> {
             Token::Sign(b'{') => (b'}', "comma or object end"),
             Token::Sign(_) | Token::Invalid(_) | Token::End => return self.expected("value", &first),
         };
-        if depth > DEPTH_MAX {
+        if depth > self.settings.decode_depth.min(DEPTH_MAX) {
             return fail(format!("Found too many nested data structures ({depth}) at character {}", self.at));
         }
         let table = self.call.lua.create_table()?;
+        if closing == b']' && self.settings.marks_arrays {
+            table.set_metatable(Some(self.call.lua.create_table_from([(ARRAY_MARK, true)])?))?;
+        }
         for at in 1.. {
             let mut token = self.token()?;
             if at == 1 && matches!(token, Token::Sign(sign) if sign == closing) {
@@ -221,6 +269,7 @@ impl Reader<'_> {
                 Ok(text) => Token::Plain(Value::String(self.call.lua.create_string(text)?)),
                 Err(why) => Token::Invalid(why),
             },
+            Some(b'+') if !self.settings.decodes_invalid => Token::Invalid("invalid token"),
             Some(b'+' | b'-' | b'0'..=b'9') => self.number().unwrap_or(Token::Invalid("invalid number")),
             Some(_) if self.takes(b"true") => Token::Plain(Value::Boolean(true)),
             Some(_) if self.takes(b"false") => Token::Plain(Value::Boolean(false)),
@@ -229,9 +278,14 @@ impl Reader<'_> {
         })
     }
 
-    /// Parses a number, also accepting `+1`, `01`, `Infinity` and `NaN`.
+    /// Parses a number. By default it also accepts `+1`, `01`, `Infinity` and `NaN`.
     fn number(&mut self) -> Option<Token> {
         let word = self.rest().split(|byte| !byte.is_ascii_alphanumeric() && !b"+-.".contains(byte)).next()?;
+        let digits = word.strip_prefix(b"-").unwrap_or(word);
+        let is_valid = matches!(digits, [b'0'] | [b'0', b'.' | b'e' | b'E', ..] | [b'1'..=b'9', ..]);
+        if !is_valid && !self.settings.decodes_invalid {
+            return None;
+        }
         let number = str::from_utf8(word).ok()?.parse().ok()?;
         self.at += word.len();
         Some(Token::Plain(Value::Number(number)))

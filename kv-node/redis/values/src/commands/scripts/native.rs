@@ -3,20 +3,25 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use mlua::{Error, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
-/// The time limit for scripts. All other Redis commands of the shard wait while one runs.
-pub(super) const TIME_MAX: Duration = Duration::from_secs(5);
-/// The memory limit of a Lua state, and of a string that is built outside it.
-pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
+use crate::db::ScriptClock;
+
+/// The memory limit of a Lua state. Decoding, changing and encoding a value of 64 MiB takes several copies of it.
+pub(super) const MEMORY_BYTES_MAX: usize = 512 << 20;
+/// The size limit of a string that is built outside the Lua state, and of all arguments of one command.
+pub(super) const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// The growth of a Lua state after which a full garbage collection is due.
+const COLLECTION_STEP_BYTES: usize = 96 << 20;
 /// The nesting limit for JSON and MessagePack, which are processed recursively.
 pub(super) const DEPTH_MAX: usize = 200;
 /// The most values that Lua lets a function return.
 pub(super) const RESULTS_MAX: usize = 8000;
 /// The chunk name of a script in Lua's error messages.
-pub(super) const SOURCE: &str = "@user_script";
+pub(super) const SCRIPT_SOURCE: &str = "user_script";
+/// The chunk name of a function library.
+pub(super) const LIBRARY_SOURCE: &str = "user_function";
 /// The number of small steps, such as byte comparisons, between two timeout checks.
 const STEPS: usize = 1 << 14;
 /// The number of stack frames that are searched for the script's own function.
@@ -24,7 +29,11 @@ const CALLERS_MAX: usize = 16;
 
 /// All state that a script can change outside Lua. It is reset for each script.
 pub(super) struct ScriptRun {
-    began: Cell<Instant>,
+    pub(super) clock: Cell<ScriptClock>,
+    /// The chunk name of the running code.
+    pub(super) source: Cell<&'static str>,
+    /// The memory in use after the last full garbage collection.
+    live_bytes: Cell<usize>,
     steps: Cell<usize>,
     /// The script has been aborted and must not continue, even if it catches the error.
     pub(super) is_aborted: Cell<bool>,
@@ -36,23 +45,31 @@ pub(super) struct ScriptRun {
 
 impl ScriptRun {
     pub(super) fn new() -> Self {
-        let (steps, is_aborted, is_resp3, seed) = Default::default();
-        Self { began: Cell::new(Instant::now()), steps, is_aborted, is_resp3, seed }
+        let (source, live_bytes, steps, is_aborted, is_resp3, seed) = Default::default();
+        Self { clock: Cell::new(ScriptClock::start()), source, live_bytes, steps, is_aborted, is_resp3, seed }
     }
 
-    pub(super) fn begin(&self, began: Instant) {
-        self.began.set(began);
+    pub(super) fn begin(&self, clock: ScriptClock, source: &'static str) {
+        self.clock.set(clock);
+        self.source.set(source);
+        self.live_bytes.set(0);
         self.is_resp3.set(false);
         self.seed.set(None);
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
-        self.began.get().elapsed()
+    /// Collects garbage after large allocations. Lua 5.1's incremental collector falls behind them, and does not run
+    /// when memory is exhausted. This must not be called while Lua parses: see `compile` in `sandbox.lua`.
+    pub(super) fn collect_if_due(&self, lua: &Lua) -> Result<()> {
+        if lua.used_memory() > self.live_bytes.get() + COLLECTION_STEP_BYTES {
+            lua.gc_collect()?;
+            self.live_bytes.set(lua.used_memory());
+        }
+        Ok(())
     }
 
     /// Fails if the script has been aborted or has timed out.
     pub(super) fn check(&self) -> Result<()> {
-        self.is_aborted.set(self.is_aborted.get() || self.elapsed() > TIME_MAX);
+        self.is_aborted.set(self.is_aborted.get() || self.clock.get().is_over());
         if self.is_aborted.get() { fail("the script was aborted") } else { Ok(()) }
     }
 
@@ -66,7 +83,7 @@ impl ScriptRun {
     /// Counts the work of converting one value to or from Lua, and checks the `bytes` built so far against the memory
     /// limit.
     pub(super) fn spend_value(&self, bytes: usize) -> Result<()> {
-        if bytes > MEMORY_BYTES_MAX { fail("not enough memory") } else { self.spend(STEPS / 64) }
+        if bytes > BUFFER_BYTES_MAX { fail("not enough memory") } else { self.spend(STEPS / 64) }
     }
 }
 
@@ -76,9 +93,11 @@ pub(super) fn fail<T>(text: impl Into<String>) -> Result<T> {
 }
 
 /// Returns the current line of the running script.
-pub(super) fn line(lua: &Lua) -> Option<usize> {
-    let own =
-        |frame: &mlua::debug::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(SOURCE));
+pub(super) fn line(lua: &Lua, run: &ScriptRun) -> Option<usize> {
+    let chunk = format!("@{}", run.source.get());
+    let own = |frame: &mlua::debug::Debug| {
+        frame.current_line().filter(|_| frame.source().source.as_deref() == Some(chunk.as_str()))
+    };
     (0..CALLERS_MAX).find_map(|level| lua.inspect_stack(level, own).flatten())
 }
 
@@ -146,8 +165,8 @@ impl Library<'_> {
         let run = Rc::clone(self.run);
         let function = move |lua: &Lua, values| {
             body(&Call { lua, run: &run, name, values }).map_err(|mut error| {
-                if let (Error::RuntimeError(text), Some(line)) = (&mut error, line(lua)) {
-                    text.insert_str(0, &format!("user_script:{line}: "));
+                if let (Error::RuntimeError(text), Some(line)) = (&mut error, line(lua, &run)) {
+                    text.insert_str(0, &format!("{}:{line}: ", run.source.get()));
                 }
                 error
             })

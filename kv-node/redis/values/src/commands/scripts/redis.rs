@@ -6,12 +6,12 @@ use bytes::Bytes;
 use kv_resp::{Reply, double_text};
 use mlua::{Error, Result, Table, Value};
 
-use super::native::{Call, Library, as_number};
-use super::sha1;
+use super::native::{BUFFER_BYTES_MAX, Call, Library, as_number};
+use super::{server, sha1};
 use crate::commands::{self, find};
 use crate::db::Db;
-use crate::errors::CommandError;
-use crate::spec::{Effect, Spec};
+use crate::errors::{self, CommandError, error};
+use crate::spec::Effect;
 
 /// Commands that scripts cannot call because they need a connection.
 const NOT_ALLOWED: [&str; 16] = [
@@ -65,7 +65,7 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T> {
 /// Registers the library, except for `call` and `pcall`. Those are added per run, because they borrow the database.
 pub(super) fn add(redis: &Library<'_>) -> Result<()> {
     CONSTANTS.into_iter().try_for_each(|(name, number)| redis.table.raw_set(name, number))?;
-    redis.table.raw_set("REDIS_VERSION", "7.2.4")?;
+    redis.table.raw_set("REDIS_VERSION", server::VERSION)?;
     redis.add("error_reply", |call| line_reply(call, "err"))?;
     redis.add("status_reply", |call| line_reply(call, "ok"))?;
     redis.add("sha1hex", |call| match call.values.len() {
@@ -112,41 +112,71 @@ fn line_reply(call: &Call<'_>, field: &str) -> Result<Table> {
 
 /// Runs a command for a script. Fails only if the script must be aborted.
 pub(super) fn command(call: &Call<'_>, db: &mut Db, may_write: bool) -> Result<Reply> {
-    let words: std::result::Result<Vec<_>, _> = call.values.iter().map(|value| word(db, value)).collect();
-    let reply = match words.and_then(|words| permit(&words, may_write).map(|()| words)) {
-        Ok(words) => commands::call(db, &words),
-        Err(text) => Reply::error(text),
+    let (keys_before, _) = db.weight();
+    let reply = match words(call).and_then(|words| dispatch(db, &words, may_write)) {
+        Ok(reply) => reply,
+        Err(CommandError::Error(text)) => Reply::Error(text),
+        Err(fault) => {
+            db.fail(fault);
+            Reply::Null
+        }
     };
+    if let new_keys @ 1.. = db.weight().0.saturating_sub(keys_before) {
+        db.script_clock().refund(new_keys);
+        call.run.clock.set(*db.script_clock());
+    }
     if db.has_failed() {
         call.run.is_aborted.set(true);
     }
-    call.run.check().map(|()| reply)
+    call.run.check()?;
+    call.run.collect_if_due(call.lua)?;
+    Ok(reply)
 }
 
-fn word(db: &mut Db, value: &Value) -> std::result::Result<Bytes, &'static str> {
-    const NO_WORD: &str = "ERR Lua redis lib command arguments must be strings or integers";
-    if let Value::String(text) = value {
-        // Bound the memory, because one long string may be passed thousands of times.
-        let text = text.as_bytes();
-        db.hold(text.len()).map_err(|fault| db.fail(fault)).map_err(|()| NO_WORD)?;
-        return Ok(Bytes::copy_from_slice(&text));
-    }
-    let whole = value.as_integer().filter(|whole| whole.unsigned_abs() <= 1 << 62).map(|whole| whole.to_string());
-    whole.or_else(|| as_number(value).map(double_text)).map(Bytes::from).ok_or(NO_WORD)
-}
-
-fn permit(words: &[Bytes], may_write: bool) -> std::result::Result<(), &'static str> {
-    const REFUSED: &str = "ERR This Redis command is not allowed from script";
-    let name = words.first().ok_or("ERR Please specify at least one argument for this redis lib call")?;
-    let writes = |spec: &Spec| spec.effect.writes() || spec.name.ends_with("publish");
-    Err(match find(words) {
-        Ok(spec) if spec.effect == Effect::Script || spec.name == "watch" => REFUSED,
-        Ok(spec) if !may_write && writes(spec) => "ERR Write commands are not allowed from read-only scripts.",
-        Ok(_) => return Ok(()),
-        Err(CommandError::Error(text)) if text.starts_with("ERR wrong number") => {
-            "ERR Wrong number of args calling Redis command from script"
+fn words(call: &Call<'_>) -> errors::Result<Vec<Bytes>> {
+    const NO_WORD: CommandError = error("ERR Lua redis lib command arguments must be strings or integers");
+    let mut bytes = 0;
+    let word = |value: &Value| {
+        if let Value::String(text) = value {
+            // Bound the memory, because one long string may be passed thousands of times.
+            let text = text.as_bytes();
+            bytes += text.len();
+            if bytes > BUFFER_BYTES_MAX {
+                let most = BUFFER_BYTES_MAX >> 20;
+                return Err(CommandError::Abort(format!("ERR a command in a script is limited to {most} MiB")));
+            }
+            return Ok(Bytes::copy_from_slice(&text));
         }
-        Err(_) if NOT_ALLOWED.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes())) => REFUSED,
-        Err(_) => "ERR Unknown Redis command called from script",
-    })
+        let whole = value.as_integer().filter(|whole| whole.unsigned_abs() <= 1 << 62).map(|whole| whole.to_string());
+        whole.or_else(|| as_number(value).map(double_text)).map(Bytes::from).ok_or(NO_WORD)
+    };
+    call.values.iter().map(word).collect()
+}
+
+fn dispatch(db: &mut Db, words: &[Bytes], may_write: bool) -> errors::Result<Reply> {
+    const REFUSED: CommandError = error("ERR This Redis command is not allowed from script");
+    const WRONG_NUMBER: CommandError = error("ERR Wrong number of args calling Redis command from script");
+    let (name, rest) =
+        words.split_first().ok_or(error("ERR Please specify at least one argument for this redis lib call"))?;
+    let is_named = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
+    let spec = match find(words) {
+        Ok(spec) if spec.effect == Effect::Script || spec.name == "watch" => return Err(REFUSED),
+        Ok(spec) => spec,
+        Err(CommandError::Error(text)) if text.starts_with("ERR wrong number") => return Err(WRONG_NUMBER),
+        Err(_) if is_named("info") => return Ok(server::info(db, rest)),
+        Err(_) if is_named("select") => {
+            let [database] = rest else { return Err(WRONG_NUMBER) };
+            return server::select(db, database);
+        }
+        Err(_) if NOT_ALLOWED.into_iter().any(is_named) => return Err(REFUSED),
+        Err(_) => return Err(error("ERR Unknown Redis command called from script")),
+    };
+    if spec.effect.writes() || spec.name.ends_with("publish") {
+        if !may_write {
+            return Err(error("ERR Write commands are not allowed from read-only scripts."));
+        }
+        // A command charges the values that it stores, but not the key names in its notifications.
+        db.hold(spec.keys.of(words).iter().map(|key| name.len() + key.len()).sum())?;
+    }
+    Ok(commands::call(db, words))
 }

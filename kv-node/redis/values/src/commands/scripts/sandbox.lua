@@ -6,7 +6,7 @@
 local host = ...
 local check, line, explain, step = host.check, host.line, host.explain, host.step
 local error, pcall, xpcall, select, tonumber, type, unpack = error, pcall, xpcall, select, tonumber, type, unpack
-local byte, sub, rep, replace = string.byte, string.sub, string.rep, string.gsub
+local byte, sub, replace = string.byte, string.sub, string.gsub
 local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
 local create, resume = coroutine.create, coroutine.resume
 
@@ -184,16 +184,6 @@ end
 
 -- Strings. `step` returns the start, end and captures of the next match.
 
-function string.rep(text, count)
-  if text == "" and tonumber(count) then return "" end
-  if not is_near(count, host.memory) then
-    if tonumber(count) > 0 then error("not enough memory", 0) end
-    return ""
-  end
-  check()
-  return rep(text, count)
-end
-
 function string.gmatch(text, pattern)
   text, pattern = text_of(text, 1, "gmatch"), text_of(pattern, 2, "gmatch")
   if byte(pattern) == 94 then pattern = "%" .. pattern end
@@ -244,6 +234,8 @@ for _, name in ipairs({ "bit", "cjson", "cmsgpack", "coroutine", "math", "os", "
   world[name] = front(_G[name])
 end
 world._G = globals
+-- Valkey's name for the library.
+world.server = world.redis
 getmetatable("").__metatable = front({ __index = world.string })
 setmetatable(world, {
   __index = function(_, name)
@@ -258,12 +250,58 @@ local function note_line(problem)
   return problem
 end
 
--- Runs a script. Returns whether it succeeded, its result or error, and the line of the error.
-local function run(script, keys, arguments, call, protected_call)
-  world.KEYS, world.ARGV, redis.call, redis.pcall, failed_at = keys, arguments, call, protected_call, nil
-  local is_ok, result = xpcall(script, note_line)
-  world.KEYS, world.ARGV = false, false
+-- Runs the top level of a function library, which cannot call commands.
+local function open(library, register)
+  redis.call, redis.pcall, redis.register_function = nil, nil, register
+  local is_ok, problem = xpcall(library, note_line)
+  redis.register_function = nil
+  return is_ok, problem
+end
+
+-- Returns whether a library's top level succeeded, its error, and the named arguments of each registration.
+local function list(library)
+  local registrations = {}
+  local is_ok, problem = open(library, function(...)
+    local named = {}
+    if select("#", ...) == 2 then
+      named.function_name, named.callback = ...
+    elseif select("#", ...) == 1 and type((...)) == "table" then
+      for name, value in pairs((...)) do named[name] = value end
+    else
+      error("redis.register_function takes a name and a function, or one table of named arguments", 2)
+    end
+    registrations[#registrations + 1] = named
+  end)
+  return is_ok, problem, registrations
+end
+
+-- Returns whether a library has a function, and the function or an error. The top level runs for every call, so that
+-- the library's local variables carry nothing from one caller to the next.
+local function find(library, wanted)
+  local found
+  local is_ok, problem = open(library, function(name, callback)
+    if type(name) == "table" then name, callback = name.function_name, name.callback end
+    if name == wanted then found = callback end
+  end)
+  if not is_ok then return false, problem end
+  return found ~= nil, found or "the library did not register the same functions as when it was loaded"
+end
+
+-- Runs a script, or the named function of a library. Returns whether it succeeded, its result or error, and the line of
+-- the error.
+local function run(code, keys, arguments, call, protected_call, function_name)
+  failed_at = nil
+  if function_name then
+    local is_found, found = find(code, function_name)
+    if not is_found then return false, found, failed_at end
+    code = function() return found(keys, arguments) end
+  else
+    world.KEYS, world.ARGV = keys, arguments
+  end
+  redis.call, redis.pcall = call, protected_call
+  local is_ok, result = xpcall(code, note_line)
+  world.KEYS, world.ARGV = nil, nil
   return is_ok, result, failed_at
 end
 
-return compile, run
+return compile, run, list

@@ -9,23 +9,23 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use kv_resp::Reply;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
-use super::native::{Call, Library, MEMORY_BYTES_MAX, SOURCE, ScriptRun, TIME_MAX, line, type_name};
+use super::json_settings::JsonSettings;
+use super::native::{BUFFER_BYTES_MAX, Call, Library, MEMORY_BYTES_MAX, ScriptRun, line, type_name};
 use super::redis::{self, Refusal};
-use super::{NO_SCRIPT, json, message_pack, numbers, replies, sha1, strings, structs};
-use crate::db::Db;
+use super::{NO_SCRIPT, json, long_strings, message_pack, numbers, replies, sha1, strings, structs};
+use crate::db::{Db, ScriptClock};
 use crate::errors::{CommandError, Result};
 
 /// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.
-const INSTRUCTIONS: u32 = 250;
+const INSTRUCTIONS: u32 = 100;
 /// A state that uses more memory after a script is garbage-collected. Unless it then uses less than half of this, it is
 /// dropped with its compiled scripts.
-const KEPT_BYTES_MAX: usize = MEMORY_BYTES_MAX / 4;
+const KEPT_BYTES_MAX: usize = 16 << 20;
 /// The name of `sandbox.lua` in Lua's errors.
 const OWN_SOURCE: &str = "sandbox";
 
@@ -42,19 +42,32 @@ pub(super) struct Script<'a> {
     pub(super) may_write: bool,
 }
 
+/// One run of a script or function.
+pub(super) struct Invocation<'a> {
+    /// The SHA-1 of the script, or the name of the function.
+    pub(super) name: &'a str,
+    pub(super) is_function: bool,
+    pub(super) may_write: bool,
+    pub(super) keys: &'a [Bytes],
+    pub(super) arguments: &'a [Bytes],
+}
+
 pub(super) struct Sandbox {
-    /// Compiled functions by SHA-1.
+    /// Compiled scripts by SHA-1, and compiled libraries by database and SHA-1.
     compiled: Table,
     compiler: Function,
     runner: Function,
+    lister: Function,
+    json_settings: Rc<Cell<JsonSettings>>,
     run: Rc<ScriptRun>,
     lua: Lua,
 }
 
-/// Runs `work` with this thread's sandbox. The time limit counts from `began`.
-pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
+/// Runs `work` with this thread's sandbox. `source` is the chunk name of the code that it compiles or runs.
+pub(super) fn with<T>(clock: ScriptClock, source: &'static str, work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
-    sandbox.run.begin(began);
+    sandbox.run.begin(clock, source);
+    sandbox.json_settings.set(JsonSettings::DEFAULT);
     let result = work(&sandbox);
     let lua = &sandbox.lua;
     let is_aborted = sandbox.run.is_aborted.get();
@@ -75,26 +88,27 @@ impl Sandbox {
             lua.globals().raw_set(name, &table).map(|()| Library { lua: &lua, run: &run, table })
         };
         redis::add(&library("redis")?)?;
-        json::add(&library("cjson")?)?;
+        let json_settings = json::add(&library("cjson")?)?;
         message_pack::add(&library("cmsgpack")?)?;
         structs::add(&library("struct")?)?;
         numbers::add_bits(&library("bit")?)?;
         numbers::add_random(&library("math")?)?;
+        long_strings::add(&library("string")?)?;
         strings::add(&library("string")?)?;
-        library("os")?.add("clock", |call| Ok(call.run.elapsed().as_secs_f64()))?;
+        library("os")?.add("clock", |call| Ok(call.run.clock.get().elapsed().as_secs_f64()))?;
         let host = library("host")?;
         add_host(&host)?;
-        let (compiler, runner) =
+        let (compiler, runner, lister) =
             lua.load(include_str!("sandbox.lua")).set_name(format!("={OWN_SOURCE}")).call(host.table)?;
         let watched = Rc::clone(&run);
         let hook = move |_: &Lua, _: &mlua::debug::Debug| watched.check().map(|()| VmState::Continue);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), hook)?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        Ok(Self { compiled: lua.create_table()?, compiler, runner, run, lua })
+        Ok(Self { compiled: lua.create_table()?, compiler, runner, lister, json_settings, run, lua })
     }
 
     pub(super) fn compiled(&self, script: &Script<'_>) -> Result<Function> {
-        if let Ok(Some(function)) = self.compiled.raw_get(script.name) {
+        if let Some(function) = self.cached(script.name) {
             return Ok(function);
         }
         // The cache is shared by all databases. Without this check, a user who can write raw rows could poison it under
@@ -102,26 +116,38 @@ impl Sandbox {
         if sha1(script.text) != script.name {
             return Err(NO_SCRIPT);
         }
-        let compiled = self.lua.create_string(script.code).and_then(|code| self.compiler.call((code, SOURCE)));
+        self.compile(script.name, script.code, "script (new function)")
+    }
+
+    pub(super) fn cached(&self, cache_key: &str) -> Option<Function> {
+        self.compiled.raw_get::<Option<Function>>(cache_key).ok().flatten()
+    }
+
+    /// Compiles and caches code. A syntax error calls the code `subject`.
+    pub(super) fn compile(&self, cache_key: &str, code: &[u8], subject: &str) -> Result<Function> {
+        let chunk = format!("@{}", self.run.source.get());
+        let compiled = self.lua.create_string(code).and_then(|code| self.compiler.call((code, chunk)));
         let compiled: (Option<Function>, Value) = compiled.map_err(|error| self.abort(&error))?;
         match compiled {
             (Some(function), Value::Nil) => {
-                self.compiled.raw_set(script.name, &function).map_err(|error| self.abort(&error))?;
+                self.compiled.raw_set(cache_key, &function).map_err(|error| self.abort(&error))?;
                 Ok(function)
             }
-            (_, why) => Err(format!("ERR Error compiling script (new function): {}", self.text(&why).0).into()),
+            (_, why) => Err(format!("ERR Error compiling {subject}: {}", self.text(&why).0).into()),
         }
     }
 
-    /// Runs a script with its KEYS and ARGV. Writes made before a script error are kept, so such an error is an
-    /// ordinary reply.
-    pub(super) fn run(
-        &self,
-        db: &mut Db,
-        script: &Script<'_>,
-        function: Function,
-        words: [&[Bytes]; 2],
-    ) -> Result<Reply> {
+    /// Runs a library's top level, and returns the named arguments of each call of `redis.register_function`.
+    pub(super) fn registrations(&self, library: Function) -> Result<Table> {
+        let listed = self.lister.call::<(bool, Value, Table)>(library);
+        let (is_ok, problem, registrations) =
+            listed.and_then(|listed| self.run.check().map(|()| listed)).map_err(|error| self.abort(&error))?;
+        if is_ok { Ok(registrations) } else { Err(registration_error(&self.text(&problem).0)) }
+    }
+
+    /// Runs a compiled script, or a function of a compiled library. Writes made before a script error are kept, so such
+    /// an error is an ordinary reply.
+    pub(super) fn run(&self, db: &mut Db, function: Function, invocation: &Invocation<'_>) -> Result<Reply> {
         let lua = &self.lua;
         let run = &*self.run;
         let db = RefCell::new(db);
@@ -130,7 +156,7 @@ impl Sandbox {
             let caller = |raises: bool| {
                 scope.create_function(move |lua, values| {
                     let call = Call { lua, run, name: "call", values };
-                    let reply = redis::command(&call, &mut db.borrow_mut(), script.may_write)?;
+                    let reply = redis::command(&call, &mut db.borrow_mut(), invocation.may_write)?;
                     if raises && let Reply::Error(text) = reply {
                         redis::refuse(text)
                     } else {
@@ -138,19 +164,21 @@ impl Sandbox {
                     }
                 })
             };
-            let [keys, arguments] = words.map(|words| replies::list(lua, run, words.iter().cloned().map(Reply::Bulk)));
+            let [keys, arguments] = [invocation.keys, invocation.arguments]
+                .map(|words| replies::list(lua, run, words.iter().cloned().map(Reply::Bulk)));
             self.runner.call::<(bool, Value, Option<usize>)>((
                 function,
                 keys?,
                 arguments?,
                 caller(true)?,
                 caller(false)?,
+                invocation.is_function.then_some(invocation.name),
             ))
         });
         let (is_ok, result, line) =
             ran.and_then(|ran| run.check().map(|()| ran)).map_err(|error| self.abort(&error))?;
         if !is_ok {
-            return Ok(self.failure(script, &result, line));
+            return Ok(self.failure(invocation.name, &result, line));
         }
         let db = db.into_inner();
         replies::from_lua(db, run, &result, 0).or_else(|error| match run.check() {
@@ -163,24 +191,33 @@ impl Sandbox {
     /// precedence.
     fn abort(&self, error: &Error) -> CommandError {
         self.run.is_aborted.set(true);
-        let why = if self.run.elapsed() > TIME_MAX {
-            format!("it exceeded the time limit of {} seconds", TIME_MAX.as_secs())
+        let clock = self.run.clock.get();
+        let why = if clock.is_over() {
+            format!("it exceeded the time limit of {}", clock.describe())
         } else {
             explain(error).0
         };
         CommandError::Abort(format!("ERR the script was aborted and has changed nothing: {why}"))
     }
 
-    fn failure(&self, script: &Script<'_>, problem: &Value, line: Option<usize>) -> Reply {
+    fn failure(&self, name: &str, problem: &Value, line: Option<usize>) -> Reply {
         let (mut text, is_reply) = self.text(problem);
+        let source = self.run.source.get();
+        if text.ends_with("not enough memory") {
+            text += &format!(
+                " (a script is limited to {} MiB, and {} MiB for a string)",
+                MEMORY_BYTES_MAX >> 20,
+                BUFFER_BYTES_MAX >> 20
+            );
+        }
         // Report an error in one of the sandbox's wrapper functions at the script's call site.
         if let Some((_, rest)) = text.strip_prefix(OWN_SOURCE).and_then(|rest| rest.strip_prefix(':')?.split_once(": "))
         {
-            text = line.map_or_else(|| rest.to_owned(), |line| format!("user_script:{line}: {rest}"));
+            text = line.map_or_else(|| rest.to_owned(), |line| format!("{source}:{line}: {rest}"));
         }
-        let location = line.map(|line| format!(", on {SOURCE}:{line}")).unwrap_or_default();
+        let location = line.map(|line| format!(", on @{source}:{line}")).unwrap_or_default();
         let kind = if is_reply { "" } else { "ERR " };
-        Reply::error(replies::one_line(format!("{kind}{text} script: {}{location}.", script.name).as_bytes()))
+        Reply::error(replies::one_line(format!("{kind}{text} script: {name}{location}.").as_bytes()))
     }
 
     /// Returns the text of a raised value without running script code, and whether that text is a complete error reply.
@@ -195,11 +232,15 @@ impl Sandbox {
     }
 }
 
+pub(super) fn registration_error(why: &str) -> CommandError {
+    format!("ERR Error registering functions: ERR {why}").into()
+}
+
 /// Registers the host functions that `sandbox.lua` needs.
 fn add_host(host: &Library<'_>) -> mlua::Result<()> {
     host.table.raw_set("memory", MEMORY_BYTES_MAX)?;
     host.add("check", |call| call.run.check())?;
-    host.add("line", |call| Ok(line(call.lua)))?;
+    host.add("line", |call| Ok(line(call.lua, call.run)))?;
     host.add("step", strings::step)?;
     host.add("explain", |call| {
         let problem = call.value(1);

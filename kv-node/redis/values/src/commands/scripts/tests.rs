@@ -64,6 +64,39 @@ fn a_script_leaves_no_seed_no_protocol_and_no_arguments() {
 }
 
 #[test]
+fn json_settings_last_for_one_run_and_one_instance() {
+    let script = "local before = cjson.encode(1.25) cjson.encode_number_precision(1)
+        return {before, cjson.encode(1.25), cjson.new().encode(1.25)}";
+    for _ in 0..2 {
+        assert_eq!(eval(script), Reply::array(["1.25", "1", "1.25"]));
+    }
+    assert_eq!(
+        eval("cjson.decode_array_with_array_mt(true) return cjson.encode(cjson.decode('[[],{}]'))"),
+        "[[],{}]".into()
+    );
+    assert_fails("cjson.decode_max_depth(2^30) cjson.decode(('['):rep(100000))", "too many nested");
+}
+
+#[test]
+fn a_script_selects_only_its_own_database() {
+    assert_eq!(eval("return redis.call('SELECT', 0)"), Reply::OK);
+    assert_fails("redis.call('SELECT', 1)", "cannot span databases");
+}
+
+#[test]
+fn a_script_takes_a_value_of_64_mib_and_many_keys() {
+    let run = |script: &str, keys: usize, rest: Vec<Bytes>| {
+        let mut job = crate::memory::job(&[&format!("EVAL {script} {keys}")]);
+        job.commands[0].words.extend(rest);
+        Memory::default().execute(job, &Context::default()).reply
+    };
+    let value = Bytes::from(vec![b'x'; 64 << 20]);
+    assert!(run("return(redis.call('ECHO',ARGV[1]))", 0, vec![value.clone()]) == Reply::Bulk(value));
+    let words = (0..300_000).map(|number| format!("key:{number}").into()).collect();
+    assert_eq!(run("return{#KEYS,#ARGV}", 100_000, words), Reply::array([100_000_i64, 200_000]));
+}
+
+#[test]
 fn nothing_leads_out_of_lua() {
     for name in "io debug require package module loadfile dofile print newproxy getfenv setfenv host".split(' ') {
         assert_fails(&format!("return {name}"), "nonexistent global variable");
@@ -92,11 +125,11 @@ fn a_reader_that_collects_does_not_run_while_lua_parses() {
 #[test]
 fn memory_is_limited_and_is_there_again_for_the_next() {
     for script in [
-        "local all = {} for i = 1, 100 do all[i] = ('x'):rep(1024):rep(1024) .. i end",
+        "local all = {} for i = 1, 600 do all[i] = ('x'):rep(2^20 + i) end",
         "return ('x'):rep(2^31)",
         "return ('x'):rep(1024):rep(2^20)",
-        "return (('x'):rep(1024):rep(1024):gsub('^.*', ('%0'):rep(100)))",
-        "local s, all = ('x'):rep(1024):rep(1024), {} for i = 1, 100 do all[i] = s end return cmsgpack.pack(all)",
+        "return (('x'):rep(1024):rep(1024):gsub('^.*', ('%0'):rep(200)))",
+        "local s, all = ('x'):rep(1024):rep(1024), {} for i = 1, 200 do all[i] = s end return cmsgpack.pack(all)",
     ] {
         assert_fails(script, "not enough memory");
         assert_eq!(eval("return #('x'):rep(1024):rep(8192)"), Reply::Integer(8 << 20));
@@ -106,6 +139,7 @@ fn memory_is_limited_and_is_there_again_for_the_next() {
 #[test]
 fn a_script_that_runs_too_long_is_ended_and_has_changed_nothing() {
     let endless = [
+        "while true do redis.call('GET', 'same') end",
         "while true do pcall(function() while true do end end) end",
         "local function spin() while true do end end while true do xpcall(spin, spin) end",
         "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",

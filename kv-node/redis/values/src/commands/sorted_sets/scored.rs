@@ -40,7 +40,7 @@ impl<'c> SortedSet<'c> {
         self.0.table().get(member)?.as_deref().map(decode).transpose()
     }
 
-    pub(super) fn put(&mut self, member: &Bytes, score: f64) -> Result<()> {
+    pub(crate) fn put(&mut self, member: &Bytes, score: f64) -> Result<()> {
         let score = ordered(score).to_be_bytes();
         if let Some(before) = self.0.table().put(member, Bytes::copy_from_slice(&score))? {
             self.0.index.remove(&[&before, member.as_ref()].concat())?;

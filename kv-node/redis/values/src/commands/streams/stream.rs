@@ -132,17 +132,23 @@ pub(super) fn take_number(bytes: &mut Bytes) -> Result<i64> {
     bytes.try_get_i64().map_err(|_| damaged())
 }
 
+/// Returns the alternating field names and values of an entry.
+pub(super) fn unpack<T: From<Bytes>>(mut packed: Bytes) -> Result<Vec<T>> {
+    let mut fields = Vec::new();
+    while !packed.is_empty() {
+        let length = decode_varint(&mut packed).ok().filter(|length| *length <= packed.len() as u64);
+        fields.push(packed.split_to(length.ok_or_else(damaged)? as usize).into());
+    }
+    Ok(fields)
+}
+
 /// Converts entries to replies. They are charged to the memory limit, because a command may request one entry many
 /// times.
 pub(super) fn entry_replies(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
     let show = |(id, packed): Entry| {
-        let Some(mut packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };
-        let mut fields = Vec::new();
+        let Some(packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };
         let bytes = packed.len();
-        while !packed.is_empty() {
-            let length = decode_varint(&mut packed).ok().filter(|length| *length <= packed.len() as u64);
-            fields.push(Reply::Bulk(packed.split_to(length.ok_or_else(damaged)? as usize)));
-        }
+        let fields: Vec<Reply> = unpack(packed)?;
         db.hold(bytes + (fields.len() + 3) * size_of::<Reply>())?;
         Ok(Reply::Array(vec![id.into(), Reply::Array(fields)]))
     };
