@@ -185,9 +185,13 @@ impl LocalSlots {
         self.from(slot) == Some(slot)
     }
 
-    /// Scans one page of local keys. A SCAN cursor is a slot number, so other nodes' slots can be skipped.
-    async fn page(&self, session: &Session, cursor: &Bytes, options: &[Bytes]) -> Result<(u16, Vec<Bytes>)> {
-        let onward = |cursor: &[u8]| self.from(integer(cursor)?.try_into().ok()?);
+    /// Scans one page of local keys. A cursor's low 14 bits are its slot, so other nodes' slots can be skipped.
+    async fn page(&self, session: &Session, cursor: &Bytes, options: &[Bytes]) -> Result<(u64, Vec<Bytes>)> {
+        let onward = |cursor: &[u8]| {
+            let cursor = u64::try_from(integer(cursor)?).ok()?;
+            let slot = (cursor % u64::from(SLOTS)) as u16;
+            self.from(slot).map(|next| if next == slot { cursor } else { u64::from(next) })
+        };
         let cursor = onward(cursor).map_or(cursor.clone(), |slot| slot.to_string().into());
         let words = [&["SCAN".into(), cursor], options].concat();
         let (next, mut keys) = page(succeeded(session.ask(0, words).await?.reply)?).ok_or(Failure::Close)?;
