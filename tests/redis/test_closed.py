@@ -128,6 +128,28 @@ class Rights(Closed):
         for line in ("KEYS *", "SCAN 0 COUNT 1000", *["RANDOMKEY"] * 10):
             self.assertNotIn("'other'", repr(self.app.ask(*line.split())), line)
 
+    def test_broadcast_invalidations_name_only_its_own_keys(self) -> None:
+        self.assertEqual(self.app.ask_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "BCAST")])[1], OK)
+        self.assertEqual(self.admin.ask("MSET", "{tag}other", "x", "app/{tag}", "x"), OK)
+        self.assertEqual(self.app.read().items, (bulk("invalidate"), Reply("*", items=(bulk("app/{tag}"),))))
+
+    def test_it_monitors_only_databases_that_it_may_observe_and_read_completely(self) -> None:
+        for grant in ("observe", "read:redis0"):
+            self.assert_error(self.app.ask("MONITOR"), "NOPERM ")
+            change("role", "grant", "app", grant)
+        self.assertEqual(self.app.ask("MONITOR"), OK)
+        other = self.logged_in("ann", nodes[1])
+        other.ask_all([("SELECT", 1), ("ECHO", "hidden"), ("SELECT", 0), ("ECHO", "shown")])
+        lines = [self.app.read().text.partition(b"] ")[2] for _ in range(3)]
+        self.assertEqual(lines, [b'"AUTH" "(redacted)"', b'"SELECT" "1"', b'"ECHO" "shown"'])
+
+    def test_only_a_manager_lists_users(self) -> None:
+        for subcommand in ("LIST", "USERS"):
+            self.assert_error(self.app.ask("ACL", subcommand), "NOPERM ")
+        self.assertCountEqual(self.admin.ask("ACL", "USERS").items, [bulk("ann"), bulk("app")])
+        rules = ["user ann on ~* &* +@all", "user app on ~app/* &* +@all -@admin"]
+        self.assertCountEqual(self.admin.ask("ACL", "LIST").items, map(bulk, rules))
+
     def test_it_has_no_other_database(self) -> None:
         selected, written = self.app.ask_all([("SELECT", 1), ("SET", "app/own", "mine")])
         self.assert_error(written if selected == OK else selected, "NOPERM ")

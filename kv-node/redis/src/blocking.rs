@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_proto::pb::redis::v1::{Command, Job, Wait};
 use kv_resp::Reply;
 use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
@@ -39,11 +40,10 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let began = Instant::now();
     let ticket = waits.ticket();
     let JobResponse { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
-    let Some(wait) = wait else { return Ok(nothing) };
-    let mut waiter =
-        waits.join(ticket, (database, &wait.keys), wait.consumes.then(|| wait_queue_name(group, &words)))?;
-    let mut words = wait.retry.map_or(words, |retry| retry.words);
-    let deadline = began + Duration::from_millis(wait.timeout_ms).min(TIMEOUT_MAX);
+    let Some(Wait { keys, timeout_ms, retry, consumes }) = wait else { return Ok(nothing) };
+    let mut waiter = waits.join(ticket, (database, &keys), consumes.then(|| wait_queue_name(group, &words)))?;
+    let mut words = retry.map_or(words, |retry| retry.words);
+    let deadline = began + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
     client.state.lock().unblock = Some(unblock);
@@ -54,17 +54,49 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
             is_error = &mut unblocked => {
                 return if is_error == Ok(true) { Err(error("UNBLOCKED client unblocked via CLIENT UNBLOCK")) } else { Ok(nothing) };
             }
-            () = sleep_until(deadline), if wait.timeout_ms > 0 => return Ok(nothing),
+            () = sleep_until(deadline), if timeout_ms > 0 => return Ok(nothing),
             () = waiter.woken() => {}
         }
         let JobResponse { reply, wait, .. } = session.ask(database, words.clone()).await?;
-        let is_hindered = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
-        if wait.is_none() && !is_hindered {
+        if let Some(wait) = wait {
+            words = wait.retry.map_or(words, |retry| retry.words);
+            waiter.rest(false);
+            continue;
+        }
+        // A consumer group is gone once its key has another type, so its readers have nothing left to wait for.
+        if !is_wrong_type(&reply) || (group == "stream" && consumes) {
             return Ok(reply);
         }
-        words = wait.and_then(|wait| wait.retry).map_or(words, |retry| retry.words);
-        waiter.rest(is_hindered);
+        match retry_with_types(session, database, (group, &keys), &words).await? {
+            Some(reply) => return Ok(reply),
+            None => waiter.rest(true),
+        }
     }
+}
+
+fn is_wrong_type(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if text.starts_with("WRONGTYPE"))
+}
+
+/// Repeats an attempt that failed with WRONGTYPE, and atomically reads the types of the awaited keys. Returns `None` if
+/// the client stays blocked: as in Redis, only a key of the awaited type ends the wait, even if with an error.
+async fn retry_with_types(
+    session: &Session,
+    database: u32,
+    (group, keys): (&str, &[Bytes]),
+    words: &[Bytes],
+) -> Result<Option<Reply>> {
+    let commands = keys.iter().map(|key| vec!["TYPE".into(), key.clone()]).chain([words.to_vec()]);
+    let job =
+        Job { commands: commands.map(|words| Command { words }).collect(), is_transaction: true, ..Job::default() };
+    let answer = session.evaluate(database, session.admit(database, job)?).await?;
+    session.shared.publish(answer.publications);
+    let Reply::Array(mut replies) = answer.reply else { return Ok(Some(answer.reply)) };
+    let reply = replies.pop().ok_or(Failure::Close)?;
+    let awaited = if group == "sorted-set" { "zset" } else { group };
+    let is_ready = replies.iter().any(|kind| matches!(kind, Reply::Status(kind) if kind == awaited));
+    let is_blocked = matches!(reply, Reply::Null | Reply::NullArray) || (is_wrong_type(&reply) && !is_ready);
+    Ok((!is_blocked).then_some(reply))
 }
 
 /// Returns the name of the wait queue for clients that compete for the same elements. Each consumer group of a stream

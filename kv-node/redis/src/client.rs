@@ -90,6 +90,8 @@ pub(crate) struct State {
     pub(crate) subscription_bytes: usize,
     /// Set while the client is blocked. Sending `true` unblocks it with an error, `false` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
+    /// Set by CLIENT CACHING until the next command or transaction starts.
+    pub(crate) is_caching_set: bool,
     /// Encoded pushes that the connection task has not collected yet.
     pushes: BytesMut,
 }
@@ -103,8 +105,33 @@ pub(crate) struct Settings {
     /// Set by READONLY: on the cluster port, reads are not redirected to the leader.
     pub(crate) reads_anywhere: bool,
     pub(crate) is_subscribed: bool,
+    pub(crate) is_monitor: bool,
+    pub(crate) tracking: Option<TrackingOptions>,
     /// The connection closes after the current reply.
     pub(crate) is_quitting: bool,
+}
+
+/// The options set by CLIENT TRACKING.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TrackingOptions {
+    pub(crate) mode: TrackingMode,
+    /// Set by NOLOOP.
+    pub(crate) skips_own_writes: bool,
+    /// The ID of the connection that receives the invalidations instead.
+    pub(crate) redirect: Option<u64>,
+}
+
+/// Selects the keys for which a client receives invalidations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TrackingMode {
+    /// All keys that the client reads.
+    Default,
+    /// The keys that the client reads after CLIENT CACHING YES.
+    OptIn,
+    /// The keys that the client reads, except after CLIENT CACHING NO.
+    OptOut,
+    /// All keys that have one of the client's prefixes.
+    Broadcast,
 }
 
 /// The mode set by CLIENT REPLY.
@@ -117,6 +144,11 @@ pub(crate) enum ReplyMode {
 }
 
 impl Settings {
+    /// Returns the reply to CLIENT GETREDIR.
+    pub(crate) fn redirect(&self) -> i64 {
+        self.tracking.map_or(-1, |options| options.redirect.unwrap_or(0) as i64)
+    }
+
     /// Returns whether the client is limited to subscription commands, because RESP2 cannot distinguish replies from
     /// messages.
     pub(crate) fn only_listens(&self) -> bool {
@@ -143,6 +175,7 @@ impl Client {
             subscriptions: ByKind::default(),
             subscription_bytes: 0,
             unblock: None,
+            is_caching_set: false,
             pushes: BytesMut::new(),
         });
         let (waker, has_pushes, is_killed) = Default::default();
@@ -155,6 +188,12 @@ impl Client {
 
     pub(crate) fn settings(&self) -> Settings {
         self.state.lock().settings
+    }
+
+    /// Returns whether both connections are authenticated as the same user.
+    pub(crate) fn has_user_of(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|client| client.caller().identity().ok().map(|identity| identity.user_id));
+        own.is_some() && own == other
     }
 
     /// Closes the connection, discarding unsent output.
@@ -170,10 +209,19 @@ impl Client {
 
     /// Queues an out-of-band push. `state` must be this client's locked state.
     pub(crate) fn push(&self, state: &mut State, items: &[Reply]) {
+        self.queue(state, |protocol, output| encode_push(items, protocol, output));
+    }
+
+    /// Like `push`, for a message that is encoded as an ordinary reply.
+    pub(crate) fn push_reply(&self, state: &mut State, reply: &Reply) {
+        self.queue(state, |protocol, output| reply.encode(protocol, output));
+    }
+
+    fn queue(&self, state: &mut State, encode: impl FnOnce(Protocol, &mut BytesMut)) {
         if state.pushes.len() > UNREAD_BYTES_MAX {
             return self.kill();
         }
-        encode_push(items, state.settings.protocol, &mut state.pushes);
+        encode(state.settings.protocol, &mut state.pushes);
         self.has_pushes.store(true, Ordering::Release);
         self.waker.wake();
     }
@@ -197,4 +245,11 @@ pub(crate) fn reads_all(caller: &dyn Caller, database: u32) -> bool {
     caller
         .permissions(database)
         .is_ok_and(|permissions| permissions.is_none_or(|permissions| has_all(&permissions.read)))
+}
+
+/// Returns whether the caller may read any part of a database.
+pub(crate) fn reads_any(caller: &dyn Caller, database: u32) -> bool {
+    caller
+        .permissions(database)
+        .is_ok_and(|permissions| permissions.is_none_or(|permissions| !permissions.read.is_empty()))
 }

@@ -5,13 +5,16 @@
 
 mod info;
 mod session;
+mod tracking;
 mod clients;
 mod pubsub;
+mod sentinel;
 mod cluster;
 mod bulk_delete;
 mod functions;
 mod settings;
 mod slow_log;
+mod users;
 mod describe;
 mod syntax;
 
@@ -121,6 +124,9 @@ use later;
 const OWN: &[&[Command]] = &[
     session::COMMANDS,
     clients::COMMANDS,
+    tracking::COMMANDS,
+    sentinel::COMMANDS,
+    users::COMMANDS,
     pubsub::COMMANDS,
     bulk_delete::COMMANDS,
     info::COMMANDS,

@@ -8,6 +8,7 @@
 //! Not here: parsing requests (`request`); the ordering rules (`pipeline`).
 
 mod begin;
+mod caching;
 mod wire;
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use kv_resp::Reply;
 use kv_values::spec::Effect;
 use tokio::time::interval;
 
+use self::caching::CachedKeys;
 pub use self::wire::Stream;
 use self::wire::Wire;
 use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
@@ -71,6 +73,8 @@ struct InFlightRequest {
     frame: Bytes,
     began: Instant,
     is_muted: bool,
+    /// Set only while a client of this node tracks keys.
+    cached: Option<Box<CachedKeys>>,
 }
 
 impl InFlightRequest {
@@ -230,6 +234,9 @@ impl Connection {
         if in_flight.dependency == Dependency::Alone {
             self.settings = self.session.client.settings();
         }
+        if let Some(keys) = &in_flight.cached {
+            self.report_writes(keys, &result);
+        }
         self.take_pushes();
         let reply = match result {
             Ok(reply) => Some(reply),
@@ -243,6 +250,9 @@ impl Connection {
         self.count(in_flight, reply.as_ref());
         if let Some(reply) = reply.filter(|_| !in_flight.is_muted) {
             self.wire.reply(&reply, self.settings.protocol);
+        }
+        if let Some(keys) = &in_flight.cached {
+            self.report_reads(keys);
         }
         if self.is_dropping_replies || self.settings.is_quitting {
             self.end();

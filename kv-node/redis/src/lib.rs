@@ -12,6 +12,8 @@ mod blocking;
 mod session;
 mod pipeline;
 mod waits;
+mod tracking;
+mod monitors;
 mod sizes;
 mod relay;
 mod channels;

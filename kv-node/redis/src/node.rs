@@ -1,5 +1,6 @@
 //! The traits through which the Redis frontend uses its node, so that it can be tested without a cluster.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -45,6 +46,10 @@ pub trait Node: Send + Sync {
     /// Watches a key. The stream yields once the watch has started, then whenever the key may have changed. It ends if
     /// the watch fails.
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()>;
+
+    /// Watches a database, which is first created if it is missing and `creates` is set. The stream yields an empty list
+    /// once the watch has started, then every key that is written or expires. It ends rather than skip a change.
+    fn changed_keys(&self, database: u32, creates: bool) -> BoxStream<'static, Vec<Bytes>>;
 
     /// Returns the other nodes that are currently reachable.
     fn reachable_nodes(&self) -> Vec<u64>;
@@ -93,6 +98,9 @@ pub trait Caller: Send + Sync {
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
 
+    /// Returns all users with their permissions in a database, if the caller has the manage permission.
+    fn users(&self, database: u32) -> Result<Vec<UserPermissions>, ServiceError>;
+
     /// Sets `notify-keyspace-events` on all nodes, if the caller has permission.
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError>;
 }
@@ -111,6 +119,19 @@ pub struct Identity {
     pub may_observe: bool,
     /// Whether the user may close other clients' connections and reset statistics.
     pub may_operate: bool,
+}
+
+/// A user and its permissions in one database.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UserPermissions {
+    /// The user name.
+    pub name: String,
+    /// The key prefixes that the user may read.
+    pub read: BTreeSet<Bytes>,
+    /// The key prefixes that the user may write.
+    pub write: BTreeSet<Bytes>,
+    /// Whether the user has the observe, operate and manage permissions.
+    pub is_admin: bool,
 }
 
 /// The hash slots of one shard.
@@ -137,6 +158,12 @@ pub struct NodeInfo {
     pub listen: Option<SocketAddr>,
     /// The address advertised to cluster clients, or empty if the cluster port is disabled.
     pub cluster_address: String,
+    /// The host of the node's advertised address.
+    pub host: String,
+    /// The service names that SENTINEL reports.
+    pub sentinel_names: Vec<String>,
+    /// Whether the node passes its readiness checks.
+    pub is_ready: bool,
     /// Whether clients must authenticate.
     pub is_secure: bool,
     /// The replication factor of database 0, or the default if it does not exist yet.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Publication};
@@ -19,11 +19,19 @@ use tokio_util::task::TaskTracker;
 use crate::channels::Channels;
 use crate::client::{Client, Port};
 use crate::failure::{Failure, Result, refusal};
+use crate::monitors::Monitors;
 use crate::node::{Caller, Identity, Node, PendingJob, ShardQueueId};
 use crate::relay::{ReceiverCount, Relay};
 use crate::sizes::DatabaseSizes;
 use crate::stats::Statistics;
+use crate::tracking::Tracking;
 use crate::waits::BlockedClients;
+
+/// Each node has its own range of client IDs. Behind a load balancer, an ID from another node then fails instead of
+/// naming an unrelated connection.
+const CLIENT_IDS_PER_NODE: u64 = 1_000_000_000_000;
+/// Keeps client IDs below 2^53, which JavaScript represents exactly.
+const CLIENT_ID_RANGES: u64 = 9000;
 
 pub(crate) struct FrontendState {
     pub(crate) node: Arc<dyn Node>,
@@ -33,11 +41,15 @@ pub(crate) struct FrontendState {
     pub(crate) channels: Channels,
     pub(crate) relay: Arc<Relay>,
     pub(crate) waits: Arc<BlockedClients>,
+    pub(crate) tracking: Arc<Tracking>,
+    pub(crate) monitors: Monitors,
     pub(crate) stats: Statistics,
     pub(crate) sizes: DatabaseSizes,
+    /// The size of the part of database 0 that this node leads.
+    pub(crate) local_sizes: DatabaseSizes,
     /// A random ID of this process, reported as `run_id`.
     pub(crate) run: u128,
-    last_id: AtomicU64,
+    last_id: OnceLock<AtomicU64>,
 }
 
 /// A handle to one connection and the shared state.
@@ -52,9 +64,25 @@ impl FrontendState {
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
         let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
         let waits = Arc::new(BlockedClients::new(Arc::clone(&node), tasks.clone(), stop.clone()));
-        let (clients, channels, sizes, last_id) = Default::default();
+        let tracking = Arc::new(Tracking::new(Arc::clone(&node), tasks.clone(), stop.clone()));
+        let (clients, channels, monitors, sizes, local_sizes, last_id) = Default::default();
         let stats = Statistics::new(commands);
-        Self { node, tasks, stop, clients, channels, relay, waits, stats, sizes, run: rand::random(), last_id }
+        Self {
+            node,
+            tasks,
+            stop,
+            clients,
+            channels,
+            relay,
+            waits,
+            tracking,
+            monitors,
+            stats,
+            sizes,
+            local_sizes,
+            run: rand::random(),
+            last_id,
+        }
     }
 
     pub(crate) fn enter(
@@ -63,7 +91,8 @@ impl FrontendState {
         addresses: (SocketAddr, SocketAddr),
         caller: Arc<dyn Caller>,
     ) -> Session {
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let range_start = || self.node.node_info().node.saturating_sub(1) % CLIENT_ID_RANGES * CLIENT_IDS_PER_NODE;
+        let id = self.last_id.get_or_init(|| range_start().into()).fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(Client::new((id, port), addresses, caller, self.stop.child_token()));
         self.clients.lock().insert(id, Arc::clone(&client));
         self.stats.connections.add(id, 1);
@@ -75,8 +104,15 @@ impl FrontendState {
     }
 
     pub(crate) fn leave(&self, client: &Client) {
-        self.channels.forget(client);
+        self.stop_pushes(client);
         self.clients.lock().remove(&client.id);
+    }
+
+    /// Ends a client's subscriptions, tracking and monitoring.
+    pub(crate) fn stop_pushes(&self, client: &Client) {
+        self.channels.forget(client);
+        self.tracking.disable(client);
+        self.monitors.remove(client);
     }
 
     /// Returns all clients, sorted by ID.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use kv_proto::pb::redis::v1::{Command, Job};
 use kv_proto::slot::Slot;
 use kv_resp::Reply;
@@ -19,6 +19,9 @@ use tokio_util::task::TaskTracker;
 use crate::node::{Node, ShardQueueId};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
+/// Counts are cached for one `CACHE_TTL` per this many keys, because counting reads up to a million of them.
+const KEYS_PER_CACHE_TTL: u64 = 100_000;
+const CACHE_TTLS_MAX: u64 = 10;
 /// Once a refresh has run this long, INFO returns the previous counts.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The number of keys sampled to estimate how many have a TTL, and its mean.
@@ -38,19 +41,26 @@ pub(crate) struct DatabaseSizes {
     known: Arc<Mutex<BTreeMap<u32, DatabaseSize>>>,
 }
 
+/// Counts the keys of the part of database 0 that this node leads.
+type LocalCount = BoxFuture<'static, Option<u64>>;
+
 impl DatabaseSizes {
+    /// Returns the sizes of all databases or, with `local`, only that of this node's part of database 0.
     pub(crate) async fn get(
         &self,
         node: &Arc<dyn Node>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
+        local: Option<LocalCount>,
     ) -> BTreeMap<u32, DatabaseSize> {
+        let keys: u64 = self.known.lock().values().map(|size| size.keys).sum();
+        let ttl = CACHE_TTL * (keys / KEYS_PER_CACHE_TTL).clamp(1, CACHE_TTLS_MAX) as u32;
         let (began, mut ended) = {
             let mut counting = self.counting.lock();
-            counting.take_if(|(began, ended)| began.elapsed() >= CACHE_TTL && ended.has_changed().is_err());
+            counting.take_if(|(began, ended)| began.elapsed() >= ttl && ended.has_changed().is_err());
             let begin = || {
                 let (running, ended) = watch::channel(());
-                let count = count_all(Arc::clone(node), Arc::clone(&self.known), running);
+                let count = count_all(Arc::clone(node), Arc::clone(&self.known), local, running);
                 tasks.spawn(stop.clone().run_until_cancelled_owned(node.contain(Box::pin(count))));
                 (Instant::now(), ended)
             };
@@ -63,20 +73,29 @@ impl DatabaseSizes {
     }
 }
 
-async fn count_all(node: Arc<dyn Node>, known: Arc<Mutex<BTreeMap<u32, DatabaseSize>>>, _running: watch::Sender<()>) {
-    let databases = node.databases();
+async fn count_all(
+    node: Arc<dyn Node>,
+    known: Arc<Mutex<BTreeMap<u32, DatabaseSize>>>,
+    mut local: Option<LocalCount>,
+    _running: watch::Sender<()>,
+) {
+    let mut databases = node.databases();
+    databases.retain(|database| local.is_none() || *database == 0);
     known.lock().retain(|database, _| databases.contains(database));
     for database in databases {
-        if let Some(size) = count(&*node, database).await {
+        if let Some(size) = count(&*node, database, local.take()).await {
             known.lock().insert(database, size);
         }
     }
 }
 
-async fn count(node: &dyn Node, database: u32) -> Option<DatabaseSize> {
+async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Option<DatabaseSize> {
     let alone = ShardQueueId { database, shard: None };
-    let keys = number(ask(node, alone, vec!["DBSIZE".into()]).await).filter(|keys| *keys > 0);
-    let Some(keys) = keys else { return Some(DatabaseSize::default()) };
+    let keys = match local {
+        Some(local) => local.await,
+        None => number(ask(node, alone, vec!["DBSIZE".into()]).await),
+    };
+    let Some(keys) = keys.filter(|keys| *keys > 0) else { return Some(DatabaseSize::default()) };
     let scan = vec!["SCAN".into(), "0".into(), "COUNT".into(), SAMPLE_KEYS.to_string().into()];
     let (_, mut sample) = page(ask(node, alone, scan).await?)?;
     sample.truncate(SAMPLE_KEYS);

@@ -3,6 +3,8 @@
 mod connections;
 mod waiting;
 mod messages;
+mod tracking;
+mod monitoring;
 mod replies;
 mod reference;
 mod fake;

@@ -52,6 +52,12 @@ impl Transaction {
         named.or(self.watched.keys().next().map(|(_, key)| key))
     }
 
+    /// Returns the queued commands that `command` would run: none, unless it is EXEC.
+    pub(crate) fn run_by(&self, command: &Command) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
+        let queued = self.queued.as_ref().filter(|_| matches!(command.run, Handler::Exec) && !self.is_aborted);
+        queued.into_iter().flatten().map(|(command, words)| (*command, words.as_slice()))
+    }
+
     pub(crate) fn open(&mut self) -> Result<Reply> {
         if self.queued.is_some() {
             return Err(error("ERR MULTI calls can not be nested"));
@@ -98,7 +104,9 @@ impl Transaction {
                 command = crate::commands::find(&words)?;
             }
             ("flushall", _) => return Err(error("ERR a transaction cannot span databases")),
-            (name, _) if name.ends_with("subscribe") || name == "client|reply" => {
+            (name, _)
+                if name.ends_with("subscribe") || matches!(name, "client|reply" | "client|tracking" | "monitor") =>
+            {
                 return Err(error("ERR Command not allowed inside a transaction"));
             }
             _ => {}
@@ -170,6 +178,8 @@ impl Transaction {
                 (Err(failure), _) => return Err(failure),
             });
         }
+        // A queued CLIENT CACHING ends with its transaction.
+        session.client.state.lock().is_caching_set = false;
         Ok(Reply::Array(replies))
     }
 }

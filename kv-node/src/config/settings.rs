@@ -111,6 +111,8 @@ settings! {
         "Address to listen on for Redis clients; disabled unless set";
     redis_cluster_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
         "Address to listen on for Redis Cluster clients; disabled unless set";
+    redis_sentinel_names: Vec<String> = vec!["mymaster".to_owned()], list "NAMES", OnRestart,
+        "Service names (master names) under which Redis Sentinel clients find this node";
     redis_notifications: String = String::new(), plain "LETTERS", Live,
         "Redis keyspace notifications to publish, as in notify-keyspace-events: Ex, KEA";
 

@@ -14,14 +14,15 @@ use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
 use kv_proto::pb::v1::watch_response::Response as WatchMessage;
-use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, start_watch, watch_request};
+use kv_proto::pb::v1::{RequestHeader, StartWatch, UserRange, WatchRequest, start_watch, watch_request};
+use kv_proto::redis_rows::HEADS_END;
 use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Frontend;
 use kv_redis::node::{Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
-use kv_values::rows::{DATABASES, head_key, keyspace};
+use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -54,6 +55,32 @@ impl Redis {
             tasks,
             stop,
         )
+    }
+
+    /// Watches head rows. The stream yields an empty list once the watch has started, then the Redis keys that change.
+    fn watch_keys(&self, database: u32, heads: start_watch::Keys) -> BoxStream<'static, Vec<Bytes>> {
+        let Some(feeds) = self.feeds.get().cloned() else { return stream::empty().boxed() };
+        let start = StartWatch {
+            header: Some(RequestHeader { keyspace: keyspace(database), ..RequestHeader::default() }),
+            keys: Some(heads),
+            keys_only: true,
+            ..StartWatch::default()
+        };
+        let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
+        let (out, messages) = mpsc::channel(UNSENT);
+        let runs = run(feeds, Caller::Node, stream::iter([Ok(request)]).chain(stream::pending()), out);
+        stream::select(ReceiverStream::new(messages).map(|message| message.response), runs.map(|()| None).into_stream())
+            .take_while(|message| {
+                future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))
+            })
+            .filter(|message| {
+                future::ready(!matches!(message, Some(WatchMessage::Changes(message)) if message.changes.is_empty()))
+            })
+            .map(|message| {
+                let Some(WatchMessage::Changes(message)) = message else { return Vec::new() };
+                message.changes.into_iter().filter_map(|change| user_key(&change.entry?.key)).collect()
+            })
+            .boxed()
     }
 
     /// Returns the shard that contains the start of a slot.
@@ -108,25 +135,20 @@ impl Node for NodeAdapter {
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {
-        let Some(feeds) = self.redis.feeds.get().cloned() else { return stream::empty().boxed() };
-        let start = StartWatch {
-            header: Some(RequestHeader { keyspace: keyspace(database), ..RequestHeader::default() }),
-            keys: Some(start_watch::Keys::Key(head_key(key))),
-            keys_only: true,
-            ..StartWatch::default()
+        self.redis.watch_keys(database, start_watch::Keys::Key(head_key(key))).map(drop).boxed()
+    }
+
+    fn changed_keys(&self, database: u32, creates: bool) -> BoxStream<'static, Vec<Bytes>> {
+        let redis = Arc::clone(&self.redis);
+        let start = async move {
+            if creates && redis.open(database, Instant::now() + COMMAND_TIMEOUT).await.is_err() {
+                return stream::empty().boxed();
+            }
+            // Every change of a value rewrites its head, so pages need not be watched.
+            let heads = UserRange { start: Bytes::new(), end: Bytes::from_static(HEADS_END) };
+            redis.watch_keys(database, start_watch::Keys::Range(heads))
         };
-        let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
-        let (out, messages) = mpsc::channel(UNSENT);
-        let runs = run(feeds, Caller::Node, stream::iter([Ok(request)]).chain(stream::pending()), out);
-        stream::select(ReceiverStream::new(messages).map(|message| message.response), runs.map(|()| None).into_stream())
-            .take_while(|message| {
-                future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))
-            })
-            .filter(|message| {
-                future::ready(!matches!(message, Some(WatchMessage::Changes(message)) if message.changes.is_empty()))
-            })
-            .map(drop)
-            .boxed()
+        start.flatten_stream().boxed()
     }
 
     fn reachable_nodes(&self) -> Vec<u64> {
@@ -194,6 +216,9 @@ impl Node for NodeAdapter {
             uptime: shared.started.elapsed(),
             listen: config.redis_listen,
             cluster_address: config.redis_cluster_listen.map(|at| format!("{host}:{}", at.port())).unwrap_or_default(),
+            host: host.to_owned(),
+            sentinel_names: config.redis_sentinel_names,
+            is_ready: shared.readiness.is_ready(),
             is_secure: view.access().is_required(),
             replicas: view
                 .keyspace(&keyspace(0))

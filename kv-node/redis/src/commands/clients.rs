@@ -8,13 +8,13 @@ use kv_values::args::{Args, integer, quoted};
 
 use super::Handler::Now;
 use super::{commands, help};
-use crate::client::{ByKind, Client, ReplyMode};
+use crate::client::{ByKind, Client, ReplyMode, TrackingMode};
 use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::session::Session;
 
 commands! { "connection":
     "client|id" 2 User => Now(|session, _| Ok(session.client.id.into())),
-        "", "Returns the ID of this connection, which is unique on its node.";
+        "", "Returns the ID of this connection.";
     "client|setname" 3 User => Now(set_name), "connection-name", "Sets the name of this connection.";
     "client|getname" 2 User => Now(get_name), "", "Returns the name of this connection.";
     "client|setinfo" 4 User => Now(set_info),
@@ -93,13 +93,16 @@ fn describe(client: &Client) -> String {
     let settings = state.settings;
     let ByKind { channels, patterns, shards } = &state.subscriptions;
     let flags = [
+        (settings.is_monitor, 'O'),
         (settings.is_subscribed, 'P'),
         (state.queued.is_some(), 'x'),
         (state.unblock.is_some(), 'b'),
+        (settings.tracking.is_some(), 't'),
+        (settings.tracking.is_some_and(|options| options.mode == TrackingMode::Broadcast), 'B'),
         (settings.reads_anywhere, 'r'),
     ];
     let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
-    let fields: [(&str, &dyn ToString); 17] = [
+    let fields: [(&str, &dyn ToString); 18] = [
         ("id", &client.id),
         ("addr", &client.address),
         ("laddr", &client.local),
@@ -114,6 +117,7 @@ fn describe(client: &Client) -> String {
         ("multi", &state.queued.map_or(-1, |count| count as i64)),
         ("cmd", &state.last.0),
         ("user", &user),
+        ("redir", &settings.redirect()),
         ("resp", &if settings.protocol == Protocol::Resp3 { 3 } else { 2 }),
         ("lib-name", &state.library),
         ("lib-ver", &state.library_version),
@@ -197,7 +201,7 @@ fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 /// Consumes one of two keywords, and returns whether it was the second.
-fn choice(args: &mut Args<'_>, [no, yes]: [&str; 2]) -> Option<bool> {
+pub(super) fn choice(args: &mut Args<'_>, [no, yes]: [&str; 2]) -> Option<bool> {
     if args.keyword(no) { Some(false) } else { args.keyword(yes).then_some(true) }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::slot::{SLOTS, Slot};
 use kv_resp::Reply;
-use kv_values::args::{Args, integer};
+use kv_values::args::Args;
 use tokio::time::timeout;
 
 use super::Handler::Now;
@@ -19,7 +19,7 @@ use super::bulk_delete::succeeded;
 use super::{commands, help, later};
 use crate::client::Port;
 use crate::failure::{Failure, Result, error, refusal};
-use crate::session::Session;
+use crate::session::{Session, job};
 use crate::sizes::{number, page};
 
 commands! { "cluster":
@@ -30,6 +30,8 @@ commands! { "cluster":
     "cluster|nodes" 2 User => later!(nodes), "", "Lists the nodes and their hash slots as text, one node per line.";
     "cluster|myid" 2 User => Now(own_id), "", "Returns this node's ID.";
     "cluster|keyslot" 3 User => Now(key_slot), "key", "Computes the hash slot of a key.";
+    "cluster|countkeysinslot" 3 User => later!(count_in_slot), "slot", "Counts the keys of a hash slot.";
+    "cluster|getkeysinslot" 4 User => later!(keys_in_slot), "slot count", "Lists keys of a hash slot.";
     "cluster|help" 2 User => Now(|session, args| enabled(session).and_then(|()| help(session, args))),
         "", "Lists the subcommands of CLUSTER.";
     "readonly" 1 User => Now(read_anywhere),
@@ -40,8 +42,12 @@ commands! { "cluster":
 
 /// How long CLUSTER INFO waits for the slot map.
 const SLOT_MAP_TIMEOUT: Duration = Duration::from_secs(3);
-/// DBSIZE is exact up to this number of keys, and an estimate above it.
+/// A node's share of DBSIZE is exact up to this size of the database, and an estimate above it.
 const COUNTED_MAX: u64 = 100_000;
+/// The page size of the scans that count or list keys.
+const PAGE_KEYS: usize = 1024;
+/// The memory limit for the reply of CLUSTER GETKEYSINSLOT.
+const LISTED_BYTES_MAX: usize = 64 << 20;
 
 struct Primary {
     node: u64,
@@ -56,7 +62,7 @@ fn enabled(session: &Session) -> Result<()> {
     (session.client.port == Port::Cluster).then_some(()).ok_or(error("ERR This instance has cluster support disabled"))
 }
 
-fn id(node: u64) -> String {
+pub(super) fn id(node: u64) -> String {
     format!("{node:040x}")
 }
 
@@ -167,17 +173,31 @@ fn read_anywhere(session: &Session, args: Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
-/// The slots that this node leads.
-struct LocalSlots(Vec<RangeInclusive<u16>>);
+/// Scans some of the slots of database 0.
+struct SlotScanner<'s> {
+    session: &'s Session,
+    /// In ascending order.
+    slots: Vec<RangeInclusive<u16>>,
+    /// Whether to ignore the caller's permissions and quotas, for a result that all users share.
+    is_unrestricted: bool,
+}
 
-impl LocalSlots {
-    async fn of(session: &Session) -> Result<Self> {
-        Ok(Self(primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect()))
+impl<'s> SlotScanner<'s> {
+    /// Creates a scanner of the slots that this node leads.
+    async fn local(session: &'s Session) -> Result<Self> {
+        let slots = primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect();
+        Ok(Self { session, slots, is_unrestricted: false })
     }
 
-    /// Returns the first local slot at or after `slot`.
+    /// Creates a scanner of one slot. Returns `None` if there is no such slot.
+    fn single(session: &'s Session, slot: i64) -> Option<Self> {
+        let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
+        Some(Self { session, slots: vec![RangeInclusive::new(slot, slot)], is_unrestricted: false })
+    }
+
+    /// Returns the first of the scanner's slots at or after `slot`.
     fn from(&self, slot: u16) -> Option<u16> {
-        self.0.get(self.0.partition_point(|slots| *slots.end() < slot)).map(|slots| slot.max(*slots.start()))
+        self.slots.get(self.slots.partition_point(|slots| *slots.end() < slot)).map(|slots| slot.max(*slots.start()))
     }
 
     fn holds(&self, key: &[u8]) -> bool {
@@ -185,29 +205,70 @@ impl LocalSlots {
         self.from(slot) == Some(slot)
     }
 
-    /// Scans one page of local keys. A cursor's low 14 bits are its slot, so other nodes' slots can be skipped.
-    async fn page(&self, session: &Session, cursor: &Bytes, options: &[Bytes]) -> Result<(u64, Vec<Bytes>)> {
-        let onward = |cursor: &[u8]| {
-            let cursor = u64::try_from(integer(cursor)?).ok()?;
-            let slot = (cursor % u64::from(SLOTS)) as u16;
-            self.from(slot).map(|next| if next == slot { cursor } else { u64::from(next) })
-        };
-        let cursor = onward(cursor).map_or(cursor.clone(), |slot| slot.to_string().into());
+    /// Moves a SCAN cursor past other slots. The low 14 bits of a cursor are its slot, and a slot's number is the cursor
+    /// of its start.
+    fn onward(&self, cursor: &[u8]) -> Option<u64> {
+        let cursor: u64 = str::from_utf8(cursor).ok()?.parse().ok()?;
+        let slot = (cursor % u64::from(SLOTS)) as u16;
+        self.from(slot).map(|next| if next == slot { cursor } else { next.into() })
+    }
+
+    async fn ask(&self, words: Vec<Bytes>) -> Result<Reply> {
+        let job = if self.is_unrestricted { job(words) } else { self.session.admit(0, job(words))? };
+        succeeded(self.session.evaluate(0, job).await?.reply)
+    }
+
+    /// Scans one page, and returns the next cursor and the keys.
+    async fn page(&self, cursor: &Bytes, options: &[Bytes]) -> Result<(u64, Vec<Bytes>)> {
+        let cursor = self.onward(cursor).map_or(cursor.clone(), |cursor| cursor.to_string().into());
         let words = [&["SCAN".into(), cursor], options].concat();
-        let (next, mut keys) = page(succeeded(session.ask(0, words).await?.reply)?).ok_or(Failure::Close)?;
+        let (next, mut keys) = page(self.ask(words).await?).ok_or(Failure::Close)?;
         keys.retain(|key| self.holds(key));
-        Ok((onward(&next).filter(|_| next != "0").unwrap_or(0), keys))
+        Ok((self.onward(&next).filter(|_| next != "0").unwrap_or(0), keys))
+    }
+
+    /// Passes each page to `visit`, for as long as that returns true.
+    async fn visit_pages(&self, mut visit: impl FnMut(Vec<Bytes>) -> bool + Send) -> Result<()> {
+        let options = ["COUNT".into(), PAGE_KEYS.to_string().into()];
+        let mut cursor = 0;
+        loop {
+            let (next, keys) = self.page(&cursor.to_string().into(), &options).await?;
+            if !visit(keys) || next == 0 {
+                return Ok(());
+            }
+            cursor = next;
+        }
+    }
+
+    async fn count_exactly(&self) -> Result<u64> {
+        let mut count = 0;
+        let add = |keys: Vec<Bytes>| {
+            count += keys.len() as u64;
+            true
+        };
+        self.visit_pages(add).await?;
+        Ok(count)
+    }
+
+    /// Counts the keys. A large database is apportioned by slots, so that the shares of all nodes add up to its size.
+    async fn count(&self) -> Result<u64> {
+        let all = number(Some(self.ask(vec!["DBSIZE".into()]).await?)).unwrap_or(0);
+        if all <= COUNTED_MAX {
+            return self.count_exactly().await;
+        }
+        let before = |slot: u16| all.saturating_mul(slot.into()) / u64::from(SLOTS);
+        Ok(self.slots.iter().map(|slots| before(slots.end() + 1) - before(*slots.start())).sum())
     }
 }
 
 pub(super) async fn scan(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (next, keys) = LocalSlots::of(session).await?.page(session, args.take()?, args.rest()).await?;
+    let (next, keys) = SlotScanner::local(session).await?.page(args.take()?, args.rest()).await?;
     Ok(Reply::Array(vec![next.to_string().into(), Reply::array(keys)]))
 }
 
 pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let own = LocalSlots::of(session).await?;
-    let mut reply = session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply;
+    let own = SlotScanner::local(session).await?;
+    let mut reply = own.ask(vec!["KEYS".into(), args.take()?.clone()]).await?;
     if let Reply::Array(keys) = &mut reply {
         keys.retain(|key| matches!(key, Reply::Bulk(key) if own.holds(key)));
     }
@@ -215,19 +276,37 @@ pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply>
 }
 
 pub(super) async fn count(session: &Session, _: Args<'_>) -> Result<Reply> {
-    let own = LocalSlots::of(session).await?;
-    let all = number(Some(succeeded(session.ask(0, vec!["DBSIZE".into()]).await?.reply)?)).unwrap_or(0);
-    if all > COUNTED_MAX {
-        let share = own.0.iter().map(|slots| slots.len() as u64).sum();
-        return Ok((all.saturating_mul(share) / u64::from(SLOTS)).into());
+    Ok(SlotScanner::local(session).await?.count().await?.into())
+}
+
+/// Counts the keys of the slots that this node leads, including those that the session's user may not read.
+pub(super) async fn count_unrestricted(session: Session) -> Option<u64> {
+    let scanner = SlotScanner { is_unrestricted: true, ..SlotScanner::local(&session).await.ok()? };
+    scanner.count().await.ok()
+}
+
+async fn count_in_slot(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    enabled(session)?;
+    let scanner = SlotScanner::single(session, args.integer()?).ok_or(error("ERR Invalid slot"))?;
+    Ok(scanner.count_exactly().await?.into())
+}
+
+async fn keys_in_slot(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    enabled(session)?;
+    let scanner = SlotScanner::single(session, args.integer()?);
+    let count = usize::try_from(args.integer()?).ok();
+    let (scanner, count) = scanner.zip(count).ok_or(error("ERR Invalid slot or number of keys"))?;
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let add = |mut keys: Vec<Bytes>| {
+        keys.truncate(count - found.len());
+        bytes += keys.iter().map(|key| key.len() + size_of::<Reply>()).sum::<usize>();
+        found.append(&mut keys);
+        found.len() < count && bytes <= LISTED_BYTES_MAX
+    };
+    scanner.visit_pages(add).await?;
+    if bytes > LISTED_BYTES_MAX {
+        return Err(error("ERR the reply exceeds the limit of 64 MiB: ask for fewer keys, or use SCAN"));
     }
-    let mut cursor = 0;
-    let mut count = 0;
-    loop {
-        let (next, keys) = own.page(session, &cursor.to_string().into(), &["COUNT".into(), "4096".into()]).await?;
-        (cursor, count) = (next, count + keys.len());
-        if cursor == 0 {
-            return Ok(count.into());
-        }
-    }
+    Ok(Reply::array(found))
 }

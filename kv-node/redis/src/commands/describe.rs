@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use kv_resp::Reply;
 use kv_values::args::{Args, quoted};
-use kv_values::spec::{Effect, Keys};
+use kv_values::spec::{Effect, Flag, Keys};
 
 use super::Handler::Now;
 use super::{Access, Command, all, commands, find, help, syntax};
@@ -74,7 +74,7 @@ fn set<const N: usize>(flags: [(bool, &'static str); N]) -> Vec<&'static str> {
 }
 
 impl Command {
-    fn reads(&self) -> bool {
+    pub(crate) fn reads(&self) -> bool {
         let is_reader = matches!(self.spec.effect, Effect::Reads | Effect::Scans | Effect::BlocksToRead);
         (is_reader && self.spec.name != "watch") || self.spec.name.ends_with("_ro")
     }
@@ -83,8 +83,9 @@ impl Command {
         self.spec.effect.writes() || self.spec.name == "flushall"
     }
 
-    fn is_admin(&self) -> bool {
-        matches!(self.access, Access::Observer | Access::Operator) || self.spec.name == "config|set"
+    pub(crate) fn is_admin(&self) -> bool {
+        matches!(self.access, Access::Observer | Access::Operator)
+            || matches!(self.spec.name, "config|set" | "acl|list" | "acl|users")
     }
 
     /// Returns the arguments that cluster clients route by. Shard channels are routed like keys.
@@ -101,6 +102,8 @@ impl Command {
         set([
             (self.writes(), "write"),
             (self.reads(), "readonly"),
+            // Redis marks no scripting command, because the commands that a script calls decide there.
+            (self.writes() && self.spec.flags.contains(&Flag::DenyOom), "denyoom"),
             (self.is_admin(), "admin"),
             (self.group == "pubsub", "pubsub"),
             (!self.is_evaluated || self.spec.effect == Effect::Script, "noscript"),

@@ -1,24 +1,29 @@
 //! INFO, and the commands about replication and persistence, such as WAIT and SAVE. INFO omits Redis fields that have
 //! no meaning here.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
+use futures::FutureExt as _;
 use kv_resp::Reply;
 use kv_values::args::{Args, integer, quoted};
 
 use super::Handler::Now;
 use super::session::mode;
-use super::{VERSION, all, commands, later};
+use super::{VERSION, all, cluster, commands, help, later};
 use crate::client::{Port, State, reads_all};
 use crate::failure::{Result, error};
 use crate::node::NodeInfo;
 use crate::session::Session;
+use crate::sizes::DatabaseSize;
 use crate::stats::unix_time;
 
 commands! { "server":
     "info" -1 User => later!(info),
         "[section [section ...]]", "Reports statistics about this node, its clients and the databases.";
+    "memory|stats" 2 User => later!(memory_stats), "", "Reports this node's resident memory, and the number of keys.";
+    "memory|help" 2 User => Now(help), "", "Lists the subcommands of MEMORY.";
     "role" 1 User => Now(role), "", "Always returns master, because every node accepts writes.";
     "wait" 3 User => Now(wait),
         "numreplicas timeout",
@@ -103,13 +108,13 @@ fn clients(session: &Session, node_info: &NodeInfo) -> Fields {
         "maxclients": node_info.connections_max,
         "blocked_clients": count(|state| state.unblock.is_some()),
         "pubsub_clients": count(|state| state.settings.is_subscribed),
-        "tracking_clients": 0,
+        "tracking_clients": count(|state| state.settings.tracking.is_some()),
         "total_blocking_keys": session.shared.waits.keys(),
     ]
 }
 
 fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
-    let peak = session.shared.stats.memory_peak.fetch_max(node_info.memory, Ordering::Relaxed).max(node_info.memory);
+    let peak = memory_peak(session, node_info);
     fields![
         "used_memory": node_info.memory,
         "used_memory_human": human(node_info.memory),
@@ -121,6 +126,22 @@ fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
         "maxmemory_human": human(node_info.memory_budget),
         "maxmemory_policy": "noeviction",
     ]
+}
+
+fn memory_peak(session: &Session, node_info: &NodeInfo) -> u64 {
+    session.shared.stats.memory_peak.fetch_max(node_info.memory, Ordering::Relaxed).max(node_info.memory)
+}
+
+async fn memory_stats(session: &Session, _: Args<'_>) -> Result<Reply> {
+    let keys: u64 = sizes(session).await?.values().map(|size| size.keys).sum();
+    let node_info = session.shared.node.node_info();
+    let peak = memory_peak(session, &node_info);
+    Ok(Reply::record([
+        ("peak.allocated", peak.into()),
+        ("total.allocated", node_info.memory.into()),
+        ("keys.count", keys.into()),
+        ("peak.percentage", (100.0 * node_info.memory as f64 / peak.max(1) as f64).into()),
+    ]))
 }
 
 fn human(bytes: u64) -> String {
@@ -158,6 +179,7 @@ fn stats(Session { shared, .. }: &Session, _: &NodeInfo) -> Fields {
         "pubsub_patterns": names.patterns,
         "pubsubshard_channels": names.shards,
         "kv_pubsub_lost_messages": shared.relay.lost.load(Ordering::Relaxed),
+        "tracking_total_keys": shared.tracking.key_count(),
         "total_error_replies": stats.errors.lock().values().sum::<u64>(),
     ]
 }
@@ -192,13 +214,21 @@ fn error_stats(session: &Session, _: &NodeInfo) -> Fields {
     errors.iter().map(|(kind, count)| (format!("errorstat_{kind}"), format!("count={count}"))).collect()
 }
 
-async fn keyspace(session: &Session) -> Result<Fields> {
+/// Returns the sizes of the databases that have keys and that the user may see. The cluster port reports only the slots
+/// that this node leads, because cluster clients add up the replies of all nodes.
+async fn sizes(session: &Session) -> Result<BTreeMap<u32, DatabaseSize>> {
     let shared = &session.shared;
     let may_observe = session.identity()?.may_observe;
     let caller = session.client.caller();
-    let mut sizes = shared.sizes.get(&shared.node, &shared.tasks, &shared.stop).await;
+    let local = (session.client.port == Port::Cluster).then(|| cluster::count_unrestricted(session.clone()).boxed());
+    let cache = if local.is_some() { &shared.local_sizes } else { &shared.sizes };
+    let mut sizes = cache.get(&shared.node, &shared.tasks, &shared.stop, local).await;
     sizes.retain(|database, size| size.keys > 0 && (may_observe || reads_all(&*caller, *database)));
-    let entries = sizes.iter().map(|(database, size)| {
+    Ok(sizes)
+}
+
+async fn keyspace(session: &Session) -> Result<Fields> {
+    let entries = sizes(session).await?.into_iter().map(|(database, size)| {
         (format!("db{database}"), format!("keys={},expires={},avg_ttl={}", size.keys, size.expiring, size.mean_ttl_ms))
     });
     Ok(entries.collect())

@@ -1,4 +1,4 @@
-//! The pub/sub commands: subscribing, publishing, and listing subscriptions across all nodes.
+//! The pub/sub commands: subscribing, publishing, and listing subscriptions.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use kv_values::args::Args;
 use super::Handler::Now;
 use super::{commands, help, later};
 use crate::channels::{glob, may_listen, notified_database};
-use crate::client::{SubscriptionKind, reads_all};
+use crate::client::{Port, SubscriptionKind, reads_all};
 use crate::failure::{Failure, Result, TOO_LONG, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
 use crate::session::{Session, job};
@@ -27,14 +27,14 @@ commands! { "pubsub":
         "[pattern [pattern ...]]", "Unsubscribes from the given patterns, or from all.";
     "sunsubscribe" -1 User => Now(unsubscribe),
         "[shardchannel [shardchannel ...]]", "Unsubscribes from the given shard channels, or from all.";
-    "pubsub|channels" -2 User => later!(channels), "[pattern]", "Lists the channels that have subscribers on any node.";
+    "pubsub|channels" -2 User => later!(channels), "[pattern]", "Lists the channels that have subscribers.";
     "pubsub|shardchannels" -2 User => later!(channels),
-        "[pattern]", "Lists the shard channels that have subscribers on any node.";
+        "[pattern]", "Lists the shard channels that have subscribers.";
     "pubsub|numsub" -2 User => later!(subscribers),
-        "[channel [channel ...]]", "Counts the subscribers of channels on all nodes.";
+        "[channel [channel ...]]", "Counts the subscribers of channels.";
     "pubsub|shardnumsub" -2 User => later!(subscribers),
-        "[shardchannel [shardchannel ...]]", "Counts the subscribers of shard channels on all nodes.";
-    "pubsub|numpat" 2 User => later!(patterns), "", "Counts the patterns that have subscribers on any node.";
+        "[shardchannel [shardchannel ...]]", "Counts the subscribers of shard channels.";
+    "pubsub|numpat" 2 User => later!(patterns), "", "Counts the patterns that have subscribers.";
     "pubsub|help" 2 User => Now(help), "", "Lists the subcommands of PUBSUB.";
 }
 
@@ -81,9 +81,13 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
 
 /// Counts the subscribers of each name on all nodes. Keyspace notification channels reveal key names, so they are
 /// included only for users who may read the whole database.
+///
+/// The cluster port counts only this node, because cluster clients ask every node and add up the replies.
 async fn gather(session: &Session, kind: SubscriptionKind) -> Result<BTreeMap<Bytes, u64>> {
     may_listen(&session.client.state.lock())?;
-    let others = session.shared.relay.ask_all(true).await.into_iter().flat_map(|response| response.subscriptions);
+    let others =
+        if session.client.port == Port::Cluster { Vec::new() } else { session.shared.relay.ask_all(true).await };
+    let others = others.into_iter().flat_map(|response| response.subscriptions);
     let mut sums = BTreeMap::<Bytes, u64>::new();
     let caller = session.client.caller();
     for one in others.chain(session.shared.channels.subscriptions()) {

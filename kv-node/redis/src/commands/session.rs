@@ -127,7 +127,7 @@ fn select(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 pub(crate) fn reset(Session { shared, client }: &Session) -> Reply {
-    shared.channels.forget(client);
+    shared.stop_pushes(client);
     let mut state = client.state.lock();
     (state.settings, state.caller, state.name) = (Settings::default(), client.initial_caller.clone(), String::new());
     Reply::Status("RESET".into())

@@ -1,5 +1,5 @@
-//! The SLOWLOG and LATENCY commands. A command is timed from its start in this frontend until its reply, so the time
-//! includes Raft replication.
+//! The SLOWLOG, LATENCY and MONITOR commands. A command is timed from its start in this frontend until its reply, so
+//! the time includes Raft replication.
 
 use kv_resp::Reply;
 use kv_values::args::{Args, integer};
@@ -7,11 +7,14 @@ use kv_values::args::{Args, integer};
 use super::Handler::Now;
 use super::describe::named;
 use super::{all, commands, help};
-use crate::failure::{Result, error};
+use crate::failure::{Failure, Result, error};
+use crate::monitors::may_monitor;
 use crate::session::Session;
 use crate::stats::SlowLogEntry;
 
 commands! { "server":
+    "monitor" 1 Observer => Now(monitor),
+        "", "Streams the commands that this node receives, for the databases that the user may read completely.";
     "slowlog|get" -2 Observer => Now(slow), "[count]", "Returns the most recent slow commands on this node.";
     "slowlog|len" 2 Observer => Now(|session, _| Ok(session.shared.stats.delays.lock().slow.len().into())),
         "", "Counts the entries in this node's slow log.";
@@ -28,6 +31,14 @@ commands! { "server":
 
 /// The only latency event that is recorded.
 const EVENT: &str = "command";
+
+fn monitor(Session { shared, client }: &Session, _: Args<'_>) -> Result<Reply> {
+    if !may_monitor(&*client.caller(), client.settings().database) {
+        return Err(error("NOPERM MONITOR shows values, so it needs the read permission for the whole database"));
+    }
+    shared.monitors.add(client);
+    Err(Failure::Silent)
+}
 
 fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let count = args.take().map_or(Some(10), |count| integer(count)).filter(|count| *count >= -1);

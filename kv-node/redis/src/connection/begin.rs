@@ -8,6 +8,7 @@ use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use kv_values::spec::Effect;
 
+use super::caching::CachedKeys;
 use super::{Connection, InFlightRequest, RequestState};
 use crate::blocking;
 use crate::client::ReplyMode;
@@ -47,7 +48,7 @@ impl Connection {
 
     fn refuse(&mut self, failure: Failure) {
         self.transaction.abort();
-        self.track(RequestState::Refused(failure), None, (Dependency::Free, 0), (Bytes::new(), Instant::now()));
+        self.track(RequestState::Refused(failure), None, (Dependency::Free, 0), (Bytes::new(), Instant::now()), None);
     }
 
     /// Starts a request, or returns it if it must wait for earlier ones.
@@ -66,6 +67,11 @@ impl Connection {
         if !self.pipeline.allows(dependency, bytes) {
             return Some(request);
         }
+        let mut cached = None;
+        if !is_queued && self.session.shared.tracking.is_active() {
+            let Some(keys) = self.register_keys(command, &request.words) else { return Some(request) };
+            cached = Some(keys);
+        }
         let Request { words, frame } = request;
         let began = Instant::now();
         let work = self
@@ -78,7 +84,7 @@ impl Connection {
         let mut state = self.session.client.state.lock();
         (state.last, state.queued) = ((command.spec.name, began), self.transaction.queued());
         drop(state);
-        self.track(work, Some(command), (dependency, bytes), (frame, began));
+        self.track(work, Some(command), (dependency, bytes), (frame, began), cached);
         None
     }
 
@@ -88,6 +94,7 @@ impl Connection {
         command: Option<&'static Command>,
         (dependency, bytes): (Dependency, usize),
         (frame, began): (Bytes, Instant),
+        cached: Option<Box<CachedKeys>>,
     ) {
         let is_about_replies = command.is_some_and(|command| matches!(command.spec.name, "client|reply" | "reset"));
         let is_muted = self.settings.replies != ReplyMode::On && !is_about_replies;
@@ -96,7 +103,7 @@ impl Connection {
             self.session.client.state.lock().settings.replies = ReplyMode::On;
         }
         self.pipeline.begin(dependency, bytes);
-        self.in_flight.push_back(InFlightRequest { work, command, dependency, bytes, frame, began, is_muted });
+        self.in_flight.push_back(InFlightRequest { work, command, dependency, bytes, frame, began, is_muted, cached });
     }
 
     fn dependency(&self, command: &Command, words: &[Bytes]) -> Dependency {
@@ -140,6 +147,9 @@ impl Connection {
         if is_queued || !matches!(command.run, Handler::Job | Handler::Exec) {
             command.permit(&self.session)?;
         }
+        if self.settings.is_monitor && command.spec.effect != Effect::None {
+            return Err(error("ERR a connection in MONITOR mode cannot access keys: send RESET first"));
+        }
         let name = command.spec.name;
         if self.settings.only_listens() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
             let allowed = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
@@ -156,6 +166,9 @@ impl Connection {
     }
 
     fn start(&mut self, command: &'static Command, words: Vec<Bytes>, dependency: Dependency) -> Result<RequestState> {
+        if self.session.shared.monitors.is_active() {
+            self.show_to_monitors(command, &words);
+        }
         let is_open = self.transaction.queued().is_some();
         Ok(match command.run {
             Handler::Job => self.start_job(command, words, dependency)?,
@@ -185,6 +198,17 @@ impl Connection {
                 RequestState::Done(Ok(Reply::OK))
             }
         })
+    }
+
+    /// Shows a command to the monitors. As in Redis, administrative commands are omitted: CONFIG SET may carry a password.
+    fn show_to_monitors(&self, command: &'static Command, words: &[Bytes]) {
+        if command.permit(&self.session).is_err() {
+            return;
+        }
+        let commands = self.transaction.run_by(command).chain([(command, words)]);
+        for (command, words) in commands.filter(|(command, _)| !command.is_admin()) {
+            self.session.shared.monitors.show(&self.session.client, self.settings.database, command.spec.name, words);
+        }
     }
 
     fn queue_id_of(&self, dependency: Dependency, key: Option<&Bytes>) -> ShardQueueId {

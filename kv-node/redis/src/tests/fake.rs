@@ -11,6 +11,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_proto::slot::Slot;
+use kv_values::commands::find;
 use kv_values::memory::Memory;
 use kv_values::round::{Context, JobResponse, read_keys};
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::Frontend;
-use crate::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
+use crate::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions};
 
 type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
 
@@ -48,6 +49,10 @@ pub(crate) struct State {
     pub(crate) failure: Option<ServiceError>,
     pub(crate) evaluated: usize,
     pub(crate) streams: Vec<(Bytes, mpsc::Sender<()>)>,
+    /// The watches of whole databases.
+    pub(crate) watches: Vec<(u32, mpsc::Sender<Vec<Bytes>>)>,
+    /// While set, new watches of databases fail.
+    pub(crate) refuses_watches: bool,
     pub(crate) budget: Option<usize>,
     pub(crate) slow: Duration,
     notifications: String,
@@ -66,10 +71,21 @@ impl State {
         let context = Context { database, now, notifications: self.notifications.clone(), ..Context::default() };
         let answer = self.memories.entry(database).or_default().execute(job.clone(), &context);
         self.evaluated += 1;
+        let has_failed = |reply: &kv_resp::Reply| matches!(reply, kv_resp::Reply::Error(_));
+        let is_failed_transaction =
+            matches!(&answer.reply, kv_resp::Reply::Array(all) if all.last().is_some_and(has_failed));
         let changed =
             self.streams.iter().filter(|(key, _)| answer.wait.is_none() && read_keys(&job).any(|one| one == key));
-        if !matches!(answer.reply, kv_resp::Reply::Error(_)) {
+        if !has_failed(&answer.reply) && !is_failed_transaction {
             changed.for_each(|(_, stream)| _ = stream.try_send(()));
+            let written = job.commands.iter().flat_map(|command| {
+                let spec = find(&command.words).ok().filter(|spec| spec.effect.writes());
+                spec.map(|spec| spec.keys.of(&command.words)).unwrap_or_default()
+            });
+            let written: Vec<Bytes> = written.cloned().collect();
+            self.watches.retain(|(own, watch)| {
+                *own != database || written.is_empty() || watch.try_send(written.clone()).is_ok()
+            });
         }
         let send = move || _ = sender.send(Ok(answer));
         if let Some(withheld) = &mut self.withheld { withheld.push(Box::new(send)) } else { send() }
@@ -125,6 +141,16 @@ impl Node for Fake {
         stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
     }
 
+    fn changed_keys(&self, database: u32, _: bool) -> BoxStream<'static, Vec<Bytes>> {
+        let (sender, mut receiver) = mpsc::channel(64);
+        let mut state = self.1.state.lock();
+        if !state.refuses_watches {
+            let _ = sender.try_send(Vec::new());
+            state.watches.push((database, sender));
+        }
+        stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+    }
+
     fn reachable_nodes(&self) -> Vec<u64> {
         if self.1.is_silent.load(SeqCst) { Vec::new() } else { self.recently_reachable() }
     }
@@ -159,6 +185,8 @@ impl Node for Fake {
             cluster_address: format!("127.0.0.1:{}", 21_042 + self.0),
             is_secure: self.1.is_secure.load(SeqCst),
             replicas: 3,
+            sentinel_names: vec!["mymaster".to_owned()],
+            is_ready: !self.1.is_silent.load(SeqCst),
             slow: state.slow,
             notifications: state.notifications.clone(),
             ..NodeInfo::default()
@@ -207,6 +235,11 @@ impl Caller for User {
 
     fn admit(&self, _: u32, _: &Job) -> Result<(), ServiceError> {
         Ok(())
+    }
+
+    fn users(&self, _: u32) -> Result<Vec<UserPermissions>, ServiceError> {
+        let read = ["a".into(), "b *".into()].into();
+        Ok(vec![UserPermissions { name: "a".into(), read, write: ["a".into(), "c".into()].into(), is_admin: false }])
     }
 
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {

@@ -1,5 +1,7 @@
 //! The commands that the frontend answers by itself.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use super::*;
 
 /// A line is `commands => replies`.
@@ -45,7 +47,7 @@ async fn a_node_tells_of_its_settings_and_figures() {
 async fn commands_are_described_as_clients_need_it() {
     let lines = "
         COMMAND INFO get nosuch => [[get 2 [readonly] 1 1 1 [@read @string] [] [[flags [RO access] begin_search..]] []] nil]
-        COMMAND INFO mset eval xinfo => [[mset -3 [write] 1 -1 2 ..[eval -3 [noscript movablekeys] 0 0 0 ..keynum..[xinfo -2 ..[xinfo|stream -3 [readonly] 2 2 1 ..
+        COMMAND INFO mset eval xinfo => [[mset -3 [write denyoom] 1 -1 2 ..[eval -3 [noscript movablekeys] 0 0 0 ..keynum..[xinfo -2 ..[xinfo|stream -3 [readonly] 2 2 1 ..
         COMMAND; COMMAND LIST FILTERBY PATTERN hell* => [[acl -2 ..[command -1 ..; [hello]
         COMMAND GETKEYS EVAL s 2 a b c; COMMAND GETKEYS PING; COMMAND GETKEYS GET => [a b]; ERR The command has no key..; ERR Invalid number..
         COMMAND DOCS del => [del [summary .. arguments [[name key type key key_spec_index 0 flags [multiple]]]]]
@@ -78,4 +80,53 @@ async fn every_command_of_the_door_answers_whatever_its_arguments() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn counts_on_the_cluster_port_add_up() {
+    let cluster = Cluster::new();
+    let mut subscriber = cluster.client(1);
+    subscriber.check("MSET a 1 {a}2 1 b 1; SELECT 1; SET b 1", "OK; OK; OK").await;
+    subscriber.check("SUBSCRIBE c; PSUBSCRIBE p; SSUBSCRIBE s", "[subscribe ..; [psubscribe ..; [ssubscribe ..").await;
+    for (node, counts) in [(1, "[c 1]; 1; [s 1]; [c]"), (2, "[c 0]; 0; [s 0]; []")] {
+        let mut client = cluster.connect(node, Port::Cluster);
+        client.check("PUBSUB NUMSUB c; PUBSUB NUMPAT; PUBSUB SHARDNUMSUB s; PUBSUB CHANNELS", counts).await;
+        let keyspace = format!("# Keyspace\r\ndb0:keys={node},expires=0,avg_ttl=0\r\n");
+        until(async || client.ask("INFO keyspace").await == keyspace).await;
+        client.check("MEMORY STATS", &format!("[peak.allocated .. keys.count {node} ..")).await;
+    }
+}
+
+#[tokio::test]
+async fn the_keys_of_a_slot_are_counted_and_listed() {
+    let cluster = Cluster::new();
+    let pairs: String = (0..2500).map(|number| format!(" {{a}}{number} 1")).collect();
+    cluster.client(1).check(&format!("MSET b 1 x 1{pairs}"), "OK").await;
+    let lines = "
+        CLUSTER COUNTKEYSINSLOT 15495; CLUSTER COUNTKEYSINSLOT 0; CLUSTER COUNTKEYSINSLOT 16384 => 2500; 0; ERR Invalid slot
+        CLUSTER GETKEYSINSLOT 3300 9; CLUSTER GETKEYSINSLOT 3300 0; CLUSTER GETKEYSINSLOT 1 -1 => [b]; []; ERR Invalid slot..
+        DBSIZE => 2501";
+    dialogue(cluster.connect(2, Port::Cluster), lines).await;
+    let keys = cluster.connect(1, Port::Cluster).ask("CLUSTER GETKEYSINSLOT 15495 2000").await;
+    assert_eq!(keys.split(' ').collect::<std::collections::BTreeSet<_>>().len(), 2000);
+}
+
+#[tokio::test]
+async fn a_node_names_itself_to_sentinel_clients_only_while_it_is_ready() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    let commands = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster; SENTINEL MASTERS; SENTINEL CKQUORUM mymaster";
+    client.check(commands, "[127.0.0.1 1]; [[name mymaster ip 127.0.0.1 port 1 .. flags master ..]]; OK").await;
+    client.check("SENTINEL REPLICAS mymaster; SENTINEL MASTER other", "[]; ERR ..redis_sentinel_names").await;
+    cluster.world.is_silent.store(true, SeqCst);
+    client.check(commands, "nil; [[.. flags s_down,master ..]]; NOQUORUM ..").await;
+}
+
+#[tokio::test]
+async fn users_are_listed_as_acl_rules() {
+    let cluster = Cluster::new();
+    cluster.client(1).check("ACL USERS; ACL LIST", "[default]; [user default on nopass ~* &* +@all]").await;
+    cluster.world.is_secure.store(true, SeqCst);
+    let rules = cluster.user("root").await.ask("ACL LIST").await;
+    assert_eq!(rules, r"[user a on ~a* %R~b\x20\** %W~c* &* +@all -@admin]");
 }

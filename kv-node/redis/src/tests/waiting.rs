@@ -99,3 +99,30 @@ async fn a_wait_ends_by_its_timeout_or_by_another_client() {
     waiters[0].expect("nil; PONG").await;
     waiters[1].expect("UNBLOCKED ..").await;
 }
+
+#[tokio::test]
+async fn the_consumers_of_a_group_take_turns_and_the_others_sleep() {
+    let cluster = Cluster::new();
+    let mut writer = cluster.client(2);
+    writer.check("XGROUP CREATE s g $ MKSTREAM", "OK").await;
+    let mut waiters = blocked(&cluster, &["XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >"; 30]).await;
+    let before = cluster.world.state.lock().evaluated;
+    for (number, waiter) in waiters.iter_mut().enumerate().take(4) {
+        writer.check(&format!("XADD s 1-{number} f v"), "1-..").await;
+        waiter.expect(&format!("[[s [[1-{number} [f v]]]]]")).await;
+    }
+    assert!(cluster.world.state.lock().evaluated - before < 25);
+}
+
+#[tokio::test]
+async fn a_wrong_destination_or_a_replaced_group_ends_the_wait() {
+    let cluster = Cluster::new();
+    let mut writer = cluster.client(2);
+    writer.check("XGROUP CREATE s g $ MKSTREAM; MSET d 1 e 1", "OK; OK").await;
+    let read = "XREADGROUP GROUP g c BLOCK 0 STREAMS s >";
+    let mut waiters = blocked(&cluster, &[read, read, "BLMOVE q d LEFT LEFT 0", "BLPOP q 0"]).await;
+    writer.check("RENAME e s; RPUSH q x", "OK; 1").await;
+    for (waiter, reply) in waiters.iter_mut().zip(["WRONGTYPE..", "WRONGTYPE..", "WRONGTYPE..", "[q x]"]) {
+        waiter.expect(reply).await;
+    }
+}

@@ -3,6 +3,7 @@
 //! Invariants: a login lasts as long as its connection, but every command rechecks the user's permissions, password and
 //! API keys.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
@@ -10,13 +11,15 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
-use kv_proto::pb::access::v1::{LoginRequest, Verb};
+use kv_proto::pb::access::v1::{LoginRequest, User, Verb};
 use kv_proto::pb::admin::v1::settings_service_server::SettingsService as _;
 use kv_proto::pb::admin::v1::{Setting, UpdateSettingsRequest};
 use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_redis::node;
+use kv_values::rows::keyspace;
 use tonic::Request;
 
+use crate::catalog::access::admin_role;
 use crate::connections::limits::Peer;
 use crate::listen::gate;
 use crate::node::shared::TenantConnection;
@@ -117,6 +120,29 @@ impl node::Caller for ConnectionCaller {
 
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
         self.redis.admit(&self.caller, database, job)
+    }
+
+    fn users(&self, database: u32) -> Result<Vec<node::UserPermissions>, ServiceError> {
+        self.current_permissions()?.may(Verb::Manage, "list users: the manage permission is required")?;
+        let view = self.redis.shared().view.load();
+        let id = view.keyspace(&keyspace(database)).map_or(0, |keyspace| keyspace.keyspace_id);
+        let admin = admin_role();
+        let roles: BTreeMap<_, _> =
+            view.catalog().roles.iter().chain([&admin]).map(|role| (&role.name, role)).collect();
+        let describe = |user: &User| {
+            let grants = user.roles.iter().filter_map(|name| roles.get(name)).flat_map(|role| &role.grants);
+            let grants: Vec<_> = grants.filter(|grant| [0, id].contains(&grant.keyspace_id)).collect();
+            let granting = |verb: Verb| grants.iter().filter(move |grant| grant.verbs.contains(&verb.into()));
+            node::UserPermissions {
+                name: user.name.clone(),
+                read: granting(Verb::Read).map(|grant| grant.prefix.clone()).collect(),
+                write: granting(Verb::Write).map(|grant| grant.prefix.clone()).collect(),
+                is_admin: [Verb::Observe, Verb::Operate, Verb::Manage]
+                    .into_iter()
+                    .all(|verb| granting(verb).any(|grant| grant.keyspace_id == 0)),
+            }
+        };
+        Ok(view.catalog().users.iter().map(describe).collect())
     }
 
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {

@@ -192,7 +192,7 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
             let before = args.rest().iter().take(args.rest().len() - ids.len()).cloned();
             ["XREAD".into()].into_iter().chain(before).chain(ids.iter().map(|id| id.to_string().into())).collect()
         });
-        db.wait(request.keys, timeout_ms, false, retry);
+        db.wait(request.keys, timeout_ms, request.reader.is_some(), retry);
     }
     Ok(Reply::NullArray)
 }

@@ -1,0 +1,170 @@
+"""Client-side caching, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
+
+import os
+import subprocess
+import unittest
+from contextlib import closing
+from typing import Any
+
+from redis import Redis
+from redis.sentinel import Sentinel
+
+from containers import WITHIN_SECONDS, Node, until
+from doors import OK, cluster, connect, control, create_database, dead, empty
+from ports import REDIS_CLUSTER_PORT, REDIS_PORT
+from programs import FOLDER
+from wire import Connection, Reply
+
+TIMEOUTS: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
+# One in each shard.
+KEYS = ["b", "c", "a"]
+nodes: list[Node] = []
+
+
+def setUpModule() -> None:
+    nodes[:] = unittest.enterModuleContext(cluster("--redis-sentinel-names=mymaster,shop"))
+    with connect(nodes[0]) as server:
+        create_database(server)
+
+
+class Cache:
+    """A client-side cache that drops a value only when the node says so."""
+
+    def __init__(self, server: Connection, *options: str) -> None:
+        """Turns tracking on."""
+        self.server = server
+        self.values: dict[bytes, bytes] = {}
+        assert server.ask_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", *options)])[1] == OK
+
+    def ask(self, *words: str) -> Reply:
+        reply = self.server.ask(*words)
+        while reply.kind == ">":
+            if reply.items[1].kind == "_":
+                self.values.clear()
+            for key in reply.items[1].items:
+                self.values.pop(key.text, None)
+            reply = self.server.read()
+        assert reply.kind != "-", reply
+        return reply
+
+    def await_cached(self, expected: str, command: str, key: str, *arguments: str) -> None:
+        """Reads through the cache until it has a hit with the expected value."""
+
+        def hit() -> None:
+            self.ask("PING")
+            cached = self.values.get(key.encode())
+            if cached is None:
+                self.values[key.encode()] = self.ask(command, key, *arguments).text
+            assert cached == expected.encode(), (key, cached)
+
+        until(hit)
+
+
+class Emptied(unittest.TestCase):
+    """Begins without keys."""
+
+    def setUp(self) -> None:
+        self.writer = self.enterContext(connect(nodes[0]))
+        empty(self.writer)
+
+
+class Tracking(Emptied):
+    """The caches are on another node than the writer."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.caches = [Cache(self.enterContext(connect(nodes[1])), *options) for options in ([], ["BCAST"])]
+
+    def await_cached(self, expected: str, *words: str) -> None:
+        for cache in self.caches:
+            cache.await_cached(expected, *words)
+
+    def write_all(self, value: str) -> None:
+        words = [word for key in KEYS for word in (key, value)]
+        until(lambda: self.assertEqual(self.writer.ask("MSET", *words), OK))
+        for key in KEYS:
+            self.await_cached(value, "GET", key)
+
+    def test_writes_through_any_api_invalidate(self) -> None:
+        self.write_all("first")
+        control(nodes, "--keyspace=redis0", "put", "a", "second")
+        self.await_cached("second", "GET", "a")
+        self.assertEqual(self.writer.ask("FLUSHDB"), OK)
+        self.await_cached("", "GET", "b")
+
+    def test_a_change_of_one_page_invalidates_its_key(self) -> None:
+        for key in ("list", ""):
+            self.writer.ask("RPUSH", key, *range(3000))
+            self.await_cached("1500", "LINDEX", key, "1500")
+            self.assertEqual(self.writer.ask("LSET", key, 1500, "0051"), OK)
+            self.await_cached("0051", "LINDEX", key, "1500")
+
+    def test_expiry_invalidates(self) -> None:
+        self.assertEqual(self.writer.ask("SET", "a", "brief", "PX", 1000), OK)
+        self.await_cached("", "GET", "a")
+
+    def test_no_invalidation_is_lost_with_the_leader(self) -> None:
+        self.write_all("before")
+        with dead(nodes, nodes[2]):
+            self.write_all("during")
+        self.write_all("after")
+
+    def test_deleting_the_keyspace_flushes_the_cache(self) -> None:
+        self.assertEqual(self.writer.ask("SELECT", 1), OK)
+        create_database(self.writer)
+        for cache in self.caches:
+            cache.ask("SELECT", "1")
+        self.write_all("doomed")
+        control(nodes, "keyspace", "delete", "redis1", "--yes")
+        self.await_cached("", "GET", "a")
+
+
+class Discovery(Emptied):
+    """Clients that are configured with the nodes as their sentinels."""
+
+    def test_redis_py_finds_another_node_when_its_own_dies(self) -> None:
+        addresses = [(node.host, REDIS_PORT) for node in reversed(nodes)]
+        untyped: Any = Sentinel
+        sentinel = untyped(addresses, sentinel_kwargs={**TIMEOUTS, "retry": None}, **TIMEOUTS)
+        self.assertEqual(sentinel.discover_master("shop"), addresses[0])
+        with sentinel.master_for("shop") as primary, sentinel.slave_for("shop") as replica:
+            self.assertTrue(primary.set("a", "1"))
+            self.assertEqual(replica.get("a"), b"1")
+            with dead(nodes, nodes[2]):
+                until(lambda: self.assertEqual(self.writer.ask("SET", "a", 2), OK))
+                until(lambda: self.assertEqual(self.writer.ask("SENTINEL", "CKQUORUM", "shop"), OK))
+                self.assertEqual(primary.get("a"), b"2")
+
+    @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
+    def test_ioredis_finds_another_node_when_its_own_dies(self) -> None:
+        command = ["node", str(FOLDER / "with_sentinel.js"), str(REDIS_PORT), *(node.host for node in reversed(nodes))]
+        process = self.enterContext(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
+        self.addCleanup(process.kill)
+        until(lambda: self.assertEqual(self.writer.ask("GET", "a").text, b"stored"))
+        with dead(nodes, nodes[2]):
+            self.assertEqual(process.communicate(timeout=WITHIN_SECONDS)[0], "stored\n")
+
+
+class Inspection(Emptied):
+    """What a node reports about its commands and keys."""
+
+    def test_redis_py_parses_monitor_lines(self) -> None:
+        client: Any = self.enterContext(Redis(nodes[0].host, REDIS_PORT, **TIMEOUTS))
+        with client.monitor() as monitor:
+            self.assertEqual(self.writer.ask("SET", "a", 'say "hi"'), OK)
+            line = monitor.next_command()
+        self.assertEqual((line["db"], line["command"]), (0, 'SET a say "hi"'))
+
+    def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
+        tagged = [f"{{a}}{number}" for number in range(1500)]
+        self.assertEqual(self.writer.ask("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
+        clients: list[Any] = [self.enterContext(Redis(node.host, REDIS_CLUSTER_PORT, **TIMEOUTS)) for node in nodes]
+        self.assertEqual(sum(client.dbsize() for client in clients), 1503)
+        self.assertEqual(sum(len(list(client.scan_iter(count=100))) for client in clients), 1503)
+        until(lambda: self.assertEqual(sum(one.info().get("db0", {"keys": 0})["keys"] for one in clients), 1503))
+        self.assertEqual(sum(client.memory_stats()["keys.count"] for client in clients), 1503)
+        with closing(Connection((nodes[1].host, REDIS_CLUSTER_PORT))) as server:
+            self.assertEqual(server.ask("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
+            self.assertEqual(len(set(server.ask("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
+            server.ask("SUBSCRIBE", "news")
+            self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])
