@@ -21,6 +21,7 @@ KEPT_SEEDS = range(15)
 FRESH_SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", choose(0, 15)))
 # The commands that take keys and are in no table, and why.
 NOT_COMPARED = {
+    "object|fieldttl": "Redis has no such command",
     "move": "it is refused, since no transaction spans databases",
     "watch": "only a second connection gives it an effect: test_tools.py",
     "spublish": "its key is a channel, which nobody hears on one connection: the tests of kv-redis",

@@ -103,6 +103,12 @@ class Tracking(Emptied):
         self.assertEqual(self.writer.ask("SET", "a", "brief", "PX", 1000), OK)
         self.await_cached("", "GET", "a")
 
+    def test_the_expiry_of_one_hash_field_invalidates(self) -> None:
+        for cache in self.caches:
+            replies = self.writer.ask_all([("HSET", "h", "f", 1, "g", 2), ("HPEXPIRE", "h", 1500, "FIELDS", 1, "f")])
+            self.assertEqual(replies[1].items, (Reply(":", b"1"),))
+            cache.await_cached("", "HGET", "h", "f")
+
     def test_no_invalidation_is_lost_with_the_leader(self) -> None:
         self.write_all("before")
         with dead(nodes, nodes[2]):

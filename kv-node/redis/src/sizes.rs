@@ -108,7 +108,8 @@ async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Opt
     Some(DatabaseSize { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
 }
 
-async fn ask(node: &dyn Node, queue_id: ShardQueueId, words: Vec<Bytes>) -> Option<Reply> {
+/// Runs a command with the node's own permissions.
+pub(crate) async fn ask(node: &dyn Node, queue_id: ShardQueueId, words: Vec<Bytes>) -> Option<Reply> {
     let job = Job { commands: vec![Command { words }], ..Job::default() };
     Some(node.submit(queue_id, job).await.ok()?.ok()?.reply)
 }

@@ -10,6 +10,7 @@
 //!
 //! Not here: choosing the keys of a command (`connection::caching`); parsing options (`commands::tracking`).
 
+mod field_expiry;
 mod table;
 mod tracker;
 
@@ -26,6 +27,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::field_expiry::HashTimers;
 use self::table::TrackingTable;
 use crate::client::{Client, TrackingOptions, reads_any};
 use crate::node::Node;
@@ -53,6 +55,10 @@ pub(crate) struct Tracking {
 struct TrackingState {
     table: TrackingTable,
     watches: BTreeMap<u32, DatabaseWatch>,
+    /// Hashes whose field deadlines are not known yet.
+    read_hashes: HashTimers,
+    /// Hashes that have a field with a deadline.
+    expiring_hashes: HashTimers,
 }
 
 struct DatabaseWatch {
@@ -187,9 +193,7 @@ impl Tracking {
                 let mut changes = tracking.node.changed_keys(database, creates);
                 while let Some(keys) = changes.next().await {
                     tracking.report(database, &own_stop, WatchStatus::Running);
-                    let mut state = tracking.state.lock();
-                    state.table.invalidate_readers(database, &keys);
-                    state.table.broadcast(database, &keys);
+                    tracking.state.lock().table.changed(database, &keys);
                 }
             };
             self.node.contain(Box::pin(watch)).await;
@@ -202,7 +206,7 @@ impl Tracking {
 
     /// Records the status of a watch, unless the watch was stopped and may have a successor.
     fn report(&self, database: u32, stop: &CancellationToken, status: WatchStatus) {
-        let TrackingState { table, watches } = &mut *self.state.lock();
+        let TrackingState { table, watches, .. } = &mut *self.state.lock();
         if let Some(watch) = watches.get_mut(&database).filter(|watch| watch.status != status && !stop.is_cancelled()) {
             watch.status = status;
             self.announce(table, database);
@@ -217,12 +221,13 @@ impl Tracking {
     }
 
     async fn maintain(self: Arc<Self>) {
-        loop {
+        let update = async {
             sleep(MAINTENANCE_INTERVAL).await;
-            if !self.update_watches() {
-                return;
+            while self.update_watches() {
+                sleep(MAINTENANCE_INTERVAL).await;
             }
-        }
+        };
+        tokio::select! { () = update => {}, () = self.expire_fields() => {} }
     }
 
     /// Starts, times out and stops watches. Returns whether tracking is still in use.
@@ -234,7 +239,7 @@ impl Tracking {
                 self.watch(&mut state, database, false);
             }
         }
-        let TrackingState { table, watches } = &mut *state;
+        let TrackingState { table, watches, .. } = &mut *state;
         watches.retain(|&database, watch| {
             if watch.status == WatchStatus::Starting && watch.created.elapsed() >= START_TIMEOUT {
                 watch.status = WatchStatus::Interrupted;

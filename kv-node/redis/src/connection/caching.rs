@@ -18,6 +18,8 @@ pub(super) struct CachedKeys {
     database: u32,
     /// Keys whose values the client may cache.
     read: Vec<Bytes>,
+    /// Whether the reply may depend on hash fields, which can expire.
+    reads_fields: bool,
     written: Vec<Bytes>,
     /// Whether a reply of 0 means that nothing was written.
     is_conditional: bool,
@@ -64,6 +66,7 @@ impl Connection {
         };
         if is_tracked && let Ok(permissions) = client.caller().permissions(database) {
             keys.read = keys_of(|command| command.reads() || command.spec.effect == Effect::Script);
+            keys.reads_fields = commands().any(|(one, _)| one.group == "hash" || one.spec.effect == Effect::Script);
             keys.read.retain(|key| permissions.as_ref().is_none_or(|permissions| allows(&permissions.read, key)));
         }
         if !keys.read.is_empty() && !tracking.begin_read(client, database, &keys.read) {
@@ -96,6 +99,9 @@ impl Connection {
     pub(super) fn report_reads(&self, keys: &CachedKeys) {
         if !keys.read.is_empty() {
             self.session.shared.tracking.end_read(&self.session.client, &keys.read);
+        }
+        if keys.reads_fields {
+            self.session.shared.tracking.hashes_read(keys.database, &keys.read);
         }
     }
 }

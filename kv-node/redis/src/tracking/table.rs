@@ -76,6 +76,10 @@ impl TrackingTable {
         self.readers.contains_key(&database)
     }
 
+    pub(super) fn may_be_cached(&self, database: u32, key: &Bytes) -> bool {
+        !self.broadcast_ids.is_empty() || self.readers.get(&database).is_some_and(|readers| readers.contains_key(key))
+    }
+
     /// Registers a read. `watched` is its database, or `None` if changes of that database may currently be missed.
     pub(super) fn begin_read(&mut self, id: u64, watched: Option<u32>, keys: &[Bytes]) {
         for key in keys {
@@ -108,6 +112,12 @@ impl TrackingTable {
         }
     }
 
+    /// Invalidates keys for all clients that may have cached them.
+    pub(super) fn changed(&mut self, database: u32, keys: &[Bytes]) {
+        self.invalidate_readers(database, keys);
+        self.broadcast(database, keys);
+    }
+
     /// Invalidates keys for the clients that have read them, and stops tracking them until their next read.
     pub(super) fn invalidate_readers(&mut self, database: u32, keys: &[Bytes]) {
         for key in keys {
@@ -120,7 +130,7 @@ impl TrackingTable {
     }
 
     /// Invalidates keys for the broadcast clients that have a matching prefix and may currently read them.
-    pub(super) fn broadcast(&mut self, database: u32, keys: &[Bytes]) {
+    fn broadcast(&mut self, database: u32, keys: &[Bytes]) {
         for id in &self.broadcast_ids {
             let Some(tracker) = self.trackers.get_mut(id) else { continue };
             let mut own: Vec<Bytes> = keys.iter().filter(|key| tracker.has_prefix_of(key)).cloned().collect();

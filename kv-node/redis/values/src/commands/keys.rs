@@ -46,6 +46,8 @@ commands! {
         "key", "Returns 0 for an existing key: access times are not recorded.";
     "object|freq" 3 Reads Keys::Range(2, 2, 1) => object::frequency,
         "key", "Fails for an existing key: access frequency is not tracked.";
+    "object|fieldttl" 3 Reads Keys::Range(2, 2, 1) => object::field_ttl,
+        "key", "Returns the milliseconds until the first field of a hash expires, or null. Not a command of Redis.";
     "object|help" 2 None Keys::None => help, "", "Lists the subcommands of OBJECT.";
     "memory|usage" -3 Reads Keys::Range(2, 2, 1) => object::usage,
         "key [SAMPLES count]", "Estimates the size of a key and its value in bytes.";

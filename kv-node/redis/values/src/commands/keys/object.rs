@@ -6,6 +6,7 @@ use kv_resp::Reply;
 use crate::args::{Args, integer};
 use crate::db::Db;
 use crate::errors::{Result, SYNTAX, damaged, error};
+use crate::value::hash::ExpirySummary;
 use crate::value::tree::Tree;
 use crate::value::{Collection, Kind};
 
@@ -52,6 +53,16 @@ fn of_collection(collection: &mut Collection, kind: Kind) -> Result<&'static str
 pub(super) fn frequency(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let refusal = error("ERR An LFU maxmemory policy is not selected, access frequency not tracked.");
     db.kind(args.take()?)?.map_or(Ok(Reply::Null), |_| Err(refusal))
+}
+
+/// OBJECT FIELDTTL, which client tracking uses. Returns 0 if an expired field is still stored.
+pub(super) fn field_ttl(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    if db.kind(key)? != Some(Kind::Hash) {
+        return Ok(Reply::Null);
+    }
+    let summary = ExpirySummary::of(db.collection(key, Kind::Hash)?.ok_or_else(damaged)?);
+    Ok(summary.map(|summary| summary.earliest.saturating_sub(db.now())).into())
 }
 
 /// MEMORY USAGE: the uncompressed size on one replica.

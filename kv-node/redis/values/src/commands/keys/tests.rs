@@ -89,7 +89,7 @@ fn encodings_and_sizes_go_by_what_a_value_holds() {
     let told = ["a", "b", "c", "d", "e", "f"].map(|key| memory.run(&format!("OBJECT ENCODING {key}")));
     assert_eq!(told, ["int", "embstr", "intset", "listpack", "listpack", "quicklist"].map(Reply::from));
     assert!(matches!(memory.run("MEMORY USAGE f"), Reply::Integer(100_000..110_000)));
-    assert!(matches!(memory.run("OBJECT HELP"), Reply::Array(lines) if lines.len() == 11));
+    assert!(matches!(memory.run("OBJECT HELP"), Reply::Array(lines) if lines.len() == 13));
 }
 
 #[test]
