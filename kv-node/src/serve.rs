@@ -392,6 +392,9 @@ impl Server {
         if !requests::is_write(request) {
             return requests::read(request, keys, &call).await;
         }
+        if let Some(response) = self.accept_heartbeat(request) {
+            return Ok(response);
+        }
         let mut waiter = Waiter::default();
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;

@@ -77,6 +77,9 @@ pub const PATTERN_BYTES_MAX: usize = 256;
 /// commit.
 pub const TRANSACTION_SHARDS_MAX: usize = 64;
 
+/// The maximum number of parts of a staged transaction. Each part takes one sequence number of its session.
+pub const STAGED_PARTS_MAX: usize = SESSION_WINDOW_MAX - 1;
+
 /// The longest time for which one request can pin a snapshot, in milliseconds: one hour. All versions overwritten in
 /// that time are retained.
 pub const SNAPSHOT_MS_MAX: u64 = 3_600_000;

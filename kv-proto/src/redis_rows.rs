@@ -114,14 +114,15 @@ pub fn user_key(row: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// The type of the collection that a head holds, as TYPE names it; None for a string.
+/// The type of the collection that a head holds, as TYPE names it. A string that is stored in pages
+/// counts as a collection; any other string gives None.
 #[must_use]
 pub fn collection_type(head: &[u8]) -> Option<&'static str> {
     let number = head.strip_prefix(TYPED)?.first()?;
-    ["hash", "list", "set", "zset", "stream"].get(usize::from(number.checked_sub(1)?)).copied()
+    ["hash", "list", "set", "zset", "stream", "string"].get(usize::from(number.checked_sub(1)?)).copied()
 }
 
-/// The string that a head holds; None for a collection.
+/// The string that a head holds; None for a collection, and for a string that is stored in pages.
 #[must_use]
 pub fn string(head: &Bytes) -> Option<Bytes> {
     match head.strip_prefix(TYPED) {

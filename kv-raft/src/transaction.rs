@@ -12,6 +12,10 @@
 //! A transaction with a failure branch prepares even if a condition fails. The results of all participants select the
 //! branch.
 //!
+//! A **staged** transaction is too large for one log entry per shard. It is divided into parts with disjoint keys, and
+//! each part is a participant of its own, so a shard may appear several times in the participant list. The parts share
+//! a client id that is used for nothing else, and their sequence numbers count up from [`PRIMARY_PART`].
+//!
 //! Invariants: a participant that has refused, or promised not to prepare, never prepares; the primary shard applies
 //! its part first; a prepared part is valid only for the participant list that it was prepared with.
 //!
@@ -23,6 +27,13 @@ use bincode::{BorrowDecode, Decode, Encode};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_proto::ids::{ClientId, Sequence, ShardId};
 use kv_proto::timestamp::Timestamp;
+
+/// Ends the participant list of a staged transaction. No shard has this id. Requires feature level
+/// [`kv_proto::levels::STAGED_TRANSACTIONS`].
+pub const STAGED_MARKER: ShardId = ShardId(0);
+
+/// The sequence number of a staged transaction's first part, which records the decision.
+pub const PRIMARY_PART: Sequence = Sequence(1);
 
 /// Identifies a transaction by its client and sequence number, like any other write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -100,6 +111,12 @@ pub fn decode_participants(bytes: &[u8]) -> Vec<ShardId> {
     shards.iter().map(|shard| ShardId(u64::from_be_bytes(*shard))).collect()
 }
 
+/// Returns whether an encoded participant list belongs to a staged transaction.
+#[must_use]
+pub fn is_staged(participants: &[u8]) -> bool {
+    participants.ends_with(&STAGED_MARKER.0.to_be_bytes())
+}
+
 /// A transaction that a shard has not fully resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnresolvedTransaction {
@@ -113,6 +130,24 @@ pub struct UnresolvedTransaction {
     pub committed: Option<Commit>,
     /// Whether the transaction only pins a snapshot. It writes nothing, so it may be aborted at any time.
     pub is_snapshot: bool,
+    /// Whether this is one part of a staged transaction. `participants` then has the shard of each part.
+    pub is_staged: bool,
+}
+
+impl UnresolvedTransaction {
+    /// Returns an undecided transaction, given its participant list as stored.
+    pub(crate) fn new(id: TransactionId, mut participants: Vec<ShardId>, began: Timestamp) -> Self {
+        let is_staged = participants.pop_if(|last| *last == STAGED_MARKER).is_some();
+        Self { id, participants, began, committed: None, is_snapshot: false, is_staged }
+    }
+
+    /// Returns each participating shard once.
+    #[must_use]
+    pub fn shards(&self) -> Vec<ShardId> {
+        let mut shards = self.participants.clone();
+        shards.dedup();
+        shards
+    }
 }
 
 #[cfg(test)]

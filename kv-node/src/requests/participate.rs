@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{SCHEDULES, TRANSACTIONS};
-use kv_proto::limits::{EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX};
+use kv_proto::levels::{SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
+use kv_proto::limits::{
+    EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, STAGED_PARTS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX,
+};
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, ResponseHeader, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::{Operation, Versioned};
-use kv_raft::transaction::{Commit, Prepared, Step};
+use kv_raft::transaction::{Commit, Prepared, Step, is_staged};
 
 use super::key_writes::KeyWrites;
 use super::take_snapshot::pin_operations;
@@ -50,7 +52,14 @@ impl Kind for ParticipateRequest {
         }
         let shards = self.participants.len() / SHARD_BYTES;
         let is_whole = self.participants.len().is_multiple_of(SHARD_BYTES);
-        let most = if self.keep_ms == 0 { TRANSACTION_SHARDS_MAX } else { KEYSPACE_SHARDS_MAX as usize };
+        let most = if is_staged(&self.participants) {
+            // The list includes the marker.
+            STAGED_PARTS_MAX + 1
+        } else if self.keep_ms == 0 {
+            TRANSACTION_SHARDS_MAX
+        } else {
+            KEYSPACE_SHARDS_MAX as usize
+        };
         if self.step() == TransactionStep::Prepare && !(is_whole && (2..=most).contains(&shards)) {
             violations.add("participants", format!("names {shards} shards; between 2 and {most}"));
         }
@@ -96,7 +105,14 @@ impl Kind for ParticipateRequest {
     }
 
     fn level(&self) -> u32 {
-        writes(self).level().max(if self.since == 0 { TRANSACTIONS } else { SCHEDULES })
+        let own = if is_staged(&self.participants) {
+            STAGED_TRANSACTIONS
+        } else if self.since == 0 {
+            TRANSACTIONS
+        } else {
+            SCHEDULES
+        };
+        writes(self).level().max(own)
     }
 
     /// Only prepares need disk space. Resolution releases locks and needs no more space than the prepared transaction
@@ -111,7 +127,10 @@ impl Kind for ParticipateRequest {
         match self.step() {
             TransactionStep::Finish => FINISH_BATCH_DELAY,
             TransactionStep::Forget => FORGET_BATCH_DELAY,
-            TransactionStep::Prepare | TransactionStep::Inquire | TransactionStep::Unspecified => Duration::ZERO,
+            TransactionStep::Prepare
+            | TransactionStep::Inquire
+            | TransactionStep::Heartbeat
+            | TransactionStep::Unspecified => Duration::ZERO,
         }
     }
 
@@ -137,6 +156,7 @@ impl Write for ParticipateRequest {
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         let step = match self.step() {
             TransactionStep::Unspecified => return Err(ServiceError::invalid("step", "is required")),
+            TransactionStep::Heartbeat => return Err(ServiceError::invalid("step", "is never logged")),
             TransactionStep::Prepare => Step::Prepare {
                 participants: &self.participants,
                 began: Timestamp(self.began),

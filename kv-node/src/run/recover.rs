@@ -145,7 +145,7 @@ pub fn describe(Recovered { report, given_up }: &Recovered) -> String {
 }
 
 fn describe_unfinished(transaction: &UnresolvedTransaction) -> String {
-    let shards: Vec<_> = transaction.participants.iter().collect();
+    let shards = transaction.shards();
     format!(
         "Transaction {} has a part here that may not be applied yet, and others in shards {}: it is resolved \
          once they respond. If one of them was also recovered, check the transaction's writes there.",

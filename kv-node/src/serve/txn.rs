@@ -3,6 +3,9 @@
 //!
 //! Not here: the participant's state machine (`kv_raft::transaction`); the queues in which writes wait (`contention`).
 
+mod staged;
+mod heartbeats;
 pub(super) mod coordinator;
 pub(super) mod resolve;
 pub(super) mod wait;
+mod reference;

@@ -50,8 +50,14 @@ impl Replica {
 
     /// Returns whether the lock table has capacity for another transaction.
     #[must_use]
-    pub fn has_room_to_prepare(&self) -> bool {
-        self.locks.has_room()
+    pub fn has_room_to_prepare(&self, is_staged: bool) -> bool {
+        self.locks.has_room(is_staged)
+    }
+
+    /// Returns whether a staged transaction holds locks, which it may do for many seconds.
+    #[must_use]
+    pub fn has_staged_locks(&self) -> bool {
+        self.locks.has_staged()
     }
 
     /// Returns whether a multi-key read is waiting. It has priority over new prepares.

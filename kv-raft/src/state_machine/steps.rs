@@ -12,7 +12,7 @@ use super::decide::{Decision, Edit, View, denial, operate, refusal, snapshot_pin
 use super::session::{Admission, Outcome, StoredReply};
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::TransactionRecord;
-use crate::transaction::{Commit, Prepared, Step, decode_participants};
+use crate::transaction::{Commit, PRIMARY_PART, Prepared, Step, decode_participants, is_staged};
 
 /// Evaluates a step at `commit`. [`finish`] handles the step that resolves a prepared transaction.
 pub(super) fn decide<'a, V: View>(
@@ -171,8 +171,9 @@ pub(super) fn finish<'a, V: View>(
     let (mut edits, deleted) = operate(view, at, if otherwise { instead.unwrap_or_default() } else { then })?;
     let decided = match prepared.step() {
         Some(Step::Prepare { participants, began, .. }) => {
+            let is_first_part = !is_staged(participants) || tag.sequence == PRIMARY_PART;
             let participants = decode_participants(participants);
-            let is_primary = participants.len() > 1 && participants.first() == Some(&view.shard());
+            let is_primary = is_first_part && participants.len() > 1 && participants.first() == Some(&view.shard());
             is_primary.then(|| Box::new(TransactionRecord::Committed { participants, began, commit, deleted }))
         }
         _ => None,

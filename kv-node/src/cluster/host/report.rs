@@ -26,7 +26,7 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
     };
     let oldest_lock = |(lock, age): &(UnresolvedTransaction, Duration)| OldestLock {
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        shard_ids: lock.participants.iter().map(|shard| shard.0).collect(),
+        shard_ids: lock.shards().iter().map(|shard| shard.0).collect(),
         client_id: lock.id.client.to_bytes().to_vec().into(),
         sequence: lock.id.sequence.0,
     };

@@ -18,18 +18,19 @@ use kv_proto::levels::TRANSACTIONS;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
-    BatchWriteResponse, ParticipateRequest, ParticipateResponse, RequestHeader, ResponseHeader, Session,
-    TakeSnapshotResponse, TransactResponse, TransactionState, TransactionStep,
+    BatchWriteResponse, ParticipateRequest, ParticipateResponse, RequestHeader, ResponseHeader, TakeSnapshotResponse,
+    TransactResponse, TransactionState, TransactionStep,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
-use kv_raft::transaction::{TransactionId, UnresolvedTransaction, encode_participants};
+use kv_raft::transaction::encode_participants;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::reference::TransactionRef;
 use super::resolve::Resolution;
 use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
+use crate::requests;
 use crate::requests::parts::{TransactionPart, Verdict, combine_votes, parts, parts_of_snapshot, response};
-use crate::requests::{self, validate};
 use crate::serve::{RouteStep, Server};
 
 /// Backoff after a stale route, while this node's catalog catches up with the shard's new range.
@@ -37,37 +38,6 @@ const STALE_ROUTE_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Pause before a step is sent again to a shard that only one of two nodes' catalogs lists.
 const CATALOG_LAG_BACKOFF: Duration = Duration::from_millis(20);
-
-/// Identifies a transaction and its participants in protocol steps.
-#[derive(Clone)]
-pub(super) struct TransactionRef {
-    session: Session,
-    /// The participating shards, with the primary shard first.
-    pub(super) participants: Vec<ShardId>,
-}
-
-impl TransactionRef {
-    pub(super) fn id(&self) -> Option<TransactionId> {
-        let header = RequestHeader { session: Some(self.session.clone()), ..Default::default() };
-        validate::session_tag(&header).map(|tag| tag.transaction())
-    }
-
-    /// Builds the request for one step at one participant.
-    pub(super) fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
-        let header = RequestHeader { shard_id: shard.0, session: Some(self.session.clone()), ..Default::default() };
-        ParticipateRequest { header: Some(header), step: step.into(), ..Default::default() }
-    }
-}
-
-impl From<&UnresolvedTransaction> for TransactionRef {
-    fn from(unfinished: &UnresolvedTransaction) -> Self {
-        let TransactionId { client, sequence } = unfinished.id;
-        let client_id = client.to_bytes().to_vec().into();
-        // The state of the client's other writes is unknown here.
-        let session = Session { client_id, sequence: sequence.0, lowest_unfinished: 0 };
-        Self { session, participants: unfinished.participants.clone() }
-    }
-}
 
 /// The result of a transaction's prepare phase.
 struct PrepareOutcome {
@@ -198,7 +168,7 @@ impl Server {
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
-        let transaction = TransactionRef { session, participants: parts.iter().map(|(shard, _)| *shard).collect() };
+        let transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
         // A retried transaction keeps its age, and thus its wound-wait priority.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
@@ -379,7 +349,7 @@ fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Ver
 
 /// Converts a participant's error, whose outcome may be unknown, into the error of a transaction that is certainly
 /// aborted.
-fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError {
+pub(super) fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError {
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
     }

@@ -26,7 +26,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::coordinator::TransactionRef;
+use super::heartbeats::Heartbeats;
+use super::reference::{TransactionRef, shard_of};
 use crate::requests::parts::{Verdict, combine_votes};
 use crate::serve::Server;
 
@@ -54,6 +55,7 @@ pub(in crate::serve) struct Coordinator {
     pub(super) sequencer: Arc<Lane>,
     /// The transactions that this node is resolving.
     resolving: Mutex<HashSet<TransactionId>>,
+    pub(super) heartbeats: Heartbeats,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -62,7 +64,7 @@ impl Coordinator {
     pub(in crate::serve) fn new() -> Self {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
-        Self { sequencer: Lane::new(), resolving: Mutex::default(), tasks, stop }
+        Self { sequencer: Lane::new(), resolving: Mutex::default(), heartbeats: Heartbeats::default(), tasks, stop }
     }
 }
 
@@ -103,8 +105,9 @@ impl Server {
                 let key = (replica.shard(), unfinished.id);
                 let polls = seen.get(&key).map_or(1, |polls| polls + 1);
                 now.insert(key, polls);
-                let is_due =
-                    polls.is_multiple_of(POLLS_BEFORE_RECOVERY) && (polls / POLLS_BEFORE_RECOVERY).is_power_of_two();
+                // A staged transaction may run for long before it is abandoned, so its interval does not double.
+                let is_due = polls.is_multiple_of(POLLS_BEFORE_RECOVERY)
+                    && (unfinished.is_staged || (polls / POLLS_BEFORE_RECOVERY).is_power_of_two());
                 let held = RECOVERY_POLL_INTERVAL.saturating_mul(polls);
                 if is_due && held >= self.grace(&unfinished, held) {
                     self.spawn_recovery(&unfinished);
@@ -119,6 +122,8 @@ impl Server {
     pub(super) fn grace(&self, holder: &UnresolvedTransaction, waited: Duration) -> Duration {
         if holder.is_snapshot {
             snapshot_grace(self.time_since(holder.began).saturating_sub(waited))
+        } else if holder.is_staged {
+            self.coordinator.heartbeats.grace(holder.id.client, waited)
         } else {
             LOCK_GRACE
         }
@@ -158,10 +163,8 @@ impl Server {
             Resolution::Commit(commit) => (Some(commit), false),
             Resolution::Abort => (None, true),
             Resolution::Query => {
-                let ask = |shard: &ShardId| {
-                    self.participate(transaction.step(*shard, TransactionStep::Inquire), Instant::now() + STEP_TIMEOUT)
-                };
-                match combine_votes(join_all(transaction.participants.iter().map(ask)).await) {
+                let ask = |step| self.participate(step, Instant::now() + STEP_TIMEOUT);
+                match combine_votes(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await) {
                     Verdict::Committed { commit, .. } => (Some(commit), false),
                     Verdict::Refused { .. } | Verdict::Aborted => (None, true),
                     // It may have committed long ago. The primary remembers a commit until every participant has
@@ -171,18 +174,13 @@ impl Server {
                 }
             }
         };
-        let finish = |shard: ShardId, commit: Option<Commit>| ParticipateRequest {
-            commit_timestamp: commit.map_or(0, |commit| commit.at.0),
-            is_otherwise: commit.is_some_and(|commit| commit.otherwise),
-            ..transaction.step(shard, TransactionStep::Finish)
-        };
         if is_certain {
-            let dropped = transaction.participants.iter().map(|shard| self.send_with_retries(finish(*shard, None)));
-            join_all(dropped).await.into_iter().try_for_each(|answer| answer.map(drop))?;
+            self.finish_parts(transaction, 0, None).await?;
             return Ok(false);
         }
-        let Some((primary, others)) = transaction.participants.split_first() else { return Ok(false) };
-        let reported = self.send_with_retries(finish(*primary, commit)).await?;
+        let Some(primary) = transaction.participants.first() else { return Ok(false) };
+        let decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
+        let reported = self.send_with_retries(decision).await?;
         failpoint!("transact.decided");
         let commit = match reported.state() {
             TransactionState::Committed => {
@@ -195,16 +193,36 @@ impl Server {
             | TransactionState::Refused
             | TransactionState::Unspecified => commit,
         };
-        let finished = join_all(others.iter().map(|shard| self.send_with_retries(finish(*shard, commit)))).await;
-        let mut by_all = reported.state() == TransactionState::Committed;
-        for answer in finished {
-            by_all &= answer?.state() == TransactionState::Committed;
-        }
+        let by_all =
+            self.finish_parts(transaction, 1, commit).await? && reported.state() == TransactionState::Committed;
         failpoint!("transact.finished");
         if commit.is_some() {
             self.spawn_forget(transaction.step(*primary, TransactionStep::Forget));
         }
         Ok(by_all)
+    }
+
+    /// Commits or aborts the parts from index `first` on, and returns whether all of them have committed. Shards work
+    /// in parallel. Each applies its parts one at a time, so that its other writes run in between.
+    async fn finish_parts(
+        &self,
+        transaction: &TransactionRef,
+        first: usize,
+        commit: Option<Commit>,
+    ) -> Result<bool, ServiceError> {
+        let steps = transaction.steps(TransactionStep::Finish).skip(first);
+        let steps: Vec<_> = steps.map(|step| with_decision(step, commit)).collect();
+        let shards: Vec<_> =
+            steps.chunk_by(|a, b| shard_of(a) == shard_of(b)).map(|steps| self.finish_in_order(steps)).collect();
+        join_all(shards).await.into_iter().try_fold(true, |all, shard| Ok(shard? && all))
+    }
+
+    async fn finish_in_order(&self, steps: &[ParticipateRequest]) -> Result<bool, ServiceError> {
+        let mut all_committed = true;
+        for step in steps {
+            all_committed &= self.send_with_retries(step.clone()).await?.state() == TransactionState::Committed;
+        }
+        Ok(all_committed)
     }
 
     /// Removes the transaction record from the primary shard in the background. After a failure, that shard's leader
@@ -231,6 +249,15 @@ impl Server {
                 answer => return answer,
             }
         }
+    }
+}
+
+/// Makes a finish step commit, or abort if `commit` is `None`.
+fn with_decision(step: ParticipateRequest, commit: Option<Commit>) -> ParticipateRequest {
+    ParticipateRequest {
+        commit_timestamp: commit.map_or(0, |commit| commit.at.0),
+        is_otherwise: commit.is_some_and(|commit| commit.otherwise),
+        ..step
     }
 }
 

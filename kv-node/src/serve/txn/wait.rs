@@ -19,9 +19,10 @@ use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Command;
-use kv_raft::transaction::UnresolvedTransaction;
+use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::heartbeats::is_heartbeat;
 use super::resolve::snapshot_grace;
 use crate::contention::lock_queue::{LockTicket, TransactionAge};
 use crate::contention::reservations::RESERVATION_TTL;
@@ -56,6 +57,7 @@ impl Server {
         // Only the slow path releases reservations.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
+            || is_heartbeat(request)
             || self.is_reserved(request, keys)
             || self.must_yield(target, request, keys)
             || !target.replica.is_unlocked() && holders(target, request, keys).is_ok_and(|holders| !holders.is_empty())
@@ -149,7 +151,8 @@ impl Server {
     ) -> Result<(), ServiceError> {
         let mut since = Instant::now();
         if is_prepare(request) {
-            if !target.replica.has_room_to_prepare() {
+            let is_staged = matches!(request, Request::Participate(part) if is_staged(&part.participants));
+            if !target.replica.has_room_to_prepare(is_staged) {
                 return Err(errors::overloaded("the shard's table of transactions"));
             }
             while Self::must_let_read(target, request) && since.elapsed() < READER_WAIT_MAX {

@@ -22,6 +22,9 @@ const TRANSACTIONS_MAX: usize = 16_384;
 /// The maximum total size of a replica's unresolved transactions.
 const BYTES_MAX: usize = 64 << 20;
 
+/// The same limit for staged transactions. It is separate, so that they cannot crowd out the others.
+const STAGED_BYTES_MAX: usize = 1 << 30;
+
 /// A lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
@@ -50,6 +53,7 @@ struct Table {
     /// The range locks of all transactions.
     ranges: Vec<(KeyRange, TransactionId)>,
     bytes: usize,
+    staged_bytes: usize,
 }
 
 /// A replica's lock table.
@@ -104,9 +108,9 @@ impl Locks {
         let id = locked.transaction.id;
         table.remove(id);
         for (key, access) in &locked.keys {
-            table.keys.entry(key.clone()).or_default().push((id, *access));
+            table.keys.entry(key.clone()).or_insert_with(|| Vec::with_capacity(1)).push((id, *access));
         }
-        table.bytes += locked.bytes;
+        *table.bytes_of(&locked) += locked.bytes;
         table.ranges.extend(locked.ranges.iter().map(|range| (range.clone(), id)));
         table.transactions.insert(id, locked);
         self.was_used.store(true, Ordering::Release);
@@ -130,9 +134,15 @@ impl Locks {
     }
 
     /// Whether another transaction may be prepared.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self, is_staged: bool) -> bool {
         let table = self.table.read();
-        table.transactions.len() < TRANSACTIONS_MAX && table.bytes < BYTES_MAX
+        let fits = if is_staged { table.staged_bytes < STAGED_BYTES_MAX } else { table.bytes < BYTES_MAX };
+        fits && table.transactions.len() < TRANSACTIONS_MAX
+    }
+
+    /// Returns whether a staged transaction holds locks.
+    pub(crate) fn has_staged(&self) -> bool {
+        !self.is_idle() && self.table.read().staged_bytes > 0
     }
 
     /// Runs `take` while none of `keys` is write-locked. Otherwise returns the transactions to wait for.
@@ -216,6 +226,7 @@ impl Locks {
             ReadKeys::Keys(keys) => keys.iter().flat_map(|key| table.holders(key, Access::Read)).collect(),
             ReadKeys::Range(range) => table.writers(range).collect(),
         };
+        ids.dedup();
         ids.retain(|id| at.is_none_or(|at| table.transactions.get(id).is_some_and(|locked| locked.commit <= at)));
         ids
     }
@@ -242,9 +253,14 @@ impl Locks {
 }
 
 impl Table {
+    /// Returns the total that a transaction's size counts towards.
+    fn bytes_of(&mut self, locked: &Locked) -> &mut usize {
+        if locked.transaction.is_staged { &mut self.staged_bytes } else { &mut self.bytes }
+    }
+
     fn remove(&mut self, id: TransactionId) {
         let Some(locked) = self.transactions.remove(&id) else { return };
-        self.bytes -= locked.bytes;
+        *self.bytes_of(&locked) -= locked.bytes;
         if !locked.ranges.is_empty() {
             self.ranges.retain(|(_, reading)| *reading != id);
         }

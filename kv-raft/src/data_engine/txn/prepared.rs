@@ -95,10 +95,8 @@ impl TransactionRecord {
     pub(crate) fn locked(&self, id: TransactionId) -> Result<Locked, DataError> {
         match self {
             Self::Committed { participants, began, commit, .. } => {
-                let participants = participants.clone();
-                let began = *began;
-                let committed = Some(*commit);
-                let transaction = UnresolvedTransaction { id, participants, began, committed, is_snapshot: false };
+                let mut transaction = UnresolvedTransaction::new(id, participants.clone(), *began);
+                transaction.committed = Some(*commit);
                 Ok(Locked { transaction, commit: commit.at, keys: Vec::new(), ranges: Vec::new(), bytes: 0 })
             }
             Self::Prepared { command, prepared, expiring } => {
@@ -117,13 +115,8 @@ impl TransactionRecord {
                     keys.push((condition.key.to_vec(), Access::Write));
                 }
                 let ranges = ranges(&command).collect();
-                let transaction = UnresolvedTransaction {
-                    id,
-                    participants,
-                    began,
-                    committed: None,
-                    is_snapshot: pins_snapshot(&command),
-                };
+                let mut transaction = UnresolvedTransaction::new(id, participants, began);
+                transaction.is_snapshot = pins_snapshot(&command);
                 Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes })
             }
         }
