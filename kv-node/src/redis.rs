@@ -31,12 +31,13 @@ use kv_proto::ids::ShardId;
 use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
+use kv_values::limits::LARGE_REQUEST_BYTES;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::queues::Queues;
-use crate::admission::Admission;
+use crate::admission::{Admission, Permit};
 use crate::node::NodeShared;
 use crate::panics::supervise;
 use crate::serve::Server;
@@ -44,6 +45,13 @@ use crate::watch::Feeds;
 
 /// How long a job is retried. It outlasts a few elections, because many Redis clients never retry.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The additional time for a job that is making progress, such as a long script or a staged transaction.
+const LARGE_JOB_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The budget for large requests, as a multiple of the node's request budget. With the default settings it holds the
+/// largest request twice, because a request is briefly charged both as input and as a job.
+const LARGE_REQUESTS_FACTOR: u64 = 5;
 
 /// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -63,6 +71,8 @@ pub struct Redis {
     budget: Arc<Admission>,
     /// The memory budget for connection buffers. It is separate so that clients that do not read cannot starve jobs.
     buffers: Arc<Admission>,
+    /// The memory budget for large requests and jobs. It is separate so that they cannot starve ordinary ones.
+    large_requests: Arc<Admission>,
     queue_threads: Arc<Semaphore>,
     unqueued_threads: Arc<Semaphore>,
     numbers: Arc<Numbers>,
@@ -75,8 +85,9 @@ impl Redis {
     /// Creates an idle executor.
     #[must_use]
     pub fn new(server: Server) -> Arc<Self> {
-        let [budget, buffers] =
-            [(); 2].map(|()| Arc::new(Admission::new(u32::MAX, server.shared().config.memory().requests)));
+        let request_bytes = server.shared().config.memory().requests;
+        let [budget, buffers, large_requests] = [1, 1, LARGE_REQUESTS_FACTOR]
+            .map(|factor| Arc::new(Admission::new(u32::MAX, request_bytes.saturating_mul(factor))));
         let [queue_threads, unqueued_threads] = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
         let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
@@ -86,6 +97,7 @@ impl Redis {
             job_batches,
             budget,
             buffers,
+            large_requests,
             queue_threads,
             unqueued_threads,
             numbers,
@@ -117,6 +129,11 @@ impl Redis {
     #[must_use]
     pub fn shared(&self) -> &Arc<NodeShared> {
         self.server.shared()
+    }
+
+    /// Charges jobs of this size to their memory budget.
+    fn reserve(&self, bytes: usize) -> Result<Permit, ServiceError> {
+        if bytes > LARGE_REQUEST_BYTES { &self.large_requests } else { &self.budget }.admit(bytes as u64)
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {

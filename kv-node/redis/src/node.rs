@@ -75,6 +75,11 @@ pub trait Node: Send + Sync {
     /// Reserves memory for connection buffers until the result is dropped. Returns `None` if the budget is exhausted.
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>>;
 
+    /// Like [`Node::hold`], but for a part of a large request, which may have a budget of its own.
+    fn hold_large(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
+        self.hold(bytes)
+    }
+
     /// Wraps a task so that a panic ends only that task. The result is false if the task panicked.
     fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
         task.map(|()| true).boxed()

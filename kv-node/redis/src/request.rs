@@ -12,19 +12,18 @@ use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use kv_values::args::integer;
+pub(crate) use kv_values::limits::REQUEST_BYTES_MAX;
+use kv_values::limits::{KEYS_ACCESSED_MAX, STRING_BYTES_MAX};
 
 use crate::failure::{Failure, OUT_OF_MEMORY, TOO_LONG, error};
 
-/// A request with a longer argument is skipped. This exceeds the value size limit, because a script may split an
-/// argument.
-pub(crate) const BULK_BYTES_MAX: usize = 8 << 20;
-/// The size limit of one request, and of all requests of a transaction together.
-pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// A request with a longer argument is skipped.
+pub(crate) const BULK_BYTES_MAX: usize = STRING_BYTES_MAX;
 /// The request size limit before authentication. It is large enough for a token.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// A larger announced length is treated as a protocol error instead of being skipped.
 const ANNOUNCED_BYTES_MAX: usize = 512 << 20;
-const WORDS_MAX: usize = 1 << 20;
+const WORDS_MAX: usize = 4 * KEYS_ACCESSED_MAX;
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// The memory overhead per argument.
 pub(crate) const WORD_BYTES: usize = size_of::<Bytes>();
@@ -32,7 +31,7 @@ pub(crate) const WORD_BYTES: usize = size_of::<Bytes>();
 /// buffer.
 const READ_BYTES: Range<usize> = 4 << 10..64 << 10;
 
-const TOO_LARGE: Failure = error("ERR the request exceeds the limit of 16 MiB");
+const TOO_LARGE: Failure = error("ERR the request exceeds the limit of 128 MiB");
 
 /// A parsed request.
 #[derive(Debug, PartialEq)]

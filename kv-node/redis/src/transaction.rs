@@ -16,7 +16,7 @@ use crate::failure::{Failure, Result, error};
 use crate::request::{REQUEST_BYTES_MAX, WORD_BYTES};
 use crate::session::Session;
 
-const TOO_LARGE: Failure = error("ERR the transaction exceeds the limit of 16 MiB");
+const TOO_LARGE: Failure = error("ERR the transaction exceeds the limit of 128 MiB");
 const ABORTED: Failure = error("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Default)]

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::keys::{self, Layout};
-use kv_proto::levels::REDIS;
+use kv_proto::levels::{REDIS, STAGED_TRANSACTIONS};
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_proto::pb::admin::v1::admin_service_server::AdminService as _;
@@ -22,18 +22,20 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{self as pb, RequestHeader};
+use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Redis, unknown};
+use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
 use crate::errors::internal;
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::validate::grpc_timeout;
 use crate::requests::{self};
 use crate::router::{Space, creating};
 use crate::security::access::caller::Caller;
+use crate::security::tenants::cipher::TenantCipher;
 use crate::serve::Server;
 use crate::services::admin::AdminApi;
 
@@ -56,6 +58,8 @@ pub(super) struct Database {
     pub(super) tasks: TaskTracker,
     pub(super) name: String,
     pub(super) space: Space,
+    /// Decrypts rows that are read directly from a replica, if the keyspace is encrypted.
+    pub(super) cipher: Option<Arc<TenantCipher>>,
     pub(super) until: Instant,
     /// The number of conflicts of this round. After the first, reads reserve their keys, which briefly blocks other
     /// writers.
@@ -99,6 +103,7 @@ impl Redis {
             tasks: self.tasks.clone(),
             name,
             space,
+            cipher: self.shared().cipher(space.id.0)?,
             until,
             conflicts: 0,
             owner,
@@ -166,20 +171,55 @@ impl Database {
         Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next))
     }
 
+    /// Returns whether [`Database::commit`] accepts batches that do not fit one request.
+    pub(super) fn can_stage(&self) -> bool {
+        self.server.shared().host.context().level() >= STAGED_TRANSACTIONS
+    }
+
     /// Commits a batch, and returns whether its conditions held.
     pub(super) async fn commit(&self, batch: Batch) -> Result<bool, ServiceError> {
+        let is_staged = !batch.fits_encrypted() && self.can_stage();
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
             key,
             expected: Some(version.map_or(Expected::Exists(false), Expected::CommitTimestamp)),
         };
         let conditions = batch.conditions.into_iter().map(condition).collect();
         let operations = batch.edits.into_iter().map(operation).collect();
+        if is_staged {
+            let batch = pb::BatchWriteRequest { header: Some(self.header(self.until)), conditions, operations };
+            return self.server.commit_staged(batch, Instant::now() + LARGE_JOB_TIMEOUT).boxed().await;
+        }
         let Response::BatchWrite(written) =
             self.call(Request::BatchWrite(pb::BatchWriteRequest { header: None, conditions, operations })).await?
         else {
             return Err(mismatched());
         };
         Ok(written.succeeded)
+    }
+
+    /// Returns the header for the next attempt of a request.
+    fn header(&self, until: Instant) -> RequestHeader {
+        let time_left = until.saturating_duration_since(Instant::now());
+        RequestHeader {
+            keyspace: self.name.clone(),
+            timeout_ms: time_left.clamp(RETRY_POLICY.backoff, ATTEMPT_TIMEOUT).as_millis() as u32,
+            reserve: if self.conflicts > 0 { self.owner } else { 0 },
+            ..RequestHeader::default()
+        }
+    }
+
+    /// Returns this node's replica of the shard that owns an encoded key.
+    pub(super) fn replica_of(&self, encoded: &Bytes) -> Option<Arc<Replica>> {
+        let shared = self.server.shared();
+        shared.host.replica(shared.view.load().shard_of_key(encoded)?.id())
+    }
+
+    /// Returns whether a staged transaction holds locks in one of the database's replicas on this node.
+    fn has_staged_locks(&self) -> bool {
+        let shared = self.server.shared();
+        let view = shared.view.load();
+        let shards = view.shards_of(self.space.id);
+        shards.iter().filter_map(|shard| shared.host.replica(shard.id())).any(|replica| replica.has_staged_locks())
     }
 
     /// Boxes the future, so that the whole request path is not compiled into each caller.
@@ -190,19 +230,13 @@ impl Database {
     async fn call_with_retries(&self, request: Request) -> Result<Response, ServiceError> {
         let mut write = requests::is_write(&request).then(|| self.numbers.begin());
         let mut retry = LocalRetry::new(RETRY_POLICY, write.is_some());
+        let mut until = self.until;
         loop {
             let mut attempt = request.clone();
             *requests::header_mut(&mut attempt) = RequestHeader {
-                keyspace: self.name.clone(),
-                timeout_ms: self
-                    .until
-                    .saturating_duration_since(Instant::now())
-                    .clamp(RETRY_POLICY.backoff, ATTEMPT_TIMEOUT)
-                    .as_millis() as u32,
                 session: write.as_ref().map(|write| write.session()),
-                reserve: if self.conflicts > 0 { self.owner } else { 0 },
                 began: retry.began(),
-                ..RequestHeader::default()
+                ..self.header(until)
             };
             let error = match self.server.call(&Caller::Node, attempt, grpc_timeout(None)).await {
                 Ok((response, _)) => return Ok(response),
@@ -212,7 +246,11 @@ impl Database {
                 write = Some(self.numbers.begin());
                 true
             };
-            let time_left = self.until.saturating_duration_since(Instant::now());
+            if matches!(error, ServiceError::Locked { .. }) && self.has_staged_locks() {
+                // Wait for a large job, as a client of Redis would.
+                until = (Instant::now() + 2 * ATTEMPT_TIMEOUT).clamp(until, self.until + LARGE_JOB_TIMEOUT);
+            }
+            let time_left = until.saturating_duration_since(Instant::now());
             let Some(pause) = retry.after_failure(&error, time_left, renew_sequence) else {
                 return Err(if retry.outcome() == Outcome::Unknown { unknown(&error) } else { error });
             };

@@ -21,7 +21,7 @@ use kv_values::round::{JobBatch, JobResponse, first_key, job_batch_name};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rounds::JobResponses;
-use super::{Redis, unknown};
+use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::{STATUS_TIMEOUT, timed};
 use crate::errors::deadline;
@@ -40,8 +40,9 @@ impl Redis {
         self: &Arc<Self>,
         queue_id: ShardQueueId,
         mut job_batch: Arc<JobBatch>,
-        until: Instant,
+        mut until: Instant,
     ) -> JobResponses {
+        let until_max = until + LARGE_JOB_TIMEOUT;
         let mut tried = Vec::new();
         let mut is_unknown = false;
         loop {
@@ -59,10 +60,16 @@ impl Redis {
                         Arc::make_mut(&mut job_batch).name = Some(name);
                     }
                     tried.push(node);
+                    let mut last_seen = Instant::now();
+                    let sent = last_seen;
                     let answered = tokio::select! {
                         answered = self.forward(queue_id, &job_batch, &address, until) => answered,
-                        () = self.replaced(&shard, node) => Err(crate::errors::outcome_unknown(shard.id())),
+                        () = self.replaced(&shard, node, until, &mut last_seen) => Err(crate::errors::outcome_unknown(shard.id())),
                     };
+                    if matches!(answered, Err(ServiceError::OutcomeUnknown { .. })) {
+                        // The time that the leader worked before it failed does not count against the failover.
+                        until = until_max.min(until + (last_seen - sent));
+                    }
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
                 }
             };
@@ -98,7 +105,7 @@ impl Redis {
             is_repeat: job_batch.is_repeat,
         };
         let mut leader = RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
-        match timeout_at(until, leader.evaluate(timed(request, left))).await {
+        match timeout_at(until + LARGE_JOB_TIMEOUT, leader.evaluate(timed(request, left + LARGE_JOB_TIMEOUT))).await {
             Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(JobResponse::from_pb).collect()),
             // A broken connection shows up as many different gRPC statuses.
             Ok(Err(status)) => {
@@ -114,10 +121,16 @@ impl Redis {
         }
     }
 
-    /// Waits until a node other than `node` is known to lead the shard.
-    async fn replaced(&self, shard: &ShardInfo, node: NodeId) {
+    /// Waits until a node other than `node` is known to lead the shard or, after `until`, `node` is not a live leader.
+    /// Sets `last_seen` to the last time at which it was one.
+    async fn replaced(&self, shard: &ShardInfo, node: NodeId, until: Instant, last_seen: &mut Instant) {
         while self.leader(shard.id()).is_none_or(|leader| leader == node) {
             sleep(5 * RETRY_BACKOFF).await;
+            if self.leader(shard.id()) == Some(node) && self.shared().host.context().transport().alive(node) {
+                *last_seen = Instant::now();
+            } else if Instant::now() >= until {
+                return;
+            }
         }
     }
 

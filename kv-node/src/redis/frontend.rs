@@ -237,6 +237,10 @@ impl Node for NodeAdapter {
         Some(Box::new(self.redis.buffers.admit(bytes as u64).ok()?))
     }
 
+    fn hold_large(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
+        Some(Box::new(self.redis.large_requests.admit(bytes as u64).ok()?))
+    }
+
     fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
         contain_future(Scope::Redis, task).map(|ended| ended.is_ok()).boxed()
     }

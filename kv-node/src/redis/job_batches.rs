@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
@@ -14,7 +15,7 @@ use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{COMMAND_TIMEOUT, ROUND_TIMEOUT_MIN, Redis};
+use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
 use crate::panics;
@@ -35,7 +36,17 @@ pub(super) struct QueuedJob {
 struct Submitter {
     answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
     deadline: Instant,
+    /// The time that has been added to the deadline.
+    extension: Duration,
     _permit: Permit,
+}
+
+impl Submitter {
+    fn extend(&mut self, time: Duration) {
+        let time = time.min(LARGE_JOB_TIMEOUT - self.extension);
+        self.extension += time;
+        self.deadline = (self.deadline + time).min(Instant::now() + COMMAND_TIMEOUT);
+    }
 }
 
 pub(super) fn bytes(job: &Job) -> usize {
@@ -46,8 +57,10 @@ impl Redis {
     pub(super) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
         let (answer, pending) = oneshot::channel();
         let bytes = bytes(&job);
-        let caller = match self.budget.admit(bytes as u64) {
-            Ok(_permit) => Submitter { answer, deadline: Instant::now() + COMMAND_TIMEOUT, _permit },
+        let caller = match self.reserve(bytes) {
+            Ok(_permit) => {
+                Submitter { answer, deadline: Instant::now() + COMMAND_TIMEOUT, extension: Duration::ZERO, _permit }
+            }
             Err(full) => {
                 let _ = answer.send(Err(full));
                 return pending;
@@ -112,6 +125,15 @@ impl Redis {
                 return Vec::new();
             }
         };
+        // The shard is available, so the time spent behind a large job does not count against the waiting jobs.
+        let elapsed = now.elapsed();
+        if elapsed > ROUND_TIMEOUT_MIN {
+            callers.iter_mut().for_each(|caller| caller.extend(elapsed));
+            self.jobs.retain(queue_id, |waiting| {
+                waiting.caller.extend(elapsed);
+                true
+            });
+        }
         let answer = |(caller, job): (Submitter, &Job)| match answers.next().flatten() {
             Some(answer) => {
                 let _ = caller.answer.send(Ok(answer));

@@ -47,9 +47,9 @@ impl<T> Queues<T> {
     }
 
     /// Removes the items of one queue for which `passes` returns false.
-    pub(super) fn retain(&self, queue_id: ShardQueueId, passes: impl FnMut(&T) -> bool) {
+    pub(super) fn retain(&self, queue_id: ShardQueueId, passes: impl FnMut(&mut T) -> bool) {
         if let Some(queue) = self.0.lock().as_mut().and_then(|queues| queues.get_mut(&queue_id)) {
-            queue.retain(passes);
+            queue.retain_mut(passes);
         }
     }
 

@@ -36,6 +36,7 @@ use super::calls::Database;
 use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
 use super::{COMMAND_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
 use crate::errors::{deadline, internal, locked, no_time};
+use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
 pub(super) type JobResponses = Result<Vec<Option<JobResponse>>, ServiceError>;
@@ -116,18 +117,19 @@ impl Redis {
         until: Instant,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let began = Instant::now();
-        let until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
+        let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
         let mut database = self.open(queue_id.database, until).await?;
         let mut context = Context {
             database: queue_id.database,
             notifications: self.notifications(),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
+            encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
             ..Context::default()
         };
         let mut misses = 0;
         loop {
-            let local = self.local(queue_id, &database)?;
-            match self.attempt((queue_id, &database), local, &job_batches, context.clone()).await {
+            let local = self.local(queue_id)?;
+            match self.attempt(queue_id, &mut database, local, &job_batches, context.clone()).await {
                 Ok(round) => {
                     panic_failpoint!("redis.committed", job_batches);
                     let metrics = &self.server.metrics().redis;
@@ -153,6 +155,11 @@ impl Redis {
                 Err(RoundFailure::Closed(error) | RoundFailure::Failed(error)) => return Err(error),
             }
             self.server.metrics().redis.repeated.inc();
+            if misses == 0 && database.conflicts > 0 && began.elapsed() > UNREADABLE_TIMEOUT {
+                // The round was large, or waited for the locks of a large one. Its time for retries starts now.
+                until += began.elapsed();
+                database.until = until;
+            }
             if Instant::now() >= until {
                 return Err(locked(ShardId(queue_id.shard.unwrap_or(0))));
             }
@@ -163,22 +170,21 @@ impl Redis {
         }
     }
 
-    /// Returns the local replica of the queue's shard if rows can be read from it directly. Fails if this node is not
-    /// the leader.
-    fn local(&self, queue_id: ShardQueueId, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
+    /// Returns the local replica of the queue's shard, if it has one. Fails if this node is not the leader.
+    fn local(&self, queue_id: ShardQueueId) -> Result<Option<Arc<Replica>>, ServiceError> {
         let shared = self.shared();
         let view = self.shared().view.load();
         let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.routing(&view).not_leader(shard, self.leader(shard.id())));
         };
-        // Encrypted values must be read through the request path, which decrypts them.
-        Ok(shared.cipher(database.space.id.0)?.is_none().then_some(replica))
+        Ok(Some(replica))
     }
 
     async fn attempt(
         &self,
-        (queue_id, database): (ShardQueueId, &Database),
+        queue_id: ShardQueueId,
+        database: &mut Database,
         replica: Option<Arc<Replica>>,
         job_batches: &Arc<[Arc<JobBatch>]>,
         mut context: Context,
@@ -195,15 +201,13 @@ impl Redis {
         let now = self.shared().clock.stamp().ok_or_else(|| RoundFailure::Failed(no_time()))?;
         // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at
         // once.
-        let last_commit = local.as_ref().map(|local| local.view.last_commit()).or_else(|| {
-            // An encrypted keyspace is not read from the local replica.
-            Some(self.shared().host.replica(ShardId(queue_id.shard?))?.last_commit())
-        });
+        let last_commit = local.as_ref().map(|local| local.view.last_commit());
         context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
         let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
         let is_scan = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).all(round::only_scans);
         let permit = Arc::clone(threads).acquire_owned().await;
         let job_batches = Arc::clone(job_batches);
+        let evaluation_began = Instant::now();
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
             let _permit = permit;
             let reader = Rc::new(reader);
@@ -224,6 +228,8 @@ impl Redis {
             }
             Err(_) => return Err(RoundFailure::Failed(stopping())),
         };
+        // A long evaluation must leave time for its commit.
+        database.until = database.until.max(Instant::now() + evaluation_began.elapsed().min(COMMAND_TIMEOUT));
         let holds = if !round.batch.edits.is_empty() {
             for ahead in std::mem::take(&mut round.ahead) {
                 // Nothing references these rows yet, so it is safe to retry after an unknown outcome.
@@ -280,8 +286,13 @@ async fn confirm(
     let conditions = &round.batch.conditions;
     // A version that is read twice existed in between. A key that is missing twice may have been created and deleted
     // (the ABA problem), so such conditions go through the log.
-    if (2..=BATCH_OPERATIONS_MAX).contains(&conditions.len()) && conditions.iter().any(|(_, version)| version.is_none())
-    {
+    let needs_log = if conditions.len() > BATCH_OPERATIONS_MAX {
+        // That is also faster than a request for each key.
+        database.can_stage()
+    } else {
+        conditions.len() >= 2 && conditions.iter().any(|(_, version)| version.is_none())
+    };
+    if needs_log {
         match database.commit(round.batch.clone()).await {
             Ok(holds) => return Ok(holds),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(false),

@@ -1,5 +1,8 @@
 //! Reads the rows that Redis commands need: directly from the local replica for the shard being evaluated, and by
 //! requests for all other shards. Reads block the calling thread.
+//!
+//! A round that reads many rows of other shards switches to follower reads: it brings this node's replicas of those
+//! shards up to date once, and then reads them directly. The round's conditions detect any later change.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -8,13 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use kv_proto::ids::ShardId;
 use kv_proto::limits::KEY_BYTES_MAX;
-use kv_raft::data_engine::ReadView;
-use kv_raft::replica::Replica;
+use kv_raft::data_engine::{ReadKeys, ReadView};
+use kv_raft::replica::{ReadMode, Replica};
 use kv_values::errors::{CommandError, Result};
 use kv_values::rows::{Among, Position, Row, Rows, is_script, user_key};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::Database;
 
@@ -24,6 +28,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limits of prefetching. Further rows are read one at a time.
 const PREFETCH_ROWS_MAX: usize = 4096;
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
+
+/// The number of read requests after which a round switches to follower reads. Requests are cheaper for a few rows, and
+/// can reserve contended keys.
+const REQUESTS_BEFORE_FOLLOWER_READS: usize = 128;
 
 /// The most concurrent read requests of one round.
 pub(super) const READS_AT_ONCE: usize = 128;
@@ -42,13 +50,25 @@ pub(super) struct RowReader {
     fetched: RefCell<HashMap<Bytes, Result<Option<Row>>>>,
     fetched_bytes: Cell<usize>,
     has_remote_reads: Cell<bool>,
+    requests: Cell<usize>,
+    /// The views for follower reads. `None` if the replica could not catch up.
+    followers: RefCell<HashMap<ShardId, Option<ReadView>>>,
     runtime: Handle,
 }
 
 impl RowReader {
     pub(super) fn new(database: Database, local: Option<LocalReplica>) -> Self {
-        let (fetched, fetched_bytes, has_remote_reads) = Default::default();
-        Self { database, local, fetched, fetched_bytes, has_remote_reads, runtime: Handle::current() }
+        let (fetched, fetched_bytes, has_remote_reads, requests, followers) = Default::default();
+        Self {
+            database,
+            local,
+            fetched,
+            fetched_bytes,
+            has_remote_reads,
+            requests,
+            followers,
+            runtime: Handle::current(),
+        }
     }
 
     /// Blocks this thread until the read completes or the node shuts down.
@@ -71,6 +91,41 @@ impl RowReader {
         let is_settled = || replica.is_unlocked() && replica.last_commit() == view.last_commit();
         let may_read = !is_script(key) || is_settled();
         (may_read && view.range().contains(&encoded)).then_some((view, encoded))
+    }
+
+    /// Returns the view for a follower read of a row in another shard, or counts the request that must be made instead.
+    fn follower_view(&self, key: &Bytes) -> Option<(ReadView, Bytes)> {
+        // The sweep has no local replica, and needs linearizable reads. So do scripts, whose rows are not validated.
+        if self.local.is_none() || is_script(key) || self.requests.get() < REQUESTS_BEFORE_FOLLOWER_READS {
+            self.requests.update(|requests| requests + 1);
+            return None;
+        }
+        let encoded = self.database.space.encode(key);
+        let replica = self.database.replica_of(&encoded)?;
+        let catch_up = async {
+            let view = replica.read(ReadMode::Stale { max_staleness: Some(Duration::ZERO) }).await.ok()?;
+            replica.settled(ReadKeys::Range(view.range()), None).await.ok()
+        };
+        let mut followers = self.followers.borrow_mut();
+        let view = followers
+            .entry(replica.shard())
+            .or_insert_with(|| self.wait(async { Ok(timeout(READ_TIMEOUT, catch_up).await) }).ok()?.ok()?);
+        Some((view.clone().filter(|view| view.range().contains(&encoded))?, encoded))
+    }
+
+    /// Reads and decrypts a row of a local replica.
+    fn read(&self, view: &ReadView, key: &Bytes, encoded: &Bytes) -> Result<Option<Row>> {
+        let Some(found) = view.get(encoded).map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
+        let value = match &self.database.cipher {
+            None => Some(found.value),
+            Some(cipher) => cipher.decrypt(key, &found.value),
+        };
+        let Some(value) = value else {
+            // The tenant's key may have been rotated since the round began.
+            self.has_remote_reads.set(true);
+            return self.wait(self.ask(key));
+        };
+        Ok(Some(Row { value, version: found.commit.0, expires: found.ends.at().map(|at| at.millis()) }))
     }
 
     fn briefly(&self) -> Database {
@@ -97,12 +152,16 @@ impl Rows for RowReader {
             if self.database.conflicts > 1 {
                 self.database.server.shared().reservations.hold(&encoded, self.database.owner);
             }
-            let found = view.get(&encoded).map_err(|_| CommandError::Unreadable)?;
-            let expires = found.as_ref().and_then(|found| found.ends.at()).map(|at| at.millis());
-            return Ok(found.map(|found| Row { value: found.value, version: found.commit.0, expires }));
+            return self.read(view, key, &encoded);
         }
         self.has_remote_reads.set(true);
-        self.fetched.borrow().get(key).cloned().unwrap_or_else(|| self.wait(self.ask(key)))
+        if let Some(row) = self.fetched.borrow().get(key) {
+            return row.clone();
+        }
+        match self.follower_view(key) {
+            Some((view, encoded)) => self.read(&view, key, &encoded),
+            None => self.wait(self.ask(key)),
+        }
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Bytes>) {
@@ -114,7 +173,8 @@ impl Rows for RowReader {
         let mut seen = HashSet::new();
         let is_new =
             |key: &Bytes| key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !fetched.contains_key(key);
-        let keys: Vec<_> = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone())).collect();
+        let keys = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone()));
+        let keys: Vec<_> = keys.filter(|key| self.follower_view(key).is_none()).collect();
         let mut rows =
             stream::iter(keys).map(|key| self.ask(&key).map(|row| (key, row))).buffer_unordered(READS_AT_ONCE);
         let _ = self.wait(async {

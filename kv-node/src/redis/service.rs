@@ -17,22 +17,23 @@ use kv_redis::node::ShardQueueId;
 use kv_resp::Reply;
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
+use kv_values::limits::REQUEST_BYTES_MAX;
 use kv_values::round::{JobBatch, JobResponse, job_batch_name, may_write, only_scans};
 use kv_values::rows::DATABASES;
 use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::Redis;
 use super::deliver::slot_of;
 use super::job_batches::bytes;
+use super::{LARGE_JOB_TIMEOUT, Redis};
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
 
 /// Large enough for a job batch with the largest transaction that the frontend accepts.
-const EVALUATE_REQUEST_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;
+const EVALUATE_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX + MESSAGE_BYTES_MAX;
 
 #[derive(Clone)]
 struct Api {
@@ -45,7 +46,7 @@ struct Api {
 pub fn add(routes: Routes, redis: &Arc<Redis>, frontend: &Arc<Frontend>) -> Routes {
     let api = Api { redis: Arc::clone(redis), frontend: Arc::clone(frontend) };
     routes
-        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(EVALUATE_REQUEST_BYTES_MAX))
 }
 
@@ -88,7 +89,7 @@ impl Api {
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
-        let _permit = redis.budget.admit(bytes(&job) as u64)?;
+        let _permit = redis.reserve(bytes(&job))?;
         let writes = may_write(&job);
         let is_scan = only_scans(&job);
         let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
@@ -155,11 +156,12 @@ impl RedisPeerService for Api {
             )
             .into());
         }
-        let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
+        let _permit = self.redis.reserve(jobs.iter().map(bytes).sum())?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
         let queue_id = ShardQueueId { database, shard: Some(shard_id) };
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
-        let answers = timeout_at(until, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
+        let answers =
+            timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
         Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(JobResponse::to_pb).collect() }))
     }

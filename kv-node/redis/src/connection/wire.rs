@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use kv_resp::{Protocol, Reply};
+use kv_values::limits::LARGE_REQUEST_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::node::Node;
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
 
@@ -38,11 +38,11 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 struct MemoryReservation(Vec<Box<dyn Send + Sync>>);
 
 impl MemoryReservation {
-    /// Resizes the reservation. Returns whether the budget allowed it.
-    fn fit(&mut self, node: &dyn Node, bytes: usize) -> bool {
+    /// Resizes the reservation. Returns whether the budget allowed it. `hold` reserves the step at a byte offset.
+    fn fit(&mut self, bytes: usize, hold: impl Fn(usize) -> Option<Box<dyn Send + Sync>>) -> bool {
         let steps = bytes / STEP_BYTES;
         self.0.truncate(steps);
-        self.0.extend((self.0.len()..steps).map_while(|_| node.hold(STEP_BYTES)));
+        self.0.extend((self.0.len()..steps).map_while(|step| hold(step * STEP_BYTES)));
         self.0.len() == steps
     }
 }
@@ -75,7 +75,10 @@ impl Wire {
     /// Reads once, and returns whether that made progress. `queued` is the size of the earlier requests still in
     /// memory.
     pub(super) fn read(&mut self, context: &mut Context<'_>, is_stalled: bool, queued: usize) -> bool {
-        self.is_short.0 = !self.held.0.fit(&*self.session.shared.node, self.input.bytes() + queued);
+        let node = &self.session.shared.node;
+        let hold =
+            |offset| if offset < LARGE_REQUEST_BYTES { node.hold(STEP_BYTES) } else { node.hold_large(STEP_BYTES) };
+        self.is_short.0 = !self.held.0.fit(self.input.bytes() + queued, hold);
         if self.is_short.0 && !is_stalled && self.input.bytes() > AHEAD_BYTES_MAX {
             self.input.refuse();
         }
@@ -124,7 +127,7 @@ impl Wire {
 
     fn count_output(&mut self) {
         self.is_large |= self.output.len() > KEPT_BYTES_MAX;
-        self.is_short.1 = !self.held.1.fit(&*self.session.shared.node, self.output.len());
+        self.is_short.1 = !self.held.1.fit(self.output.len(), |_| self.session.shared.node.hold(STEP_BYTES));
     }
 
     pub(super) fn unwritten(&self) -> usize {

@@ -38,7 +38,7 @@ fn what_is_no_request_is_answered_in_the_words_of_redis() {
     let long = "1".repeat(70_000);
     for (bytes, expected) in [
         ("*x\r\n", "invalid multibulk length"),
-        ("*2000000\r\n", "invalid multibulk length"),
+        ("*5000000\r\n", "invalid multibulk length"),
         ("*1\r\n:1\r\n", "expected '$', got ':'"),
         ("*1\r\n$-1\r\n", "invalid bulk length"),
         ("*1\r\n$9223372036854775807\r\n", "invalid bulk length"),

@@ -104,11 +104,11 @@ async fn what_was_not_applied_is_an_error_and_what_may_have_been_ends_the_connec
 #[tokio::test]
 async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
     let cluster = Cluster::new();
-    let (mut client, large) = (cluster.client(1), "x".repeat(6 << 20));
+    let (mut client, large) = (cluster.client(1), "x".repeat(43 << 20));
     client
         .check(
             &format!("MULTI; ECHO {large}; ECHO {large}; ECHO {large}; EXEC"),
-            "OK; QUEUED; QUEUED; ERR..16 MiB; EXECABORT..",
+            "OK; QUEUED; QUEUED; ERR..128 MiB; EXECABORT..",
         )
         .await;
     cluster.world.state.lock().budget = Some(1 << 20);

@@ -146,7 +146,8 @@ mod tests {
             blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin del evalsha_ro expire expireat flushdb getdel
             hdel lmpop lpop lrem ltrim move pexpire pexpireat rpop rpoplpush script|exists script|flush script|help
             script|kill spop srem swapdb unlink xack xdel xgroup|delconsumer xgroup|destroy xtrim zmpop zpopmax
-            zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore";
+            zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore
+            delifeq";
         for (_, spec) in specs() {
             let may_write = spec.effect.writes() || spec.effect == Effect::Script;
             let is_exempt = exempt.split_whitespace().any(|name| name == spec.name);

@@ -15,13 +15,14 @@ mod functions;
 mod scan;
 mod script_clock;
 mod scripts;
+mod strings;
 
 use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
-use kv_proto::limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX};
 use kv_proto::pb::redis::v1::Rights;
 use kv_proto::pb::v1::UserRange;
 
@@ -29,13 +30,11 @@ pub use self::effects::Effects;
 pub(crate) use self::functions::{FunctionEntry, LibraryEntry};
 pub(crate) use self::script_clock::ScriptClock;
 use crate::args::quoted;
-use crate::errors::{CommandError, Result, TOO_LONG, WRONG_TYPE, damaged, needs_upgrade};
+use crate::errors::{CommandError, Result, WRONG_TYPE, damaged, needs_upgrade, too_many_keys};
+use crate::limits::{KEYS_ACCESSED_MAX, KEYS_CHANGED_MAX};
 use crate::rows::{Edit, Rows, Sort, head_key};
 use crate::value::pages::{Mismatch, RowSource};
 use crate::value::{Collection, Kind, Value};
-
-/// The size limit of a string, which must fit one row.
-pub const STRING_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
 /// The parameters of an execution round.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +54,8 @@ pub struct Context {
     pub takes_one: bool,
     /// The cluster is below feature level [`kv_proto::levels::LARGE_REDIS`].
     pub uses_old_formats: bool,
+    /// The number of bytes that encryption adds to each row of this database.
+    pub encryption_bytes: usize,
 }
 
 /// How a write affects a key's TTL.
@@ -92,6 +93,8 @@ pub struct Db {
     source: Rc<RowSource>,
     heads: Vec<(Bytes, KeyState)>,
     head_indexes: HashMap<Bytes, usize, foldhash::fast::RandomState>,
+    /// The number of `heads` that are changed.
+    changed_keys: usize,
     /// Collections that the running command may have changed.
     lent: Vec<usize>,
     /// Buffered writes to rows other than heads and pages.
@@ -106,9 +109,12 @@ pub struct Db {
 impl Db {
     pub(crate) fn new(rows: Rc<dyn Rows>, context: Context) -> Self {
         let (heads, head_indexes, lent, edits, effects) = Default::default();
+        let source = RowSource::new(rows);
+        source.may_overflow.set(!context.uses_old_formats);
         Self {
             context,
-            source: RowSource::new(rows),
+            source,
+            changed_keys: 0,
             heads,
             head_indexes,
             lent,
@@ -158,29 +164,6 @@ impl Db {
     /// Returns a key's type, or `None` if it does not exist.
     pub fn kind(&mut self, key: &Bytes) -> Result<Option<Kind>> {
         Ok(self.head(key)?.value.as_ref().map(Value::kind))
-    }
-
-    /// Returns a key's string value. Fails with WRONGTYPE for a collection.
-    pub fn string(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
-        match &self.head(key)?.value {
-            None => Ok(None),
-            Some(Value::String(string)) => Ok(Some(string.clone())),
-            Some(Value::Collection(_)) => Err(WRONG_TYPE),
-        }
-    }
-
-    /// Sets a key to a string, replacing a value of any type. The key is read only for `Expiry::Keep`.
-    pub fn set_string(&mut self, key: &Bytes, string: Bytes, expiry: Expiry) -> Result<()> {
-        if string.len() + crate::value::marking_bytes(&string) > STRING_BYTES_MAX {
-            return Err(TOO_LONG);
-        }
-        let expires = match expiry {
-            Expiry::Keep => self.expiry(key)?,
-            Expiry::Never => None,
-            Expiry::At(at) => Some(at),
-        };
-        self.hold(string.len())?;
-        self.replace(key, Some(Value::String(string)), expires)
     }
 
     /// Returns a key's collection for reading or writing. After the command, changes are detected and an empty
@@ -290,8 +273,8 @@ impl Db {
                 self.replace(&key, None, None)?;
                 self.notify('g', "del", &key);
             } else if is_changed {
-                head.is_changed = true;
                 self.permit_write(&key)?;
+                self.mark_changed(index)?;
             }
         }
         Ok(())
@@ -300,11 +283,12 @@ impl Db {
     fn replace(&mut self, key: &Bytes, value: Option<Value>, expires: Option<u64>) -> Result<()> {
         self.permit_write(key)?;
         let index = self.head_indexes.get(key).copied().map_or_else(|| self.add(key, KeyState::default()), Ok)?;
+        self.mark_changed(index)?;
         let (_, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
         let before = std::mem::replace(&mut head.value, value);
         let late = head.value.take_if(|_| expires.is_some_and(|at| at <= self.context.now));
         head.expires = expires.filter(|_| head.value.is_some()).map(|at| at.min(EXPIRES_MS_MAX));
-        (head.is_changed, head.is_new) = (true, false);
+        head.is_new = false;
         for value in before.into_iter().chain(late) {
             if let Value::Collection(collection) = value
                 && collection.leaves_garbage()
@@ -315,15 +299,23 @@ impl Db {
         Ok(())
     }
 
+    fn mark_changed(&mut self, index: usize) -> Result<()> {
+        let (_, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
+        self.changed_keys += usize::from(!std::mem::replace(&mut head.is_changed, true));
+        if self.changed_keys > KEYS_CHANGED_MAX { Err(too_many_keys("change", KEYS_CHANGED_MAX)) } else { Ok(()) }
+    }
+
     fn head(&mut self, key: &Bytes) -> Result<&mut KeyState> {
         let index = self.load(key)?;
         self.heads.get_mut(index).map(|(_, head)| head).ok_or_else(damaged)
     }
 
     fn load(&mut self, key: &Bytes) -> Result<usize> {
-        if !self.may_read(key) {
-            return Err(denied(key));
-        }
+        if self.may_read(key) { self.load_unchecked(key) } else { Err(denied(key)) }
+    }
+
+    /// Loads a key without checking the permission to read it.
+    fn load_unchecked(&mut self, key: &Bytes) -> Result<usize> {
         if let Some(index) = self.head_indexes.get(key) {
             return Ok(*index);
         }
@@ -351,6 +343,9 @@ impl Db {
 
     fn add(&mut self, key: &Bytes, head: KeyState) -> Result<usize> {
         checked(key)?;
+        if self.heads.len() >= KEYS_ACCESSED_MAX {
+            return Err(too_many_keys("access", KEYS_ACCESSED_MAX));
+        }
         self.hold(key.len() + size_of::<KeyState>())?;
         self.head_indexes.insert(key.clone(), self.heads.len());
         self.heads.push((key.clone(), head));

@@ -32,7 +32,7 @@ pub const NOT_FLOAT: CommandError = error("ERR value is not a valid float");
 pub const NO_LIBRARY: &str = "ERR Library not found";
 /// The command requires an existing key.
 pub const NO_KEY: CommandError = error("ERR no such key");
-/// A string does not fit one row.
+/// A string exceeds the size limit.
 pub const TOO_LONG: CommandError = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
 /// Creates an error from static text, which must start with its code.
@@ -61,4 +61,9 @@ pub(crate) fn needs_upgrade(feature: &str) -> String {
         "ERR {feature} needs feature level {}: once every node runs the new build, `kvctl upgrade finish` raises it",
         kv_proto::levels::LARGE_REDIS
     )
+}
+
+/// Returns the error for a job that exceeds a limit on its number of keys.
+pub(crate) fn too_many_keys(verb: &str, most: usize) -> CommandError {
+    CommandError::Abort(format!("ERR one command, transaction or script may {verb} at most {most} keys: split it up"))
 }

@@ -1,9 +1,9 @@
 //! The Redis data types and commands, implemented on plain key-value rows. Evaluating jobs (commands or MULTI/EXEC
 //! transactions) yields their replies and one conditional write batch.
 //!
-//! Each Redis key has one row, its head. A string is stored directly in the head. Any other type is one or two B+
-//! trees, whose roots are in the head and whose other pages are separate rows. Every change rewrites the head, so the
-//! head's version is the version of the whole value.
+//! Each Redis key has one row, its head. A string of up to 1 MiB is stored directly in the head. Any other value is
+//! one or two B+ trees, whose roots are in the head and whose other pages are separate rows. Every change rewrites the
+//! head, so the head's version is the version of the whole value.
 //!
 //! Invariants:
 //! - This crate never writes or waits. It reads a clock only for the time limits of rounds and scripts.
@@ -22,3 +22,4 @@ pub mod args;
 pub mod value;
 pub mod rows;
 pub mod errors;
+pub mod limits;

@@ -26,7 +26,8 @@ use crate::args::quoted;
 use crate::commands::{call, find};
 pub use crate::db::Context;
 use crate::db::Db;
-use crate::errors::{CommandError, Result};
+use crate::errors::{CommandError, Result, needs_upgrade};
+use crate::limits::DATA_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, head_key};
 use crate::spec::Effect;
 use crate::value::pages::Mismatch;
@@ -96,9 +97,10 @@ pub struct ExecutionRound {
     /// The response to each job, for a prefix of the job batches. A job with `None` must be sent again under a new
     /// name.
     pub answers: Vec<Vec<Option<JobResponse>>>,
-    /// Pages of new values that do not fit `batch`. They must be written first, in order.
+    /// Pages of new values that do not fit `batch`. They must be written first, in order. Used only at feature levels
+    /// without staged transactions.
     pub ahead: Vec<Batch>,
-    /// The round's read conditions and writes.
+    /// The round's read conditions and writes. If they do not fit one request, they need a staged transaction.
     pub batch: Batch,
     /// The round treated a stored key as expired. The log must reach that time too, or the key could reappear.
     pub saw_expired: bool,
@@ -138,8 +140,8 @@ pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
 
 /// Returns whether a command writes its keys without reading them.
 fn is_blind(name: &str, words: &[Bytes]) -> bool {
-    let looks =
-        |word: &Bytes| ["nx", "xx", "get", "keepttl"].iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
+    let reading_options = ["nx", "xx", "get", "keepttl", "ifeq", "ifne"];
+    let looks = |word: &Bytes| reading_options.iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
     matches!(name, "mset" | "setex" | "psetex") || (name == "set" && !words.iter().skip(3).any(looks))
 }
 
@@ -194,7 +196,7 @@ pub fn evaluate_guarded(
         let unseen = round.ahead.pop().unwrap_or_default().edits;
         let own = round.batch.edits.len();
         round.batch.edits.extend(unseen);
-        if round.batch.fits_encrypted() || round.batch.edits.is_empty() {
+        if !context.uses_old_formats || round.batch.fits_encrypted() || round.batch.edits.is_empty() {
             return Ok(round);
         }
         if taken > 1 {
@@ -206,10 +208,7 @@ pub fn evaluate_guarded(
             return Ok(round);
         }
         let most = BATCH_BYTES_MAX >> 20;
-        let refusal = format!(
-            "ERR an atomic write is limited to {BATCH_OPERATIONS_MAX} rows and {most} MiB: split it into \
-             smaller commands"
-        );
+        let refusal = needs_upgrade(&format!("an atomic write of more than {BATCH_OPERATIONS_MAX} rows or {most} MiB"));
         plan = Plan { jobs_max: 1, refusal: Some(refusal) };
     }
 }
@@ -286,7 +285,7 @@ fn attempt(
         if own.is_empty() && !job_batch.jobs.is_empty() {
             break;
         }
-        deduplication::store(job_batch, &own, context.now, &mut stored);
+        deduplication::store(job_batch, &own, context, &mut stored);
         let own = own.into_iter().map(|(answer, _)| Some(answer)).chain(std::iter::repeat(None));
         answers.push(own.take(job_batch.jobs.len()).collect());
     }
@@ -337,6 +336,10 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
         }
         Ok(true) => call(db, job.commands.first().map_or(&[], |command| &command.words)),
     };
+    if reply.bytes() > DATA_BYTES_MAX {
+        // A command can return the same large value many times.
+        db.hold(reply.bytes()).unwrap_or_else(|fault| db.fail(fault));
+    }
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
     let answer = JobResponse { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };

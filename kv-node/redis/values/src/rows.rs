@@ -131,7 +131,8 @@ impl Batch {
     }
 
     /// Returns whether the batch also fits one request after encryption, which enlarges each value.
-    pub(crate) fn fits_encrypted(&self) -> bool {
+    #[must_use]
+    pub fn fits_encrypted(&self) -> bool {
         self.fits_with(self.edits.len() * kv_proto::limits::ENTRY_OVERHEAD_BYTES)
     }
 

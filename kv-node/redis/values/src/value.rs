@@ -1,9 +1,10 @@
 //! Redis values, and their encoding in a key's main row (its head).
 //!
 //! Invariants: the head of every collection starts with [`TYPED`]. A string is stored verbatim, unless it starts with
-//! that marker itself and must be escaped.
+//! that marker itself and must be escaped. A string that does not fit a row is stored like a collection.
 
 pub(crate) mod hash;
+pub(crate) mod long_string;
 pub mod table;
 pub mod tree;
 mod node;
@@ -28,6 +29,9 @@ const DELETES_MAX: usize = 128;
 /// The most pages listed in one garbage row.
 const GARBAGE_PAGES: usize = 4096;
 
+/// The type number in the head of a string that is stored in pages.
+const LONG_STRING: u64 = 6;
+
 /// A Redis data type. The discriminants are part of the storage format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -48,6 +52,11 @@ pub enum Kind {
 impl Kind {
     const ALL: [Self; 6] = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
 
+    /// Returns the type number in the head of a [`Collection`].
+    fn collection_number(self) -> u64 {
+        if self == Self::String { LONG_STRING } else { self as u64 }
+    }
+
     /// Returns the name that TYPE reports.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -64,9 +73,9 @@ impl Kind {
 
 /// The value of a Redis key.
 pub enum Value {
-    /// A string.
+    /// A string that fits a row.
     String(Bytes),
-    /// A hash, list, set, sorted set or stream.
+    /// A hash, list, set, sorted set, stream or longer string.
     Collection(Box<Collection>),
 }
 
@@ -104,11 +113,11 @@ impl Value {
             return Ok(Self::String(head));
         }
         let mut reader = Reader(head.slice(TYPED.len()..));
-        let kind = reader.number()?;
-        let kind = Kind::ALL.into_iter().find(|known| *known as u64 == kind).ok_or_else(damaged)?;
-        if kind == Kind::String {
+        let number = reader.number()?;
+        if number == Kind::String as u64 {
             return Ok(Self::String(reader.0));
         }
+        let kind = Kind::ALL.into_iter().find(|kind| kind.collection_number() == number).ok_or_else(damaged)?;
         let slot = u16::try_from(reader.number()?).ok().and_then(Slot::new).ok_or_else(damaged)?;
         let pages = Pages::new(source, ValueId { slot, number: reader.number()? });
         let written = (reader.number()?, reader.number()?);
@@ -216,13 +225,13 @@ impl Collection {
     fn encode(mut self, edits: &mut Vec<Edit>) -> Bytes {
         let id = self.id();
         let (next, writes) = self.written;
-        let mut writer = Writer { id, next, stamp: writes.wrapping_add(1), edits };
+        let mut writer = Writer { pages: &self.pages, next, stamp: writes.wrapping_add(1), edits };
         let mut trees = Vec::new();
         self.main.encode(&mut trees, &mut writer);
         self.index.encode(&mut trees, &mut writer);
         let mut head = Vec::with_capacity(32 + self.summary.len() + trees.len());
         head.put_slice(TYPED);
-        for number in [self.kind as u64, id.slot.get().into(), id.number, writer.next, writer.stamp] {
+        for number in [self.kind.collection_number(), id.slot.get().into(), id.number, writer.next, writer.stamp] {
             put_number(&mut head, number);
         }
         put_bytes(&mut head, &self.summary);

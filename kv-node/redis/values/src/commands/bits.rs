@@ -6,12 +6,13 @@ mod fields;
 use std::ops::Range;
 
 use bytes::Bytes;
+use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_resp::Reply;
 
 use super::commands;
 use crate::args::{Args, integer};
-use crate::db::{Db, Expiry, STRING_BYTES_MAX};
-use crate::errors::{Result, SYNTAX, TOO_LONG, error};
+use crate::db::{Db, Expiry};
+use crate::errors::{Result, SYNTAX, error};
 use crate::spec::Keys;
 
 commands! {
@@ -50,16 +51,11 @@ fn set_bit(string: &mut [u8], offset: u64, is_set: bool) {
     }
 }
 
-/// Returns a copy of the string, zero-padded to at least `bits` bits.
-fn grown(string: &[u8], bits: u64) -> Result<Vec<u8>> {
-    let length = string.len().max(bits.div_ceil(8) as usize);
-    if length > STRING_BYTES_MAX {
-        return Err(TOO_LONG);
-    }
-    let mut copy = Vec::with_capacity(length);
-    copy.extend_from_slice(string);
-    copy.resize(length, 0);
-    Ok(copy)
+/// Returns the bytes that contain a bit range, as far as the string has them, and that range relative to these bytes.
+fn window(db: &mut Db, key: &Bytes, bits: Range<u64>) -> Result<(Bytes, Range<u64>)> {
+    let bytes = db.string_range(key, (bits.start / 8) as usize..bits.end.div_ceil(8) as usize)?;
+    let skipped = bits.start / 8 * 8;
+    Ok((bytes, bits.start - skipped..bits.end - skipped))
 }
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -68,20 +64,21 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let Some(value @ 0..=1) = integer(args.take()?) else {
         return Err(error("ERR bit is not an integer or out of range"));
     };
-    let before = db.string(key)?.unwrap_or_default();
-    let mut string = grown(&before, offset + 1)?;
-    set_bit(&mut string, offset, value == 1);
-    if string != before {
-        db.set_string(key, string.into(), Expiry::Keep)?;
+    let (before, bits) = window(db, key, offset..offset + 1)?;
+    let mut byte = vec![before.first().copied().unwrap_or(0)];
+    set_bit(&mut byte, bits.start, value == 1);
+    if byte != before {
+        db.write_string(key, (offset / 8) as usize, byte.into())?;
         db.notify('$', "setbit", key);
     }
-    Ok(bit(&before, offset).into())
+    Ok(bit(&before, bits.start).into())
 }
 
 fn get(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let offset = offset(args.take()?, 1)?;
-    Ok(bit(&db.string(key)?.unwrap_or_default(), offset).into())
+    let (byte, bits) = window(db, key, offset..offset + 1)?;
+    Ok(bit(&byte, bits.start).into())
 }
 
 /// Parses BYTE or BIT, and returns the number of bits per index.
@@ -92,8 +89,8 @@ fn unit(args: &mut Args<'_>) -> Result<i64> {
 
 /// Converts inclusive indexes to a bit range. Unlike for lists, an end before the start of the string is clamped to
 /// index 0.
-fn span(string: &[u8], first: i64, last: i64, unit: i64) -> Range<u64> {
-    let length = string.len() as i64 * 8 / unit;
+fn span(string_bytes: usize, first: i64, last: i64, unit: i64) -> Range<u64> {
+    let length = string_bytes as i64 * 8 / unit;
     let from_start = |index: i64| (if index < 0 { length + index } else { index }).clamp(0, length);
     let start = from_start(first);
     let end = length.min(from_start(last) + 1);
@@ -108,7 +105,8 @@ fn split(string: &[u8], Range { start, end }: Range<u64>) -> (Range<u64>, &[u8],
 }
 
 fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let Some(string) = db.string(args.take()?)? else { return Ok(Reply::Integer(0)) };
+    let key = args.take()?;
+    let Some(length) = db.string_len(key)? else { return Ok(Reply::Integer(0)) };
     let (first, last) = match args.rest().len() {
         0 => (0, -1),
         2 | 3 => (args.integer()?, args.integer()?),
@@ -117,7 +115,8 @@ fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if last < first && first < 0 {
         return Ok(Reply::Integer(0));
     }
-    let (before, bytes, after) = split(&string, span(&string, first, last, unit(&mut args)?));
+    let (string, bits) = window(db, key, span(length, first, last, unit(&mut args)?))?;
+    let (before, bytes, after) = split(&string, bits);
     let single = before.chain(after).filter(|at| bit(&string, *at)).count();
     Ok((single + bytes.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()).into())
 }
@@ -125,7 +124,7 @@ fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let wanted @ 0..=1 = args.integer()? else { return Err(error("ERR The bit argument must be 1 or 0.")) };
-    let Some(string) = db.string(key)? else { return Ok(Reply::Integer(-wanted)) };
+    let Some(length) = db.string_len(key)? else { return Ok(Reply::Integer(-wanted)) };
     if args.rest().len() > 3 {
         return Err(SYNTAX);
     }
@@ -133,13 +132,14 @@ fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let mut last = Args::new(args.name(), args.take_many(args.rest().len().min(1))?);
     let unit = unit(&mut args)?;
     let has_end = !last.is_empty();
-    let bits = span(&string, first, if has_end { last.integer()? } else { -1 }, unit);
+    let searched = span(length, first, if has_end { last.integer()? } else { -1 }, unit);
+    let (string, bits) = window(db, key, searched.clone())?;
     let (before, bytes, _) = split(&string, bits.clone());
     let unwanted = if wanted == 1 { 0 } else { 0xff };
     let resumed = before.end + 8 * bytes.iter().take_while(|byte| **byte == unwanted).count() as u64;
     let found = before.chain(resumed..bits.end).find(|at| bit(&string, *at) == (wanted == 1));
     let beyond = (wanted == 0 && !has_end && !bits.is_empty()).then_some(bits.end);
-    Ok(found.or(beyond).map_or(Reply::Integer(-1), Reply::from))
+    Ok(found.or(beyond).map_or(Reply::Integer(-1), |at| (searched.start - bits.start + at).into()))
 }
 
 fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -149,8 +149,8 @@ fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         return Err(error("ERR BITOP NOT must be called with a single source key."));
     }
     let sources = args.rest().iter().map(|key| Ok(db.string(key)?.unwrap_or_default())).collect::<Result<Vec<_>>>()?;
-    // Bound the work, because one long string may be passed many times.
-    db.hold(sources.iter().map(|source| source.len()).sum())?;
+    // Bound the work, because one string may be passed many times. Longer ones were charged each time they were read.
+    db.hold(sources.iter().map(|source| source.len()).filter(|bytes| *bytes <= VALUE_BYTES_MAX).sum())?;
     let lengths = sources.iter().map(|source| source.len());
     let shortest = lengths.clone().min().unwrap_or(0);
     let longest = lengths.max().unwrap_or(0);
@@ -180,6 +180,7 @@ fn folded(mut result: Vec<u8>, sources: &[Bytes], with: impl Fn(u8, u8) -> u8) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::STRING_BYTES_MAX;
     use crate::memory::Memory;
 
     #[test]

@@ -14,15 +14,15 @@ use kv_resp::Reply;
 use super::commands;
 use super::expiry::{Unit, expire_at, invalid_time, persist};
 use crate::args::{Args, integer};
-use crate::db::{Db, Expiry, STRING_BYTES_MAX};
-use crate::errors::{CommandError, NOT_INTEGER, Result, SYNTAX, TOO_LONG, error};
+use crate::db::{Db, Expiry};
+use crate::errors::{CommandError, NOT_INTEGER, Result, SYNTAX, error};
 use crate::spec::Keys;
-use crate::value::{Kind, marking_bytes};
+use crate::value::Kind;
 
 commands! {
     "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Reads a string.";
     "set" -3 Writes + DenyOom Keys::FIRST => set,
-        "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
+        "key value [NX|XX|IFEQ expected|IFNE unexpected] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
         "Sets a key to a string, replacing a value of any type.";
     "setnx" 3 Writes + DenyOom Keys::FIRST => set_all_new, "key value", "Sets a key to a string unless the key exists.";
     "setex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS),
@@ -31,6 +31,7 @@ commands! {
         "key milliseconds value", "Sets a key to a string with a TTL in milliseconds.";
     "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and returns the old value.";
     "getdel" 2 Writes Keys::FIRST => take, "key", "Reads a string and deletes its key.";
+    "delifeq" 3 Writes Keys::FIRST => delete_if_equal, "key value", "Deletes a key if it holds this string.";
     "getex" -2 Writes Keys::FIRST => get_and_expire,
         "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         "Reads a string and changes its TTL.";
@@ -39,6 +40,9 @@ commands! {
         "key value [key value ...]", "Sets several strings atomically.";
     "msetnx" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all_new,
         "key value [key value ...]", "Sets several strings atomically, unless any of the keys exists.";
+    "msetex" -4 Writes + DenyOom Keys::Found(counted_keys) => set_all_expiring,
+        "numkeys key value [key value ...] [NX|XX] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
+        "Sets several strings atomically, with one TTL.";
     "append" 3 Writes + DenyOom Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
     "strlen" 2 Reads Keys::FIRST => length, "key", "Returns the size of a string in bytes.";
     "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Returns a byte range of a string.";
@@ -104,34 +108,118 @@ fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()>
     Ok(())
 }
 
+/// The option of SET or MSETEX that makes the write conditional.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SetCondition<'a> {
+    Absent,
+    Exists,
+    Equal(&'a Bytes),
+    NotEqual(&'a Bytes),
+}
+
+impl<'a> SetCondition<'a> {
+    /// Parses the next argument if it is a condition.
+    fn parse(args: &mut Args<'a>, may_compare: bool) -> Result<Option<Self>> {
+        Ok(Some(if args.keyword("NX") {
+            Self::Absent
+        } else if args.keyword("XX") {
+            Self::Exists
+        } else if may_compare && args.keyword("IFEQ") {
+            Self::Equal(args.take()?)
+        } else if may_compare && args.keyword("IFNE") {
+            Self::NotEqual(args.take()?)
+        } else {
+            return Ok(None);
+        }))
+    }
+
+    fn holds(self, db: &mut Db, key: &Bytes) -> Result<bool> {
+        Ok(match self {
+            Self::Absent => db.kind(key)?.is_none(),
+            Self::Exists => db.kind(key)?.is_some(),
+            Self::Equal(value) => db.string_len(key)? == Some(value.len()) && db.string(key)?.as_ref() == Some(value),
+            Self::NotEqual(value) => !Self::Equal(value).holds(db, key)?,
+        })
+    }
+}
+
+/// The options of SET, or the fewer ones of MSETEX.
+struct SetOptions<'a> {
+    condition: Option<SetCondition<'a>>,
+    returns_old: bool,
+    expiry: Expiry,
+}
+
+impl<'a> SetOptions<'a> {
+    fn parse(db: &Db, mut args: Args<'a>) -> Result<Self> {
+        let is_set = args.name() == "set";
+        let mut condition = None;
+        let mut returns_old = false;
+        let mut expiry_option = ExpiryOption::Unset;
+        while !args.is_empty() {
+            if let Some(next) = SetCondition::parse(&mut args, is_set)? {
+                if *condition.get_or_insert(next) != next {
+                    return Err(SYNTAX);
+                }
+            } else if is_set && args.keyword("GET") {
+                returns_old = true;
+            } else {
+                expiry_option = expiry_option.and_next(&mut args, "KEEPTTL")?;
+            }
+        }
+        let expiry = match expiry_option {
+            ExpiryOption::Unset => Expiry::Never,
+            ExpiryOption::Flagged => Expiry::Keep,
+            ExpiryOption::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
+        };
+        Ok(Self { condition, returns_old, expiry })
+    }
+
+    fn allows(&self, db: &mut Db, key: &Bytes) -> Result<bool> {
+        self.condition.map_or(Ok(true), |condition| condition.holds(db, key))
+    }
+}
+
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let string = args.take()?;
-    let mut must_exist = None;
-    let mut returns_old = false;
-    let mut expiry_option = ExpiryOption::Unset;
-    while !args.is_empty() {
-        if must_exist != Some(true) && args.keyword("NX") {
-            must_exist = Some(false);
-        } else if must_exist != Some(false) && args.keyword("XX") {
-            must_exist = Some(true);
-        } else if args.keyword("GET") {
-            returns_old = true;
-        } else {
-            expiry_option = expiry_option.and_next(&mut args, "KEEPTTL")?;
-        }
-    }
-    let expiry = match expiry_option {
-        ExpiryOption::Unset => Expiry::Never,
-        ExpiryOption::Flagged => Expiry::Keep,
-        ExpiryOption::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
-    };
-    let before = if returns_old { db.string(key)? } else { None };
-    if must_exist.is_some() && must_exist != Some(db.kind(key)?.is_some()) {
+    let options = SetOptions::parse(db, args)?;
+    let before = if options.returns_old { db.string(key)? } else { None };
+    if !options.allows(db, key)? {
         return Ok(before.into());
     }
-    store(db, key, string, expiry)?;
-    Ok(if returns_old { before.into() } else { Reply::OK })
+    store(db, key, string, options.expiry)?;
+    Ok(if options.returns_old { before.into() } else { Reply::OK })
+}
+
+/// Returns the keys of MSETEX.
+fn counted_keys(words: &[Bytes]) -> Vec<&Bytes> {
+    let count = words.get(1).and_then(|count| usize::try_from(integer(count)?).ok());
+    words.iter().skip(2).step_by(2).take(count.unwrap_or(0)).collect()
+}
+
+fn set_all_expiring(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let count = integer(args.take()?).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let count = count.ok_or(error("ERR invalid numkeys value"))? as usize;
+    let words = args.take_many(2 * count).map_err(|_| error("ERR wrong number of key-value pairs"))?;
+    let (pairs, _) = words.as_chunks();
+    let options = SetOptions::parse(db, args)?;
+    for [key, _] in pairs {
+        if !options.allows(db, key)? {
+            return Ok(false.into());
+        }
+    }
+    pairs.iter().try_for_each(|[key, string]| store(db, key, string, options.expiry))?;
+    Ok(true.into())
+}
+
+fn delete_if_equal(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let is_deleted = SetCondition::Equal(args.take()?).holds(db, key)? && db.delete(key)?;
+    if is_deleted {
+        db.notify('g', "del", key);
+    }
+    Ok(is_deleted.into())
 }
 
 fn set_for(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
@@ -174,16 +262,11 @@ fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 fn get_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let get = |key| Ok(if db.kind(key)? == Some(Kind::String) { db.string(key)?.into() } else { Reply::Null });
-    let reply = Reply::Array(args.rest().iter().map(get).collect::<Result<_>>()?);
-    // Bound the reply, because one long string may be requested many times.
-    db.hold(reply.bytes()).map(|()| reply)
+    Ok(Reply::Array(args.rest().iter().map(get).collect::<Result<_>>()?))
 }
 
 fn set_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let pairs = args.pairs()?;
-    if pairs.iter().any(|[_, string]| string.len() + marking_bytes(string) > STRING_BYTES_MAX) {
-        return Err(TOO_LONG);
-    }
     pairs.iter().try_for_each(|[key, string]| store(db, key, string, Expiry::Never))?;
     Ok(Reply::OK)
 }
@@ -207,14 +290,14 @@ fn change(db: &mut Db, key: &Bytes, string: Bytes, event: &str) -> Result<()> {
 fn append(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let more = args.take()?;
-    let string = [&db.string(key)?.unwrap_or_default()[..], more].concat();
-    let length = string.len();
-    change(db, key, string.into(), "append")?;
+    let end = db.string_len(key)?.unwrap_or(0);
+    let length = db.write_string(key, end, more.clone())?;
+    db.notify('$', "append", key);
     Ok(length.into())
 }
 
 fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    Ok(db.string(args.take()?)?.map_or(0, |string| string.len()).into())
+    Ok(db.string_len(args.take()?)?.unwrap_or(0).into())
 }
 
 /// Implements GETRANGE. Unlike for lists, an end before the start of the string is clamped to the first byte.
@@ -222,29 +305,23 @@ fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let first = args.integer()?;
     let last = args.integer()?;
-    let string = db.string(key)?.unwrap_or_default();
-    let length = string.len() as i64;
+    let length = db.string_len(key)?.unwrap_or(0) as i64;
     let resolve = |index: i64| if index < 0 { (length + index).max(0) } else { index.min(length) };
     let start = resolve(first);
     let end = (resolve(last) + 1).min(length);
     let is_empty = start >= end || (last < first && first < 0);
-    Ok(if is_empty { Bytes::new() } else { string.slice(start as usize..end as usize) }.into())
+    Ok(if is_empty { Bytes::new() } else { db.string_range(key, start as usize..end as usize)? }.into())
 }
 
 fn set_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let offset = usize::try_from(args.integer()?).map_err(|_| error("ERR offset is out of range"))?;
     let part = args.take()?;
-    let before = db.string(key)?.unwrap_or_default();
     if part.is_empty() {
-        return Ok(before.len().into());
+        return Ok(db.string_len(key)?.unwrap_or(0).into());
     }
-    let end = offset.checked_add(part.len()).filter(|end| *end <= STRING_BYTES_MAX).ok_or(TOO_LONG)?;
-    let mut string = before.to_vec();
-    let length = before.len().max(end);
-    string.resize(length, 0);
-    string.get_mut(offset..end).ok_or(TOO_LONG)?.copy_from_slice(part);
-    change(db, key, string.into(), "setrange")?;
+    let length = db.write_string(key, offset, part.clone())?;
+    db.notify('$', "setrange", key);
     Ok(length.into())
 }
 
@@ -271,9 +348,30 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
+    use crate::limits::STRING_BYTES_MAX;
     use crate::memory::{Memory, job};
     use crate::round::{Context, JobBatch, evaluate};
     use crate::rows::Rows;
+
+    #[test]
+    fn conditional_writes_compare_values_and_apply_to_all_keys_or_none() {
+        let memory = Memory::default();
+        for (line, expected) in [
+            ("SET a 1 IFEQ 0", Reply::Null),
+            ("SET a 1 IFNE 0", Reply::OK),
+            ("SET a 2 IFEQ 1 GET", "1".into()),
+            ("SET a 3 IFEQ 2 NX", Reply::error("ERR syntax error")),
+            ("DELIFEQ a 1", Reply::Integer(0)),
+            ("MSETEX 2 b 1 a 1 NX", Reply::Integer(0)),
+            ("MSETEX 2 b 1 a 1 XX", Reply::Integer(0)),
+            ("DELIFEQ a 2", Reply::Integer(1)),
+            ("MSETEX 2 b 1 a 1 NX EX 9", Reply::Integer(1)),
+            ("MSETEX 1 a 5 KEEPTTL", Reply::Integer(1)),
+            ("TTL a", Reply::Integer(9)),
+        ] {
+            assert_eq!(memory.run(line), expected, "{line}");
+        }
+    }
 
     #[test]
     fn replacing_a_key_does_not_read_it() {
@@ -284,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_that_no_row_holds_is_refused_with_those_beside_it() {
+    fn an_oversized_string_is_refused_with_those_beside_it() {
         let (memory, long) = (Memory::default(), "x".repeat(STRING_BYTES_MAX + 1));
         for line in [format!("MSET a 1 b {long}"), format!("SETRANGE a {} x", i64::MAX), format!("APPEND a {long}")] {
             assert!(matches!(memory.run(&line), Reply::Error(text) if text.contains("maximum allowed size")));

@@ -13,8 +13,9 @@ use kv_proto::pb::redis::v1::EvaluateResponse;
 use kv_proto::slot::Slot;
 use prost::Message as _;
 
-use super::{JobBatch, JobResponse, may_write};
+use super::{Context, JobBatch, JobResponse, may_write};
 use crate::errors::{CommandError, Result};
+use crate::limits::ROW_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, Sort};
 
 /// How long responses are stored: longer than any attempt can be in flight, allowing for clock skew.
@@ -33,19 +34,22 @@ pub fn is_job_batch_name(name: &[u8]) -> bool {
 }
 
 /// Returns the row key of one part of the stored responses. A full row is always followed by another.
-fn part(name: &Bytes, number: u8) -> Bytes {
-    [name.as_ref(), &[number]].concat().into()
+fn part(name: &Bytes, number: u16) -> Bytes {
+    match number.to_be_bytes() {
+        [0, low] => [name.as_ref(), &[low]].concat().into(),
+        both => [name.as_ref(), &both].concat().into(),
+    }
 }
 
 pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<JobResponse>>>> {
     let mut stored = Vec::new();
-    for number in 0..u8::MAX {
+    for number in 0..u16::MAX {
         match rows.get(&part(name, number))? {
             None if number == 0 => return Ok(None),
             None => return Err(CommandError::Torn),
             Some(row) => {
                 stored.extend_from_slice(&row.value);
-                if row.value.len() < VALUE_BYTES_MAX {
+                if ![VALUE_BYTES_MAX, ROW_BYTES_MAX].contains(&row.value.len()) {
                     break;
                 }
             }
@@ -56,7 +60,7 @@ pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<Jo
 }
 
 /// Adds the responses to the write batch. They cover a prefix of the jobs, each with whether the job wrote.
-pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], now: u64, batch: &mut Batch) {
+pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], context: &Context, batch: &mut Batch) {
     let Some(name) = &job_batch.name else { return };
     if !job_batch.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
         return;
@@ -69,12 +73,18 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], now: 
             *entry = JobResponse::to_pb(Some(answer.clone()));
         }
     }
+    // Older builds know only the longer size, which an encrypted keyspace refuses.
+    let row_bytes = if context.uses_old_formats { VALUE_BYTES_MAX } else { ROW_BYTES_MAX };
     let mut rest = Bytes::from(EvaluateResponse { answers: kept }.encode_to_vec());
     batch.conditions.push((part(name, 0), None));
-    for number in 0..u8::MAX {
-        let value = rest.split_to(rest.len().min(VALUE_BYTES_MAX));
-        let is_last = value.len() < VALUE_BYTES_MAX;
-        batch.edits.push(Edit { key: part(name, number), value: Some(value), expires: Some(now + RETENTION_MS) });
+    for number in 0..u16::MAX {
+        let value = rest.split_to(rest.len().min(row_bytes));
+        let is_last = value.len() < row_bytes;
+        batch.edits.push(Edit {
+            key: part(name, number),
+            value: Some(value),
+            expires: Some(context.now + RETENTION_MS),
+        });
         if is_last {
             return;
         }

@@ -1,3 +1,5 @@
+mod large;
+
 use kv_proto::pb::redis::v1::{Rights, Watched};
 use kv_proto::pb::v1::UserRange;
 use kv_proto::slot::Slot;
@@ -20,6 +22,10 @@ fn replies(memory: &Memory, job_batches: &[JobBatch]) -> Vec<Option<Reply>> {
 
 fn numbers<const N: usize>(expected: [Option<i64>; N]) -> [Option<Reply>; N] {
     expected.map(|number| number.map(Reply::Integer))
+}
+
+fn old_level() -> Context {
+    Context { uses_old_formats: true, ..Context::default() }
 }
 
 fn large_list(memory: &Memory, key: &str) {
@@ -106,18 +112,23 @@ fn a_watch_waits_for_the_version_of_what_its_round_wrote_and_a_transaction_goes_
 }
 
 #[test]
-fn what_no_batch_holds_is_refused_whole_unless_it_is_a_new_value() {
+fn before_the_upgrade_only_a_new_value_may_exceed_a_batch() {
     let memory = Memory::default();
     let pairs: String = (0..5000).map(|number| format!(" {number} x")).collect();
-    assert!(matches!(memory.run(&format!("MSET{pairs}")), Reply::Error(text) if text.contains("4096 rows")));
-    let too_long = job(&["SET a 1", &format!("SET b {}", "x".repeat(2 << 20))]);
-    assert!(
-        matches!(memory.execute(too_long, &Context::default()).reply, Reply::Error(text) if text.contains("maximum"))
-    );
+    let long = "x".repeat(2 << 20);
+    for line in
+        [format!("MSET{pairs}"), format!("SET b {long}"), format!("RPUSH b {long}"), "SETBIT b 9000000 1".into()]
+    {
+        let reply = memory.execute(job(&["SET a 1", &line]), &old_level()).reply;
+        assert!(matches!(reply, Reply::Error(text) if text.contains("kvctl upgrade finish")));
+    }
     assert_eq!(memory.count(b""), 0);
     large_list(&memory, "a");
     memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(3000)));
-    assert_eq!((memory.run("COPY a b"), memory.run("LLEN b")), (Reply::Integer(1), Reply::Integer(6000)));
+    assert_eq!(
+        (memory.execute(job(&["COPY a b"]), &old_level()).reply, memory.run("LLEN b")),
+        (Reply::Integer(1), Reply::Integer(6000))
+    );
     assert!(memory.run("LRANGE a 0 -1") == memory.run("LRANGE b 0 -1"));
 }
 
@@ -147,8 +158,7 @@ fn pages_that_go_ahead_of_a_batch_that_fails_touch_no_value() {
     let memory = Memory::default();
     memory.run("RPUSH a first");
     let push = format!("RPUSH a{}", format!(" {}", "y".repeat(1000)).repeat(5000));
-    let late =
-        evaluate(&[job_batch(&[&push])], &(Rc::new(memory.clone()) as Rc<dyn Rows>), &Context::default()).unwrap();
+    let late = evaluate(&[job_batch(&[&push])], &(Rc::new(memory.clone()) as Rc<dyn Rows>), &old_level()).unwrap();
     memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(10)));
     let before = memory.run("LRANGE a 0 -1");
     assert!(
@@ -166,7 +176,7 @@ fn a_new_value_that_would_just_fill_a_batch_leaves_room_for_encryption() {
     let mut goes_ahead = Vec::new();
     for elements in (3900..4200).step_by(20) {
         let push = format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(elements));
-        let round = evaluate(&[job_batch(&[&push])], &rows, &Context::default()).unwrap();
+        let round = evaluate(&[job_batch(&[&push])], &rows, &old_level()).unwrap();
         let bytes: usize = round.batch.edits.iter().map(|edit| edit.bytes() + GROWTH_BYTES).sum();
         assert!(bytes <= BATCH_BYTES_MAX, "{elements} elements take {bytes} bytes");
         goes_ahead.push(!round.ahead.is_empty());

@@ -11,7 +11,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::codec::{Reader, put_bytes, put_number};
-use super::pages::{PagePointer, Pages, Writer};
+use super::pages::{PagePointer, Pages, RowSource, Writer};
 use crate::errors::{CommandError, Result, damaged};
 
 /// A key and its value.
@@ -57,14 +57,32 @@ impl Child {
         Self { from, count: node.count(), stored: None, node: Some(node), is_changed: true }
     }
 
-    /// Loads the node if necessary. `above` is the parent's height.
+    /// Returns whether the child is an unchanged leaf with one very large element, which is costly to load or move.
+    pub(super) fn has_overflow(&self) -> bool {
+        !self.is_changed && self.stored.is_some_and(PagePointer::has_overflow)
+    }
+
+    /// Loads the node for the sake of one element, if necessary. `above` is the parent's height.
     fn load(&mut self, above: u64, pages: &Pages) -> Result<&mut Node> {
+        self.load_and_charge(
+            above,
+            pages,
+            if self.has_overflow() { RowSource::hold } else { RowSource::hold_for_lookup },
+        )
+    }
+
+    fn load_and_charge(
+        &mut self,
+        above: u64,
+        pages: &Pages,
+        charge: fn(&RowSource, usize) -> Result<()>,
+    ) -> Result<&mut Node> {
         if let (None, Some(stored)) = (&self.node, self.stored) {
             let node = Node::decode(&mut pages.read(stored)?)?;
             if node.height() + 1 != above || node.count() != self.count {
                 return Err(damaged());
             }
-            pages.source.hold(node.bytes() + node.items() * ENTRY_MEMORY_BYTES)?;
+            charge(&pages.source, node.bytes() + node.items() * ENTRY_MEMORY_BYTES)?;
             self.node = Some(node);
         }
         self.node.as_mut().ok_or_else(damaged)
@@ -176,7 +194,8 @@ impl Node {
             }
             Self::Inner(height, children) => {
                 for (at, part) in parts(children, wanted) {
-                    children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.collect(&part, pages, found)?;
+                    let child = children.get_mut(at).ok_or_else(damaged)?;
+                    child.load_and_charge(*height, pages, RowSource::hold)?.collect(&part, pages, found)?;
                 }
             }
         }
@@ -364,6 +383,9 @@ fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -
     }
     let first = at.min(children.len().saturating_sub(2));
     let Some([left, right]) = children.get_mut(first..first + 2) else { return Ok(()) };
+    if left.has_overflow() || right.has_overflow() {
+        return Ok(());
+    }
     if left.load(height, pages)?.bytes() + right.load(height, pages)?.bytes() + right.from.len() <= PAGE_BYTES * 3 / 4 {
         let right = children.remove(first + 1);
         let from = right.from.clone();

@@ -4,23 +4,34 @@
 //! Each page starts with a stamp, which is the value's write count when the page was last written. Every pointer to a
 //! page includes that stamp. A page can therefore be read at any time and from any replica: if it does not belong to
 //! the head that was read, the mismatch is detected.
+//!
+//! A leaf with an element that is larger than a row is stored in overflow pages. Its own page only links to them, in the
+//! format of an inner node, so that backup tools can follow the links. Its page number includes their count, so that
+//! they can be freed without a read.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::codec::{Reader, put_number};
+use super::codec::{Reader, put_bytes, put_number};
 use crate::errors::{CommandError, Result};
+use crate::limits::{DATA_BYTES_MAX, LOOKUP_BYTES_MAX, ROW_BYTES_MAX};
 use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
-/// The limit on the data that one round reads or creates. It is all in memory at once, at a few times this size.
-const ROUND_MEMORY_BYTES_MAX: usize = 256 << 20;
+/// The part of a leaf that one overflow page holds.
+const OVERFLOW_BYTES: usize = 512 << 10;
+
+/// The position of the byte in a page number that counts the overflow pages. They have the numbers that follow.
+const OVERFLOW_SHIFT: u32 = 48;
 
 /// A round's row source and memory accounting.
 pub(crate) struct RowSource {
     pub(crate) rows: Rc<dyn Rows>,
     held: Cell<usize>,
+    lookup_bytes: Cell<usize>,
+    /// Whether the feature level allows overflow pages.
+    pub(crate) may_overflow: Cell<bool>,
     /// The cause of the last [`CommandError::Torn`].
     pub(crate) mismatch: Cell<Option<Mismatch>>,
 }
@@ -37,15 +48,21 @@ pub(crate) struct Mismatch {
 
 impl RowSource {
     pub(crate) fn new(rows: Rc<dyn Rows>) -> Rc<Self> {
-        Rc::new(Self { rows, held: Cell::new(0), mismatch: Cell::new(None) })
+        Rc::new(Self {
+            rows,
+            held: Cell::new(0),
+            lookup_bytes: Cell::new(0),
+            may_overflow: Cell::new(true),
+            mismatch: Cell::new(None),
+        })
     }
 
     /// Counts bytes that stay in memory until the round ends.
     pub(crate) fn hold(&self, bytes: usize) -> Result<()> {
         // A client chooses `bytes`, and the round adds to the total afterwards.
-        self.held.set(self.held.get().saturating_add(bytes).min(ROUND_MEMORY_BYTES_MAX + 1));
-        if self.held.get() > ROUND_MEMORY_BYTES_MAX {
-            let most = ROUND_MEMORY_BYTES_MAX >> 20;
+        self.held.set(self.held.get().saturating_add(bytes).min(DATA_BYTES_MAX + 1));
+        if self.held.get() > DATA_BYTES_MAX {
+            let most = DATA_BYTES_MAX >> 20;
             return Err(CommandError::Abort(format!(
                 "ERR the command needs more than {most} MiB of memory: request less data at a time"
             )));
@@ -53,8 +70,20 @@ impl RowSource {
         Ok(())
     }
 
+    /// Counts a page that was loaded to find or change a single element.
+    pub(super) fn hold_for_lookup(&self, bytes: usize) -> Result<()> {
+        self.lookup_bytes.update(|held| held + bytes);
+        if self.lookup_bytes.get() > LOOKUP_BYTES_MAX {
+            let most = LOOKUP_BYTES_MAX >> 20;
+            return Err(CommandError::Abort(format!(
+                "ERR the command needs more than {most} MiB of memory for pages: access fewer elements at a time"
+            )));
+        }
+        Ok(())
+    }
+
     pub(crate) fn held(&self) -> usize {
-        self.held.get()
+        self.held.get() + self.lookup_bytes.get()
     }
 }
 
@@ -63,6 +92,18 @@ impl RowSource {
 pub(super) struct PagePointer {
     pub(super) page: u64,
     pub(super) stamp: u64,
+}
+
+impl PagePointer {
+    pub(super) fn has_overflow(self) -> bool {
+        !self.overflow().is_empty()
+    }
+
+    /// Returns the numbers of the overflow pages.
+    fn overflow(self) -> std::ops::Range<u64> {
+        let first = self.page % (1 << OVERFLOW_SHIFT) + 1;
+        first..first + u64::from((self.page >> OVERFLOW_SHIFT) as u8)
+    }
 }
 
 /// The head that a stored value was read from.
@@ -121,7 +162,21 @@ impl Pages {
         self.origin.get().is_some_and(|origin| matches!(origin.owner, Owner::OtherKey { .. }))
     }
 
-    pub(super) fn read(&self, PagePointer { page, stamp }: PagePointer) -> Result<Reader> {
+    /// Returns the encoded node of a page.
+    pub(super) fn read(&self, pointer: PagePointer) -> Result<Reader> {
+        if !pointer.has_overflow() {
+            return self.read_row(pointer);
+        }
+        let mut node = Vec::with_capacity(pointer.overflow().count() * OVERFLOW_BYTES);
+        for page in pointer.overflow() {
+            let mut row = self.read_row(PagePointer { page, ..pointer })?;
+            let (_height, _items, _key) = (row.number()?, row.number()?, row.bytes()?);
+            node.extend_from_slice(&row.bytes()?);
+        }
+        Ok(Reader(node.into()))
+    }
+
+    fn read_row(&self, PagePointer { page, stamp }: PagePointer) -> Result<Reader> {
         let key = self.id.get().key(Sort::Page, Some(page));
         let Some(row) = self.source.rows.get(&key)? else { return Err(self.torn(key, None)) };
         let mut reader = Reader(row.value);
@@ -139,7 +194,7 @@ impl Pages {
     }
 
     pub(super) fn free(&self, stored: Option<PagePointer>) {
-        self.freed.borrow_mut().extend(stored.map(|stored| stored.page));
+        self.freed.borrow_mut().extend(stored.into_iter().flat_map(|stored| stored.overflow().chain([stored.page])));
     }
 
     pub(super) fn take_freed(&self) -> Vec<u64> {
@@ -149,7 +204,7 @@ impl Pages {
 
 /// Writes the changed pages of one value for one commit.
 pub(super) struct Writer<'e> {
-    pub(super) id: ValueId,
+    pub(super) pages: &'e Pages,
     /// The next page number. Numbers are never reused.
     pub(super) next: u64,
     pub(super) stamp: u64,
@@ -162,12 +217,52 @@ impl Writer<'_> {
         before: Option<PagePointer>,
         body: impl FnOnce(&mut Vec<u8>, &mut Self),
     ) -> PagePointer {
-        let page = before.map_or(self.next, |before| before.page);
-        self.next = self.next.wrapping_add(before.is_none().into());
+        let reused = before.filter(|before| !before.has_overflow());
+        let page = reused.map_or_else(|| self.allocate(1), |reused| reused.page);
+        let mut row = self.new_row();
+        let stamp_bytes = row.len();
+        body(&mut row, self);
+        let overflows = row.len() > ROW_BYTES_MAX;
+        if overflows || reused.is_none() {
+            self.pages.free(before);
+        }
+        if overflows { self.write_overflow(row.get(stamp_bytes..).unwrap_or_default()) } else { self.put(page, row) }
+    }
+
+    /// Writes an encoded leaf as overflow pages, each of which looks like a leaf with one entry.
+    fn write_overflow(&mut self, node: &[u8]) -> PagePointer {
+        let count = node.len().div_ceil(OVERFLOW_BYTES) as u64;
+        let pointer = PagePointer { page: self.allocate(count + 1) | count << OVERFLOW_SHIFT, stamp: self.stamp };
+        let mut links = self.new_row();
+        // The height and the number of children.
+        [1, count].into_iter().for_each(|number| put_number(&mut links, number));
+        for (page, part) in pointer.overflow().zip(node.chunks(OVERFLOW_BYTES)) {
+            let mut row = self.new_row();
+            // The height, the number of entries, and an empty key.
+            row.extend([0, 1, 0]);
+            put_bytes(&mut row, part);
+            self.put(page, row);
+            // An empty separator, the number of entries, and the pointer.
+            [0, 1, page, self.stamp].into_iter().for_each(|number| put_number(&mut links, number));
+        }
+        self.put(pointer.page, links)
+    }
+
+    /// Returns the first of `count` new page numbers.
+    fn allocate(&mut self, count: u64) -> u64 {
+        let first = self.next;
+        self.next = first.wrapping_add(count);
+        first
+    }
+
+    fn new_row(&self) -> Vec<u8> {
         let mut row = Vec::new();
         put_number(&mut row, self.stamp);
-        body(&mut row, self);
-        self.edits.push(Edit::put(self.id.key(Sort::Page, Some(page)), row));
+        row
+    }
+
+    fn put(&mut self, page: u64, row: Vec<u8>) -> PagePointer {
+        self.edits.push(Edit::put(self.pages.id.get().key(Sort::Page, Some(page)), row));
         PagePointer { page, stamp: self.stamp }
     }
 }

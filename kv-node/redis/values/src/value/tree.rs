@@ -16,10 +16,11 @@ use super::codec::{Reader, put_number};
 pub use super::node::Entry;
 use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek};
 use super::pages::{Pages, Writer};
-use crate::errors::{CommandError, Result};
+use crate::errors::{CommandError, Result, needs_upgrade};
+use crate::limits::ENTRY_BYTES_MAX;
 
-/// The size limit of a key and its value together. The largest entry fills a page by itself.
-pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
+/// The largest key and value that fit a page without overflow pages.
+const INLINE_ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 
 /// A B+ tree with lookup by key and by position.
 pub struct Tree {
@@ -123,12 +124,20 @@ impl Tree {
                 "ERR the element has {bytes} bytes; the limit is {ENTRY_BYTES_MAX}"
             )));
         }
-        self.pages.source.hold(bytes + ENTRY_MEMORY_BYTES)?;
+        if bytes > INLINE_ENTRY_BYTES_MAX && !self.pages.source.may_overflow.get() {
+            return Err(CommandError::Abort(needs_upgrade("an element of 1 MiB or more")));
+        }
         self.is_changed = true;
-        self.root.change(seek, &self.pages, |entries, position| match position {
-            Ok(at) if replaces => drop(entries.splice(at..=at, [entry])),
-            Ok(at) | Err(at) => entries.insert(at, entry),
+        let replaced = self.root.change(seek, &self.pages, |entries, position| match position {
+            Ok(at) if replaces => entries.get_mut(at).map(|old| std::mem::replace(old, entry)),
+            Ok(at) | Err(at) => {
+                entries.insert(at, entry);
+                None
+            }
         })?;
+        let growth =
+            replaced.map_or(bytes + ENTRY_MEMORY_BYTES, |(key, value)| bytes.saturating_sub(key.len() + value.len()));
+        self.pages.source.hold(growth)?;
         self.reshape()
     }
 
@@ -138,6 +147,7 @@ impl Tree {
         let empty = || Node::Leaf(Vec::new());
         while let Node::Inner(height, children) = &mut self.root
             && children.len() <= 1
+            && !children.iter().any(Child::has_overflow)
         {
             self.root = children.pop().map_or_else(|| Ok(empty()), |only| only.dissolve(*height, &self.pages))?;
         }

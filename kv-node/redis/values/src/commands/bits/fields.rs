@@ -1,10 +1,11 @@
 //! BITFIELD and BITFIELD_RO: integers of up to 64 bits at any bit offset of a string.
 
+use bytes::Bytes;
 use kv_resp::Reply;
 
-use super::{bit, grown, offset, set_bit};
+use super::{bit, offset, set_bit, window};
 use crate::args::{Args, integer};
-use crate::db::{Db, Expiry};
+use crate::db::Db;
 use crate::errors::{Result, SYNTAX, error};
 
 const BAD_TYPE: &str =
@@ -112,13 +113,23 @@ pub(super) fn run(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if written.is_some() && args.name() == "bitfield_ro" {
         return Err(error("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let before = db.string(key)?.unwrap_or_default();
-    let Some(bits) = written else { return Ok(Reply::array(steps.iter().map(|(field, _)| field.read(&before)))) };
-    let mut string = grown(&before, bits)?;
-    let reply = Reply::array(steps.into_iter().map(|(field, action)| field.apply(action, &mut string)));
-    if string != before {
-        db.set_string(key, string.into(), Expiry::Keep)?;
+    let needed_bytes = written.unwrap_or(0).div_ceil(8) as usize;
+    let mut is_changed = needed_bytes > db.string_len(key)?.unwrap_or(0);
+    if is_changed {
+        db.write_string(key, needed_bytes, Bytes::new())?;
+    }
+    let mut replies = Vec::with_capacity(steps.len());
+    for (field, action) in steps {
+        let (before, bits) = window(db, key, field.offset..field.end())?;
+        let mut after = before.to_vec();
+        replies.push(Field { offset: bits.start, ..field }.apply(action, &mut after));
+        if after != before {
+            db.write_string(key, (field.offset / 8) as usize, after.into())?;
+            is_changed = true;
+        }
+    }
+    if is_changed {
         db.notify('$', "setbit", key);
     }
-    Ok(reply)
+    Ok(Reply::array(replies))
 }

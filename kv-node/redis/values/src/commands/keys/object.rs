@@ -27,7 +27,7 @@ pub(super) fn encoding(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if kind != Kind::String {
         return Ok(of_collection(db.collection(key, kind)?.ok_or_else(damaged)?, kind)?.into());
     }
-    let string = db.string(key)?.unwrap_or_default();
+    let string = db.string_range(key, 0..45)?;
     let text = if string.len() <= 44 { "embstr" } else { "raw" };
     Ok(integer(&string).map_or(text, |_| "int").into())
 }
@@ -76,7 +76,7 @@ pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let samples = if samples == 0 { SAMPLES_MAX } else { samples.min(SAMPLES_MAX) };
     let Some(kind) = db.kind(key)? else { return Ok(Reply::Null) };
     let value = if kind == Kind::String {
-        db.string(key)?.map_or(0, |string| string.len() as u64)
+        db.string_len(key)?.unwrap_or(0) as u64
     } else {
         let collection = db.collection(key, kind)?.ok_or_else(damaged)?;
         estimate(&mut collection.main, samples)?.saturating_add(estimate(&mut collection.index, samples)?)
