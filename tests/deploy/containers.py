@@ -71,11 +71,12 @@ class Node:
     probes: list[str]
     grace_seconds: int
     process: subprocess.Popen[bytes] | None = None
+    program: str = "kv-node"
 
     def start(self) -> None:
         with (self.folder / f"{self.host}.log").open("ab") as log:
             env = choose(GATE_SETTINGS | self.env, self.env)
-            self.process = subprocess.Popen([BINARIES / "kv-node", *self.arguments], env=env, stdout=log, stderr=log)
+            self.process = subprocess.Popen([BINARIES / self.program, *self.arguments], env=env, stdout=log, stderr=log)
 
     def await_probes(self) -> None:
         try:

@@ -1,0 +1,134 @@
+"""Values that are larger than a row, and transactions that are larger than a log entry."""
+
+import unittest
+from concurrent.futures import Future, ThreadPoolExecutor
+from threading import Event
+
+from compare import contents
+from containers import Node, await_catalog, until
+from doors import OK, cluster, connect, control, create_database, dead, empty, lead, shards
+from large_workloads import ALL, MIB, QUICK, expect, noise, number, transaction
+from tiers import choose
+from wire import Connection, Reply, Word
+
+# More keys than one log entry holds.
+KEYS = [f"key:{key}" for key in range(5000)]
+
+
+def create(nodes: list[Node], server: Connection, *options: str) -> None:
+    control(nodes, "keyspace", "create", "redis0", *options)
+    create_database(server)
+
+
+def split_first_shard(nodes: list[Node]) -> None:
+    """This succeeds only once the shard has no unresolved transaction."""
+    first = str(shards(nodes, "redis0")[0]["shard"])
+    until(lambda: control(nodes, "shard", "split", first))
+
+
+def increment_all(server: Connection) -> Reply:
+    """Adds 1 to all keys, and 1 MiB to a string."""
+    commands: list[list[Word]] = [["INCR", key] for key in KEYS]
+    return server.ask_all([["MULTI"], *commands, ["APPEND", "log", noise(MIB)], ["EXEC"]])[-1]
+
+
+def increments(server: Connection) -> int:
+    """How often `increment_all` was applied. Fails if it was applied in part."""
+    values, length = transaction(server, [("MGET", *KEYS), ("STRLEN", "log")])
+    (count,) = {int(value.text or 0) for value in values.items}
+    if length != number(count * MIB):
+        raise ValueError(f"the string has {length} bytes after {count} increments")
+    return count
+
+
+class Sizes(unittest.TestCase):
+    def test_the_commands_of_libraries_work_through_a_follower(self) -> None:
+        for shard_count in choose(["6"], ["1", "6"]):
+            with cluster() as nodes, connect(nodes[0]) as server:
+                create(nodes, server, "--shards", shard_count)
+                lead(nodes, nodes[1])
+                for workload in choose(QUICK, ALL):
+                    with self.subTest(workload.__name__, shards=shard_count):
+                        workload(server, choose(1, 10))()
+
+    def test_encrypted_large_values_survive_a_split_a_restore_and_an_import(self) -> None:
+        with cluster(closed=True) as nodes, connect(nodes[0]) as server:
+            control(nodes, "user", "create", "ann", "--admin", "--no-password")
+            key = control(nodes, "api-key", "create", "ann").strip()
+            control(nodes, "tenant", "create", "vault", "--encrypted")
+            await_catalog(nodes)
+            expect(server, ["AUTH", key], OK)
+            create(nodes, server, "--shards=2", "--tenant=vault")
+            lead(nodes, nodes[1])
+            value = noise(choose(2, 20) * MIB)
+            writes: list[list[Word]] = [["SET", "long", value], ["SET", "edge", value[:MIB]], ["GET", "long"]]
+            writes += [["HSET", "hash", "a", value, "b", "c"], ["XADD", "stream", "1-1", "a", value]]
+            self.assertTrue(transaction(server, writes)[2].text == value)
+            before = contents(server)
+            stored = [path for path in nodes[0].folder.glob("*/log/*") if path.is_file()]
+            self.assertTrue(stored and not any(value[:32] in path.read_bytes() for path in stored))
+
+            backups, file = nodes[0].folder / "backups", nodes[0].folder / "export.jsonl"
+            split_first_shard(nodes)
+            control(nodes, "backup", "create", backups, "--only=redis0")
+            control(nodes, "-k", "redis0", "export", file)
+            for command in (["backup", "restore", str(backups), "--overwrite"], ["-k", "redis0", "import", str(file)]):
+                empty(server)
+                control(nodes, *command)
+                self.assertTrue(contents(server) == before, command)
+
+
+class Atomicity(unittest.TestCase):
+    def setUp(self) -> None:
+        self.nodes = self.enterContext(cluster())
+        self.server = self.enterContext(connect(self.nodes[0]))
+        create(self.nodes, self.server, "--shards=1")
+
+    def test_a_crash_at_each_step_applies_all_or_nothing_and_leaves_no_part_behind(self) -> None:
+        victim = self.nodes[1]
+        victim.program = "kv-node-failpoints"
+        for failpoint, applied in [("part", 0), ("prepared", 1), ("decided", 2), ("finished", 3)]:
+            victim.kill()
+            victim.env["FAILPOINTS"] = f"transact.{failpoint}=panic"
+            victim.start()
+            victim.await_probes()
+            lead(self.nodes, victim)
+            with connect(victim) as doomed, self.assertRaises(ConnectionError):
+                increment_all(doomed)
+            until(lambda: increments(self.server))
+            self.assertEqual(increments(self.server), applied, failpoint)
+            if applied == 0:
+                self.assertEqual(control(self.nodes, "-k", "redis0", "scan", "--keys-only").strip(), "")
+            else:
+                # No record may remain, because its recovery would trigger the next failpoint.
+                split_first_shard(self.nodes)
+
+    def test_transactions_apply_once_and_whole_through_leader_kills_and_splits(self) -> None:
+        stop = Event()
+        acknowledged: list[int] = []
+        writer: Future[None]
+
+        def write() -> None:
+            with connect(self.nodes[0]) as server:
+                while not stop.wait(0.3) and len(acknowledged) < 60:
+                    reply = increment_all(server)
+                    if not reply.text.startswith(b"LOADING"):
+                        (count,) = {int(item.text) for item in reply.items[:-1]}
+                        acknowledged.append(count)
+
+        def await_progress() -> None:
+            before = len(acknowledged)
+            until(lambda: self.assertTrue(writer.done() or increments(self.server) > before))
+
+        with ThreadPoolExecutor() as pool:
+            writer = pool.submit(write)
+            try:
+                for victim in self.nodes[1:] * choose(1, 2):
+                    with dead(self.nodes, victim):
+                        await_progress()
+                    split_first_shard(self.nodes)
+                    await_progress()
+            finally:
+                stop.set()
+        writer.result()
+        self.assertEqual(acknowledged, list(range(1, increments(self.server) + 1)))
