@@ -79,6 +79,7 @@ const (
 	TransactionStep_TRANSACTION_STEP_INQUIRE     TransactionStep = 2
 	TransactionStep_TRANSACTION_STEP_FINISH      TransactionStep = 3
 	TransactionStep_TRANSACTION_STEP_FORGET      TransactionStep = 4
+	TransactionStep_TRANSACTION_STEP_HEARTBEAT   TransactionStep = 5
 )
 
 // Enum value maps for TransactionStep.
@@ -89,6 +90,7 @@ var (
 		2: "TRANSACTION_STEP_INQUIRE",
 		3: "TRANSACTION_STEP_FINISH",
 		4: "TRANSACTION_STEP_FORGET",
+		5: "TRANSACTION_STEP_HEARTBEAT",
 	}
 	TransactionStep_value = map[string]int32{
 		"TRANSACTION_STEP_UNSPECIFIED": 0,
@@ -96,6 +98,7 @@ var (
 		"TRANSACTION_STEP_INQUIRE":     2,
 		"TRANSACTION_STEP_FINISH":      3,
 		"TRANSACTION_STEP_FORGET":      4,
+		"TRANSACTION_STEP_HEARTBEAT":   5,
 	}
 )
 
@@ -5003,13 +5006,14 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\tWrongNode\x12\x1a\n" +
 	"\x16WRONG_NODE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12WRONG_NODE_FORWARD\x10\x01\x12\x17\n" +
-	"\x13WRONG_NODE_REDIRECT\x10\x02*\xa9\x01\n" +
+	"\x13WRONG_NODE_REDIRECT\x10\x02*\xc9\x01\n" +
 	"\x0fTransactionStep\x12 \n" +
 	"\x1cTRANSACTION_STEP_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18TRANSACTION_STEP_PREPARE\x10\x01\x12\x1c\n" +
 	"\x18TRANSACTION_STEP_INQUIRE\x10\x02\x12\x1b\n" +
 	"\x17TRANSACTION_STEP_FINISH\x10\x03\x12\x1b\n" +
-	"\x17TRANSACTION_STEP_FORGET\x10\x04*\xd5\x01\n" +
+	"\x17TRANSACTION_STEP_FORGET\x10\x04\x12\x1e\n" +
+	"\x1aTRANSACTION_STEP_HEARTBEAT\x10\x05*\xd5\x01\n" +
 	"\x10TransactionState\x12!\n" +
 	"\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aTRANSACTION_STATE_PREPARED\x10\x01\x12\x1f\n" +

@@ -29,6 +29,7 @@ class TransactionStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRANSACTION_STEP_INQUIRE: _ClassVar[TransactionStep]
     TRANSACTION_STEP_FINISH: _ClassVar[TransactionStep]
     TRANSACTION_STEP_FORGET: _ClassVar[TransactionStep]
+    TRANSACTION_STEP_HEARTBEAT: _ClassVar[TransactionStep]
 
 class TransactionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -51,6 +52,7 @@ TRANSACTION_STEP_PREPARE: TransactionStep
 TRANSACTION_STEP_INQUIRE: TransactionStep
 TRANSACTION_STEP_FINISH: TransactionStep
 TRANSACTION_STEP_FORGET: TransactionStep
+TRANSACTION_STEP_HEARTBEAT: TransactionStep
 TRANSACTION_STATE_UNSPECIFIED: TransactionState
 TRANSACTION_STATE_PREPARED: TransactionState
 TRANSACTION_STATE_COMMITTED: TransactionState
