@@ -25,8 +25,6 @@ from containers import WITHIN_SECONDS, until
 from doors import Death
 
 FOLDER = Path(__file__).with_name("applications")
-# So many jobs show that an application is at work.
-SOME = 10
 Connections = Literal["kept", "cut", "cluster"]
 
 
@@ -39,6 +37,8 @@ class Application:
     # How many jobs it loses, by its own design and with any server, if its connections are cut: those that it has
     # taken from a list and holds nowhere else. Never one of the `backlog`, which nobody takes meanwhile.
     in_hand: int = 0
+    # How many finished jobs show that it is making progress.
+    some: int = 10
 
 
 PYTHON = [sys.executable, "-B"]
@@ -52,6 +52,10 @@ DJANGO = Application([*PYTHON, "with_django.py"])
 REDIS_PY = Application([*PYTHON, "with_redis_py.py"])
 BULLMQ = Application(["node", "with_bullmq.js"])
 IOREDIS = Application(["node", "with_ioredis.js"])
+LARGE_BULLMQ = Application(["node", "large_bullmq.js"], some=1)
+LARGE_PYTHON = Application(
+    [*PYTHON, "large_python.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=large_python", "worker"], some=4
+)
 # One for each thread, and one for the scheduler.
 SIDEKIQ = Application(["ruby", "with_sidekiq.rb"], ["sidekiq", "-c", "2", "-r", "./with_sidekiq.rb"], in_hand=3)
 
@@ -62,6 +66,7 @@ class Running:
 
     processes: list[subprocess.Popen[bytes]]
     events: Path
+    some: int
 
     def told(self, kind: str) -> list[str]:
         whole_lines = self.events.read_text().split("\n")[:-1]
@@ -76,7 +81,7 @@ class Running:
                 raise RuntimeError(f"ended too early: {ended}")
             sent = set(self.told("sent")) - earlier
             done = sent.intersection(self.told("done"))
-            assert len(done) >= SOME, f"it is stuck: {len(sent)} more jobs were sent, and {len(done)} of them done"
+            assert len(done) >= self.some, f"it is stuck: {len(sent)} more jobs were sent, and {len(done)} done"
 
         until(has_worked)
 
@@ -100,7 +105,7 @@ def started(application: Application, url: str, connections: Connections) -> Ite
     with ExitStack() as ending:
         folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
         events, log = (ending.enter_context((folder / name).open("ab")) for name in ("events", "log"))
-        running = Running([], folder / "events")
+        running = Running([], folder / "events", application.some)
         env = {**os.environ, "REDIS_URL": url, "CONNECTIONS": connections}
         for command in filter(None, [application.producer, application.worker]):
             process = subprocess.Popen(
