@@ -43,7 +43,7 @@ enum SettingsCommand {
         #[command(flatten)]
         trial: DryRun,
     },
-    /// Remove cluster-wide overrides, so that each node uses its startup configuration
+    /// Return settings to each node's startup configuration
     #[command(visible_alias = "unset")]
     Reset {
         /// Setting names, from `settings list`
