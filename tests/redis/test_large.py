@@ -42,6 +42,8 @@ def increments(server: Connection) -> int:
 
 
 class Sizes(unittest.TestCase):
+    """Without faults."""
+
     def test_the_commands_of_libraries_work_through_a_follower(self) -> None:
         for shard_count in choose(["6"], ["1", "6"]):
             with cluster() as nodes, connect(nodes[0]) as server:
@@ -79,6 +81,8 @@ class Sizes(unittest.TestCase):
 
 
 class Atomicity(unittest.TestCase):
+    """With crashes of the node that coordinates."""
+
     def setUp(self) -> None:
         self.nodes = self.enterContext(cluster())
         self.server = self.enterContext(connect(self.nodes[0]))

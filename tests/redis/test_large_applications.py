@@ -10,6 +10,8 @@ from tiers import long_tier
 
 @long_tier("third-party applications with tens of megabytes in one command")
 class LargeApplications(unittest.TestCase):
+    """On one shard and on six."""
+
     def check(self, application: Application) -> None:
         for shards in ("1", "6"):
             with self.subTest(shards=shards), cluster() as nodes, connect(nodes[0]) as server:

@@ -17,8 +17,8 @@ use kv_values::limits::{KEYS_ACCESSED_MAX, STRING_BYTES_MAX};
 
 use crate::failure::{Failure, OUT_OF_MEMORY, TOO_LONG, error};
 
-/// A request with a longer argument is skipped.
-pub(crate) const BULK_BYTES_MAX: usize = STRING_BYTES_MAX;
+/// A request with a longer argument is skipped. The margin lets RESTORE take the dump of a longest string.
+pub(crate) const BULK_BYTES_MAX: usize = STRING_BYTES_MAX + 1024;
 /// The request size limit before authentication. It is large enough for a token.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// A larger announced length is treated as a protocol error instead of being skipped.

@@ -2,7 +2,7 @@
 
 use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 
-/// The longest string, and the longest argument of a command.
+/// The longest string.
 pub const STRING_BYTES_MAX: usize = 64 << 20;
 
 /// The largest element of a collection together with its field, score or stream id.
