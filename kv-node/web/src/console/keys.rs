@@ -17,7 +17,7 @@ use futures::future::join_all;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
-use kv_proto::redis_rows::{collection_type, database, user_key};
+use kv_proto::redis_rows::{HEADS_END, collection_type, database, user_key};
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::text::{shorten, show, utf8};
@@ -117,8 +117,10 @@ async fn content(context: &PageContext) -> PageResult {
             empty("Enter a key prefix, or leave it empty to list all keys, and press Find."),
         ));
     };
+    // End before each slot's internal rows, so that they fill no pages.
+    let end = Bytes::from_static(if is_redis(keyspace) && prefix.is_empty() { HEADS_END } else { b"" });
     let scan =
-        ScanRequest { prefix: Bytes::copy_from_slice(prefix), page_size: PAGE_KEYS.into(), ..Default::default() };
+        ScanRequest { prefix: Bytes::copy_from_slice(prefix), end, page_size: PAGE_KEYS.into(), ..Default::default() };
     let (mut entries, cursor) = keys::page(call, keyspace, scan, context.text("cursor")).await?;
     // These rows hold the elements of collections.
     entries.retain(|entry| !(is_redis(keyspace) && user_key(&entry.key).is_none()));

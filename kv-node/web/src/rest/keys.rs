@@ -277,7 +277,6 @@ pub(crate) async fn page(
     cursor: &str,
 ) -> Result<(Vec<pb::KeyValue>, Option<String>), Problem> {
     scan.cursor = URL_SAFE_NO_PAD.decode(cursor).map_err(|_| ServiceError::CursorMismatch)?.into();
-    redis::skip_internal_rows(keyspace, &mut scan);
     let mut entries = Vec::new();
     let mut bytes = 0;
     for _ in 0..SCANS_MAX {

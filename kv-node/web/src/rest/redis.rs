@@ -2,8 +2,8 @@
 //! or deleted whole.
 
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::v1::{KeyValue, ScanRequest};
-use kv_proto::redis_rows::{HEADS_END, collection_type, database, is_internal, write_refusal};
+use kv_proto::pb::v1::KeyValue;
+use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
 use kv_view::entries::EntryView;
 use kv_view::text::show;
 
@@ -23,15 +23,6 @@ pub(super) fn check_read(keyspace: &str, entry: &KeyValue) -> RestResult<()> {
     let why =
         format!("key {key} is a Redis {kind}: read it with a Redis client, or `kvctl redis -n {database} show KEY`");
     Err(ServiceError::Refused { why, force: String::new() }.into())
-}
-
-/// Ends an unbounded scan of a Redis database before each slot's internal rows, so that they fill no pages. A pattern
-/// may be what keeps a scan within the user's permissions, so such a scan stays unchanged.
-pub(super) fn skip_internal_rows(keyspace: &str, scan: &mut ScanRequest) {
-    let is_unbounded = scan.prefix.is_empty() && scan.end.is_empty() && scan.pattern.is_empty();
-    if database(keyspace).is_some() && is_unbounded && scan.start.as_ref() < HEADS_END {
-        scan.end = HEADS_END.into();
-    }
 }
 
 /// The entries of a list. In a Redis database, collections have no value and internal rows are left out.
