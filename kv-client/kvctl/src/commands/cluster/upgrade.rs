@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Returns the active and the pending feature level.
-    async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
+    pub(crate) async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
         let catalog =
             self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog"))?;
         let catalog = catalog.catalog.unwrap_or_default();

@@ -189,7 +189,12 @@ impl MirrorReporter<'_> {
         match warning {
             Warning::Connection(text) => self.warn_once(text),
             Warning::Rejected(Rejection { key, cause, .. }) if cause == kv_mirror::postgres::LONG_STRING => {
-                self.warn_once(format!("key {} has no row: {cause}", values::show(key.as_bytes())));
+                let is_named = (self.shown_warnings.borrow().len() as u64) < RAW_KEYS_NAMED_MAX;
+                self.warn_once(if is_named {
+                    format!("key {} has no row: {cause}", values::show(key.as_bytes()))
+                } else {
+                    format!("more keys, which are not named, have no row: {cause}")
+                });
             }
             Warning::Rejected(rejection) => self.note_rejection(&rejection),
         }

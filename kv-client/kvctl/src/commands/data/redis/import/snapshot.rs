@@ -109,10 +109,11 @@ pub(super) async fn load(
     if summary.module_data > 0 {
         writer.report.miss_some("data of modules beside keys", summary.module_data);
     }
+    writer.flush().await?;
     for code in libraries {
         writer.change_functions(words!["FUNCTION", "LOAD", "REPLACE", code]).await?;
     }
-    writer.flush().await
+    Ok(())
 }
 
 async fn import_key(
@@ -142,6 +143,12 @@ async fn import_key(
         expires_ms.map(|at| expiries.map_or(at.min(EXPIRES_MS_MAX), |expiries| expiries.defer(database, &name, at)));
     let mut all = Vec::from_iter((writer.existing == ExistingKeys::Kept).then(|| words!["DEL", name]));
     all.extend(commands(&name, value));
+    // The cluster would apply the other commands, which replace the existing value with a partial one.
+    let is_large = all.iter().flatten().any(|word| word.len() > kv_proto::limits::VALUE_BYTES_MAX);
+    if is_large && writer.lacks_large_values().await {
+        writer.report.miss("a value above 1 MiB, before `kvctl upgrade finish`", database, &name);
+        return Ok(());
+    }
     all.extend(expires_ms.map(|at| words!["PEXPIREAT", name, at.to_string()]));
     *writer.report.keys.entry(database).or_default() += 1;
     writer.add(database, all).await

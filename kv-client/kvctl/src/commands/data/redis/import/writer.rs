@@ -74,6 +74,11 @@ impl<'a> Writer<'a> {
         self.wants(database) && database < DATABASES.into()
     }
 
+    /// Returns whether the cluster is known to refuse values above 1 MiB.
+    pub(super) async fn lacks_large_values(&self) -> bool {
+        self.context.feature_levels().await.is_ok_and(|(level, _)| level < kv_proto::levels::LARGE_REDIS)
+    }
+
     pub(super) fn claimed(&self) -> Vec<u64> {
         self.batches.keys().copied().collect()
     }
@@ -129,11 +134,13 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Applies a FUNCTION command to every target database, since each has its own libraries. The default database is
-    /// a target even if the source has no keys in it.
+    /// Applies a FUNCTION command to every target database, since each has its own libraries. If the source has no
+    /// keys, the target is the default database.
     pub(super) async fn change_functions(&mut self, command: Words) -> Result<(), Failure> {
         let mut databases = BTreeSet::from_iter(self.claimed());
-        databases.extend(Some(self.only.unwrap_or(0)).filter(|database| self.takes(*database)));
+        if databases.is_empty() {
+            databases.extend(Some(self.only.unwrap_or(0)).filter(|database| self.takes(*database)));
+        }
         for database in databases {
             self.send(database, vec![command.clone()]).await?;
         }
