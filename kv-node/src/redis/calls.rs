@@ -214,14 +214,6 @@ impl Database {
         shared.host.replica(shared.view.load().shard_of_key(encoded)?.id())
     }
 
-    /// Returns whether a staged transaction holds locks in one of the database's replicas on this node.
-    fn has_staged_locks(&self) -> bool {
-        let shared = self.server.shared();
-        let view = shared.view.load();
-        let shards = view.shards_of(self.space.id);
-        shards.iter().filter_map(|shard| shared.host.replica(shard.id())).any(|replica| replica.has_staged_locks())
-    }
-
     /// Boxes the future, so that the whole request path is not compiled into each caller.
     fn call(&self, request: Request) -> BoxFuture<'_, Result<Response, ServiceError>> {
         Box::pin(self.call_with_retries(request))
@@ -246,7 +238,7 @@ impl Database {
                 write = Some(self.numbers.begin());
                 true
             };
-            if matches!(error, ServiceError::Locked { .. }) && self.has_staged_locks() {
+            if matches!(error, ServiceError::Locked { shard, .. } if self.server.is_staging(shard)) {
                 // Wait for a large job, as a client of Redis would.
                 until = (Instant::now() + 2 * ATTEMPT_TIMEOUT).clamp(until, self.until + LARGE_JOB_TIMEOUT);
             }

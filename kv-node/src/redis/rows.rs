@@ -29,8 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const PREFETCH_ROWS_MAX: usize = 4096;
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
-/// The number of read requests after which a round switches to follower reads. Requests are cheaper for a few rows, and
-/// can reserve contended keys.
+/// The number of read requests after which a round switches to follower reads. Requests are cheaper for a few rows.
 const REQUESTS_BEFORE_FOLLOWER_READS: usize = 128;
 
 /// The most concurrent read requests of one round.
@@ -95,8 +94,10 @@ impl RowReader {
 
     /// Returns the view for a follower read of a row in another shard, or counts the request that must be made instead.
     fn follower_view(&self, key: &Bytes) -> Option<(ReadView, Bytes)> {
+        // After a conflict, requests are worth their cost, because they reserve the keys.
+        let requests_min = if self.database.conflicts > 0 { PREFETCH_ROWS_MAX } else { REQUESTS_BEFORE_FOLLOWER_READS };
         // The sweep has no local replica, and needs linearizable reads. So do scripts, whose rows are not validated.
-        if self.local.is_none() || is_script(key) || self.requests.get() < REQUESTS_BEFORE_FOLLOWER_READS {
+        if self.local.is_none() || is_script(key) || self.requests.get() < requests_min {
             self.requests.update(|requests| requests + 1);
             return None;
         }

@@ -17,7 +17,7 @@ use kv_redis::node::ShardQueueId;
 use kv_resp::Reply;
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
-use kv_values::limits::REQUEST_BYTES_MAX;
+use kv_values::limits::{ENTRY_BYTES_MAX, REQUEST_BYTES_MAX};
 use kv_values::round::{JobBatch, JobResponse, job_batch_name, may_write, only_scans};
 use kv_values::rows::DATABASES;
 use tokio::time::{Instant, timeout_at};
@@ -31,6 +31,9 @@ use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
+
+/// Large enough for one largest element. A request is decoded before it is charged to a memory budget.
+const EXECUTE_REQUEST_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
 
 /// Large enough for a job batch with the largest transaction that the frontend accepts.
 const EVALUATE_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX + MESSAGE_BYTES_MAX;
@@ -46,7 +49,7 @@ struct Api {
 pub fn add(routes: Routes, redis: &Arc<Redis>, frontend: &Arc<Frontend>) -> Routes {
     let api = Api { redis: Arc::clone(redis), frontend: Arc::clone(frontend) };
     routes
-        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(EXECUTE_REQUEST_BYTES_MAX))
         .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(EVALUATE_REQUEST_BYTES_MAX))
 }
 

@@ -65,6 +65,7 @@ impl Server {
         let mut attempts = 0;
         loop {
             attempts += 1;
+            let started = Instant::now();
             let server = self.clone();
             let batch = Arc::clone(&batch);
             let planned = kv_raft::blocking::spawn_blocking(move || server.plan_staged(&batch, began)).await;
@@ -78,7 +79,7 @@ impl Server {
                 Err(Failure::Undecided(error)) => ("failed", Err(error)),
             };
             self.metrics.transactions.get_or_create(&[("outcome", outcome)]).inc();
-            let may_repeat = attempts < ATTEMPTS_MAX && Instant::now() < deadline;
+            let may_repeat = attempts < ATTEMPTS_MAX && started.elapsed() < PART_TIMEOUT && Instant::now() < deadline;
             if !(may_repeat && matches!(result, Err(ServiceError::Yielded { .. }))) {
                 return result;
             }
@@ -119,7 +120,7 @@ impl Server {
         Ok((transaction, prepares))
     }
 
-    /// Runs both phases. It waits for the second, so that the caller's next reads see the result and meet no locks.
+    /// Runs both phases. After a commit it waits for the second, so that the caller's next reads meet no locks.
     async fn run_staged(
         &self,
         transaction: &TransactionRef,
@@ -133,9 +134,14 @@ impl Server {
             Err(Failure::Refused | Failure::Aborted(_)) => Resolution::Abort,
             Err(Failure::Undecided(_)) => Resolution::Query,
         };
+        if let Err(failure) = prepared {
+            // A shard may be unavailable, so do not wait.
+            self.spawn_resolution(transaction.clone(), resolution);
+            return Err(failure);
+        }
         // The outcome does not depend on this phase. If it fails or takes too long, recovery completes it.
         let _ = timeout_at(deadline, self.resolve(transaction, resolution)).await;
-        prepared.map(drop)
+        Ok(())
     }
 
     /// Prepares all parts, and returns the commit timestamp.

@@ -82,6 +82,14 @@ impl Server {
         Ok(())
     }
 
+    /// Returns whether the local replica of a shard holds locks of a staged transaction that is able to finish.
+    #[must_use]
+    pub fn is_staging(&self, shard: ShardId) -> bool {
+        self.shared.host.replica(shard).filter(|replica| replica.has_staged_locks()).is_some_and(|replica| {
+            replica.unfinished().iter().all(|holder| self.have_quorum(holder.shards().into_iter()))
+        })
+    }
+
     /// Returns whether a blocked read or an older transaction has priority over the request.
     fn must_yield(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
         Self::must_let_read(target, request) || self.older(target, request, keys).is_some()
@@ -160,7 +168,7 @@ impl Server {
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
-        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard
+        // A snapshot that waits for a transaction which cannot end soon must not hold up the writers of this shard
         // meanwhile.
         let mut is_blocked_snapshot = false;
         // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
@@ -187,7 +195,8 @@ impl Server {
                 continue;
             }
             is_blocked_snapshot = is_snapshot(request)
-                && !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied()));
+                && (holders.iter().any(|holder| holder.is_staged)
+                    || !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied())));
             let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
             if timeout_at(until, target.replica.released(&ids)).await.is_ok() {
                 since = Instant::now();

@@ -12,6 +12,8 @@ pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
     pub(crate) wrote: bool,
+    /// The total size of the string ranges that the job has read.
+    pub(super) scanned_bytes: u64,
     /// Started by the job's first script.
     script_clock: Option<ScriptClock>,
     /// The error that aborted the job. No further command runs, even if a script catches it.

@@ -9,7 +9,7 @@ use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::{Db, Expiry};
 use crate::errors::{CommandError, Result, TOO_LONG, damaged, needs_upgrade};
-use crate::limits::STRING_BYTES_MAX;
+use crate::limits::{SCANNED_BYTES_MAX, STRING_BYTES_MAX};
 use crate::value::long_string::{LongString, overwrite};
 use crate::value::{Collection, Kind, Value, marking_bytes};
 
@@ -40,6 +40,13 @@ impl Db {
     pub fn string_range(&mut self, key: &Bytes, range: Range<usize>) -> Result<Bytes> {
         let end = range.end.min(self.string_len(key)?.unwrap_or(0));
         let range = range.start.min(end)..end;
+        self.effects.scanned_bytes += range.len() as u64;
+        if self.effects.scanned_bytes > SCANNED_BYTES_MAX {
+            let most = SCANNED_BYTES_MAX >> 30;
+            return Err(CommandError::Abort(format!(
+                "ERR a transaction or script may scan at most {most} GiB: split it up"
+            )));
+        }
         match &self.head(key)?.value {
             None => Ok(Bytes::new()),
             Some(Value::String(string)) => Ok(Bytes::copy_from_slice(&string.slice(range))),
