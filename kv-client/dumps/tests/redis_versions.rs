@@ -10,7 +10,7 @@ use kv_dumps::redis::{self, Key, Typed};
 /// The keys by database and name.
 type Keys = BTreeMap<(u64, Bytes), Key>;
 
-/// All keys, with unordered values sorted and without delivery times; and the streams that had idempotency state.
+/// All keys, with unordered values sorted and without recording times; and the streams that had idempotency state.
 fn read(file: &str) -> Result<(Keys, Vec<Bytes>)> {
     let mut dump = redis::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files").join(file))?;
     let mut keys = Keys::new();
@@ -23,6 +23,10 @@ fn read(file: &str) -> Result<(Keys, Vec<Bytes>)> {
             Typed::Stream(stream) => {
                 let pending = stream.groups.iter_mut().flat_map(|group| group.pending.values_mut());
                 pending.for_each(|entry| entry.delivered_ms = 0);
+                for consumer in stream.groups.iter_mut().flat_map(|group| &mut group.consumers) {
+                    consumer.seen_ms = 0;
+                    consumer.active_ms = consumer.active_ms.map(|_| 0);
+                }
             }
             Typed::String(_) | Typed::List(_) | Typed::Unread(_) => {}
         }
