@@ -203,7 +203,7 @@ impl Server {
             self.prepare(request, part, by)
         });
         let answers = join_all(prepares).await;
-        failpoint!("transact.prepared");
+        after_all_votes();
         let missing: Vec<ShardId> =
             parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
@@ -235,7 +235,7 @@ impl Server {
         by: Instant,
     ) -> Result<ParticipateResponse, ServiceError> {
         let mut answer = self.send_step(request, by).await?;
-        failpoint!("transact.part");
+        after_one_vote();
         let position = usize::try_from(answer.failed_condition).ok().and_then(|position| part.conditions.get(position));
         answer.failed_condition = position.map_or(0, |(position, _)| *position);
         Ok(answer)
@@ -323,6 +323,16 @@ impl Server {
             }
         }
     }
+}
+
+/// The failpoint after one participant's vote, for ordinary and staged transactions.
+pub(super) fn after_one_vote() {
+    failpoint!("transact.part");
+}
+
+/// The failpoint at the end of the prepare phase, for ordinary and staged transactions.
+pub(super) fn after_all_votes() {
+    failpoint!("transact.prepared");
 }
 
 /// Returns whether a transaction can never commit, given the primary shard's state and the later states of participants

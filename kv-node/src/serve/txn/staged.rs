@@ -20,11 +20,10 @@ use kv_proto::ids::ClientId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{BatchWriteRequest, ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::failpoint;
 use kv_raft::transaction::{Commit, STAGED_MARKER, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::coordinator::abort_error;
+use super::coordinator::{abort_error, after_all_votes, after_one_vote};
 use super::reference::{TransactionRef, shard_of};
 use super::resolve::Resolution;
 use crate::errors::{internal, no_time, outcome_unknown, yielded};
@@ -128,7 +127,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let prepared = self.prepare_all(prepares, deadline).await;
-        failpoint!("transact.prepared");
+        after_all_votes();
         let resolution = match &prepared {
             Ok(at) => Resolution::Commit(Commit { at: *at, otherwise: false }),
             Err(Failure::Refused | Failure::Aborted(_)) => Resolution::Abort,
@@ -162,7 +161,7 @@ impl Server {
         let mut at = Timestamp(0);
         for part in parts {
             at = at.max(vote(&self.prepare_part(part, deadline).await.map_err(Failure::Aborted)?, part)?);
-            failpoint!("transact.part");
+            after_one_vote();
         }
         Ok(at)
     }
