@@ -31,6 +31,8 @@ async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot(
     let mut admin = cluster.admin().await?;
     let shards: Vec<u64> =
         admin.shards("default").await?.into_iter().filter_map(|listing| Some(listing.shard?.shard_id)).collect();
+    // A log is purged only once 256 entries lie beyond those that are kept. A busy machine needs minutes to write them.
+    load.progress(shards.len() * (100 + 256)).await?;
     wait::until("the log that node 3 needs to be purged", WITHIN, || {
         let (mut admin, shards, had) = (admin.clone(), shards.clone(), had.clone());
         async move {
