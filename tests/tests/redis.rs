@@ -2,6 +2,8 @@
 //!
 //! `TEST_SEED=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
 
+mod large;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
@@ -67,6 +69,9 @@ struct Client {
     connection: Option<Connection>,
     seen: Arc<Seen>,
     random: StdRng,
+    timeout: Duration,
+    /// The codes of errors that faults may cause. The command was then not applied.
+    refusals: &'static [&'static str],
 }
 
 fn now() -> u64 {
@@ -80,11 +85,23 @@ fn element(text: &str) -> u64 {
 }
 
 impl Client {
+    fn new(number: u64, addresses: &[String], seen: &Arc<Seen>, seed: u64) -> Self {
+        Self {
+            number,
+            addresses: addresses.to_vec(),
+            connection: None,
+            seen: Arc::clone(seen),
+            random: StdRng::seed_from_u64(seed.wrapping_add(number)),
+            timeout: PATIENCE,
+            refusals: &["LOADING", "READONLY", "NOSCRIPT"],
+        }
+    }
+
     fn connect(&mut self) -> RedisResult<Connection> {
         let node = self.random.random_range(0..self.addresses.len());
         let address = self.addresses.get(node).map_or("", String::as_str);
         let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(PATIENCE)?;
-        connection.set_read_timeout(Some(PATIENCE))?;
+        connection.set_read_timeout(Some(self.timeout))?;
         Ok(connection)
     }
 
@@ -110,7 +127,7 @@ impl Client {
 
     fn refused(&self, error: &RedisError) {
         let is_of_storm =
-            matches!(error.code(), Some("LOADING" | "READONLY" | "NOSCRIPT")) || error.to_string().contains("clock");
+            error.code().is_some_and(|code| self.refusals.contains(&code)) || error.to_string().contains("clock");
         if !is_of_storm {
             self.seen.surprises.lock().push(error.to_string());
         }
@@ -201,10 +218,8 @@ impl Client {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Result<()> {
-    let seed = kv_tier::seed();
-    let schedule = Schedule::random(seed, 4, Duration::from_secs(choose(15, 45)));
+/// Starts the cluster for a schedule, and returns it with the addresses of its Redis ports.
+async fn start(schedule: &Schedule) -> Result<(Cluster, Vec<String>)> {
     println!("{schedule}");
     let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
     for number in 1..=schedule.nodes {
@@ -213,14 +228,16 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
         cluster.node_mut(number).stop().await?;
         cluster.restart(number).await?;
     }
+    Ok((cluster, addresses))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Result<()> {
+    let seed = kv_tier::seed();
+    let schedule = Schedule::random(seed, 4, Duration::from_secs(choose(15, 45)));
+    let (mut cluster, addresses) = start(&schedule).await?;
     let seen = Arc::new(Seen::default());
-    let client = |number: u64| Client {
-        number,
-        addresses: addresses.clone(),
-        connection: None,
-        seen: Arc::clone(&seen),
-        random: StdRng::seed_from_u64(seed.wrapping_add(number)),
-    };
+    let client = |number| Client::new(number, &addresses, &seen, seed);
     wait::until("a stream with a group", WITHIN, || async {
         let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut client(0).connect()?);
         Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
