@@ -5,8 +5,9 @@ import select
 import socket
 import socketserver
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ Death = AbstractContextManager[None]
 
 
 @contextmanager
-def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
+def cluster(*arguments: str, closed: bool = False, program: str = "kv-node") -> Iterator[list[Node]]:
     """Three nodes, whose shards are led where a test has them led."""
 
     def make(folder: Path) -> list[Node]:
@@ -32,7 +33,8 @@ def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
             host: [f"--redis-listen={host}:{REDIS_PORT}", f"--redis-cluster-listen={host}:{REDIS_CLUSTER_PORT}"]
             for host in hosts
         }
-        return [plain(host, folder, [*common, *ports[host], *arguments], env) for host in hosts]
+        nodes = [plain(host, folder, [*common, *ports[host], *arguments], env) for host in hosts]
+        return [replace(node, program=program) for node in nodes]
 
     with cluster_of(make) as nodes:
         control(nodes, "balance", "pause")
@@ -82,9 +84,10 @@ def lead(nodes: Sequence[Node], leader: Node) -> None:
 
 
 @contextmanager
-def dead(nodes: Sequence[Node], victim: Node) -> Iterator[None]:
+def dead(nodes: Sequence[Node], victim: Node, await_moment: Callable[[Node], None] = lambda _: None) -> Iterator[None]:
     """It leads when it is killed, and is ready again afterwards."""
     lead(nodes, victim)
+    await_moment(victim)
     assert victim.process and victim.process.poll() is None, f"{victim.host} has ended by itself"
     victim.kill()
     try:

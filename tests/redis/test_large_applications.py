@@ -1,24 +1,48 @@
 """Real libraries with large values, pipelines and scripts, through a follower and through the death of the leader."""
 
 import os
+import re
+import shutil
+import tempfile
 import unittest
+from pathlib import Path
 
-from doors import cluster, connect, control, create_database, in_turn, lead, url
-from programs import LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
+from containers import Node, get, run, until
+from doors import cluster, connect, control, create_database, dead, lead, url
+from ports import HTTP_PORT
+from programs import FOLDER, LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
 from tiers import long_tier
+
+# Raft log growth between two polls that indicates a large write.
+BURST_BYTES = 512 << 10
+
+
+def logged_bytes(node: Node) -> float:
+    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{HTTP_PORT}/metrics"))[0])
+
+
+def await_large_write(node: Node) -> None:
+    samples = [logged_bytes(node)]
+
+    def is_writing() -> None:
+        samples.append(logged_bytes(node))
+        assert samples[-1] - samples[-2] >= BURST_BYTES, "the application sends no large write"
+
+    until(is_writing)
 
 
 @long_tier("third-party applications with tens of megabytes in one command")
-class LargeApplications(unittest.TestCase):
-    """On one shard and on six."""
+class OneShard(unittest.TestCase):
+    """The leader of all shards is killed as soon as it is seen to log a large write."""
+
+    shards = 1
 
     def check(self, application: Application) -> None:
-        for shards in ("1", "6"):
-            with self.subTest(shards=shards), cluster() as nodes, connect(nodes[0]) as server:
-                control(nodes, "keyspace", "create", "redis0", "--shards", shards)
-                create_database(server)
-                lead(nodes, nodes[1])
-                lives_through(application, url(nodes[0]), "kept", in_turn(nodes, nodes[1:2]))
+        with cluster() as nodes, connect(nodes[0]) as server:
+            control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
+            create_database(server)
+            lead(nodes, nodes[1])
+            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_large_write)])
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_bullmq_removes_thousands_of_finished_jobs(self) -> None:
@@ -26,3 +50,16 @@ class LargeApplications(unittest.TestCase):
 
     def test_celery_rq_django_and_redis_py_send_large_values_and_pipelines(self) -> None:
         self.check(LARGE_PYTHON)
+
+    @unittest.skipUnless(shutil.which("go"), "Go is not installed")
+    def test_rueidis_caches_the_results_of_large_writes_and_transactions(self) -> None:
+        program = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))) / "large_rueidis"
+        env = {**os.environ, "GOWORK": "off"}
+        run("go", "-C", FOLDER / "large_rueidis", "build", "-trimpath", "-buildvcs=false", "-o", program, env=env)
+        self.check(Application([str(program)], some=4))
+
+
+class SixShards(OneShard):
+    """Most transactions and scripts span shards."""
+
+    shards = 6

@@ -42,10 +42,12 @@ def django_pages() -> None:
 
 
 def default_pipeline() -> None:
-    pipeline = Redis.from_url(URL).pipeline()
+    redis = Redis.from_url(URL)
+    runs = redis.incr("runs")
+    pipeline = redis.pipeline()
     for key in range(50_000):
         pipeline.incr(f"counter-{key}")
-    assert len(set(pipeline.execute())) == 1
+    assert set(pipeline.execute()) == {runs}
 
 
 def main() -> None:
