@@ -1,0 +1,154 @@
+"""A rolling upgrade from the first release with a Redis port, while clients write all types through every node."""
+
+import subprocess
+import unittest
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from threading import Event
+
+from compare import contents
+from containers import ROOT, Node, await_catalog, until
+from doors import OK, cluster, connect, control, create_database, lead
+from large_workloads import MIB, QUICK, expect, noise, number, transaction
+from tiers import long_tier
+from wire import Connection, Reply, Word
+
+RELEASE = "10bc577"
+WRITES_MAX = 20_000
+WRITE_INTERVAL_SECONDS = 0.01
+# How many writes each client has acknowledged between two steps of the upgrade.
+WRITES_PER_STEP = 20
+
+
+def released_node() -> Path:
+    built = subprocess.run([ROOT / "scripts/released", RELEASE], capture_output=True, text=True, check=False)
+    if "does not hold commit" in built.stderr:
+        raise unittest.SkipTest(built.stderr.strip())
+    assert built.returncode == 0, built.stderr
+    return Path(built.stdout.strip()) / "kv-node"
+
+
+def additions(prefix: str, write_id: int) -> list[list[Word]]:
+    """Records a write in a value of each type. A few dozen elements fill a page."""
+    element = f"{write_id:080}"
+    return [
+        ["RPUSH", f"{prefix}list", element],
+        ["SADD", f"{prefix}set", element],
+        ["HSET", f"{prefix}hash", element, write_id],
+        ["ZADD", f"{prefix}zset", write_id, element],
+        ["XADD", f"{prefix}stream", f"{write_id}-1", "element", element],
+        ["APPEND", f"{prefix}string", f"{write_id},"],
+        ["SETBIT", f"{prefix}bitmap", write_id, 1],
+        ["PFADD", f"{prefix}hyperloglog", element],
+        ["GEOADD", f"{prefix}places", write_id % 180, write_id % 80, element],
+        ["SET", f"{prefix}expiring:{write_id}", element, "EX", 86400],
+        ["EVAL", "return redis.call('INCR', KEYS[1])", 1, f"{prefix}count"],
+    ]
+
+
+@dataclass
+class Writer:
+    """Sends each transaction once, through one node."""
+
+    node: Node
+    prefix: str
+    acknowledged: list[int] = field(default_factory=list)
+    unknown: list[int] = field(default_factory=list)
+
+    def run(self, stop: Event) -> None:
+        for write_id in range(WRITES_MAX):
+            if stop.wait(WRITE_INTERVAL_SECONDS):
+                return
+            with suppress(ConnectionError), connect(self.node) as server:
+                self.write(server, write_id)
+
+    def write(self, server: Connection, write_id: int) -> None:
+        try:
+            reply = server.ask_all([["MULTI"], *additions(self.prefix, write_id), ["EXEC"]])[-1]
+        except OSError:
+            self.unknown.append(write_id)
+            return
+        if not reply.text.startswith(b"LOADING"):
+            assert reply.kind == "*" and all(item.kind != "-" for item in reply.items), reply
+            self.acknowledged.append(write_id)
+
+
+@long_tier("builds a released version")
+class RollingUpgrade(unittest.TestCase):
+    """Old nodes forward to a new leader, and new nodes to an old one."""
+
+    def test_no_acknowledged_write_is_lost_and_large_values_work_afterwards(self) -> None:
+        nodes = self.enterContext(cluster(program=str(released_node())))
+        with connect(nodes[0]) as server:
+            create_database(server)
+        # On each node, one writer across shards and one in a single slot.
+        writers = [Writer(node, prefix) for node in nodes for prefix in (f"{node.host}:", f"{{{node.host}}}")]
+        self.under_load(writers, self.upgrade_steps(nodes))
+
+        server = self.enterContext(connect(nodes[0]))
+        self.check_writes(server, writers)
+        lead(nodes, nodes[1])
+        self.grow_old_values(server, writers[0].prefix)
+        for workload in QUICK:
+            workload(server, 1)()
+
+    def upgrade_steps(self, nodes: list[Node]) -> Iterator[str]:
+        yield "the start"
+        for node in nodes:
+            node.stop()
+            node.program = "kv-node"
+            node.start()
+            node.await_probes()
+            yield f"the restart of {node.host}"
+            for leader in (nodes[-1], nodes[0]):
+                lead(nodes, leader)
+                yield f"a leader transfer to {leader.host}"
+            with connect(node) as server:
+                self.assertIn(b"feature level", server.ask("SET", "early", noise(2 * MIB)).text)
+        until(lambda: control(nodes, "upgrade", "finish"))
+        await_catalog(nodes)
+        yield "the end of the upgrade"
+
+    def under_load(self, writers: list[Writer], steps: Iterator[str]) -> None:
+        stop = Event()
+
+        def progress(writer: Writer, step: str) -> Callable[[], None]:
+            goal = len(writer.acknowledged) + WRITES_PER_STEP
+            return lambda: self.assertGreaterEqual(len(writer.acknowledged), goal, f"{writer.prefix} after {step}")
+
+        with ThreadPoolExecutor(len(writers)) as pool:
+            running = [pool.submit(writer.run, stop) for writer in writers]
+            try:
+                for step in steps:
+                    for check in [progress(writer, step) for writer in writers]:
+                        until(check)
+            finally:
+                stop.set()
+                for future in running:
+                    future.result()
+
+    def check_writes(self, server: Connection, writers: list[Writer]) -> None:
+        """A writer's list says which writes were applied. Replaying them in database 1 must give the same data."""
+        with connect(writers[0].node) as replay:
+            expect(replay, ["SELECT", 1], OK)
+            create_database(replay)
+            for writer in writers:
+                applied = [int(item.text) for item in server.ask("LRANGE", f"{writer.prefix}list", 0, -1).items]
+                self.assertEqual(len(applied), len(set(applied)))
+                self.assertEqual([one for one in applied if one not in writer.unknown], writer.acknowledged)
+                transaction(replay, [command for one in applied for command in additions(writer.prefix, one)])
+            for found, expected in zip(contents(server), contents(replay), strict=True):
+                self.assertTrue(found == expected, found[0])
+        acknowledged = sum(len(writer.acknowledged) for writer in writers)
+        print(f"{acknowledged} acknowledged transactions, {sum(len(writer.unknown) for writer in writers)} unknown")
+
+    def grow_old_values(self, server: Connection, prefix: str) -> None:
+        value = noise(5 * MIB)
+        grown = server.ask("GET", f"{prefix}string").text + value
+        expect(server, ["APPEND", f"{prefix}string", value], number(len(grown)))
+        expect(server, ["GET", f"{prefix}string"], Reply("$", grown))
+        expect(server, ["LSET", f"{prefix}list", 0, value], OK)
+        expect(server, ["LPOP", f"{prefix}list"], Reply("$", value))
