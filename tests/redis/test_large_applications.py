@@ -5,6 +5,7 @@ import re
 import shutil
 import tempfile
 import unittest
+from collections.abc import Callable
 from pathlib import Path
 
 from containers import Node, get, run, until
@@ -31,22 +32,29 @@ def await_large_write(node: Node) -> None:
     until(is_writing)
 
 
+def await_removal(node: Node) -> None:
+    """BullMQ's removals add too little to the log for `await_large_write`, so the application announces them."""
+    with connect(node) as subscriber:
+        subscriber.ask("SUBSCRIBE", "removals")
+        subscriber.read()
+
+
 @long_tier("third-party applications with tens of megabytes in one command")
 class OneShard(unittest.TestCase):
-    """The leader of all shards is killed as soon as it is seen to log a large write."""
+    """The leader of all shards is killed as soon as a large write is seen to begin."""
 
     shards = 1
 
-    def check(self, application: Application) -> None:
+    def check(self, application: Application, await_moment: Callable[[Node], None] = await_large_write) -> None:
         with cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
             create_database(server)
             lead(nodes, nodes[1])
-            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_large_write)])
+            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_moment)])
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_bullmq_removes_thousands_of_finished_jobs(self) -> None:
-        self.check(LARGE_BULLMQ)
+        self.check(LARGE_BULLMQ, await_removal)
 
     def test_celery_rq_django_and_redis_py_send_large_values_and_pipelines(self) -> None:
         self.check(LARGE_PYTHON)

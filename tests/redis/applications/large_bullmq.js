@@ -26,6 +26,7 @@ async function main() {
     };
     const worker = new Worker(queue.name, run, { connection, concurrency: 200 }).on("error", report);
     await waitFor(async () => (await queue.getCompletedCount()) === JOBS);
+    await connection.publish("removals", queue.name);
     await REMOVALS[number % REMOVALS.length](queue);
     await waitFor(async () => (await queue.getCompletedCount()) <= 1);
     assert.deepEqual([runs, await queue.getFailedCount()], [JOBS, 0]);
