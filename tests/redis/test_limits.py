@@ -116,11 +116,11 @@ class Limits(unittest.TestCase):
     def test_pages_that_are_loaded_for_single_elements(self) -> None:
         # Pages of tiny elements need the most memory for their stored size.
         length = 1_000_000
-        lists = range(17)
+        lists = range(20)
         fill(self.server, ["RPUSH", 0], [b"x"] * length)
         for key in lists[1:]:
             expect(self.server, ["COPY", 0, key], number(1))
-        lookups: Commands = [["LSET", key, index, "y"] for key in lists for index in range(0, length, 100)]
+        lookups: Commands = [["LSET", key, index, "y"] for key in lists for index in range(0, length, 50)]
         self.refuses("pages loaded", after_a_write(lookups), "more than 1024 MiB of memory for pages")
 
     def test_scripts(self) -> None:
