@@ -223,8 +223,9 @@ async fn start(schedule: &Schedule) -> Result<(Cluster, Vec<String>)> {
     println!("{schedule}");
     let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
     for number in 1..=schedule.nodes {
-        addresses.push(format!("127.0.0.1:{}", free_port()?));
-        cluster.node(number).add_line(format!("redis_listen = {:?}", addresses[number - 1]))?;
+        let address = format!("127.0.0.1:{}", free_port()?);
+        cluster.node(number).add_line(format!("redis_listen = {address:?}"))?;
+        addresses.push(address);
         cluster.node_mut(number).stop().await?;
         cluster.restart(number).await?;
     }
