@@ -28,6 +28,7 @@ use crate::data_engine::{
     Areas, ChunkChanges, ChunkWrites, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind, Store,
     Table, TransactionRecord, keys, rows,
 };
+use crate::transaction::{Step, is_staged};
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// The mutable state of a replica's state machine.
@@ -180,6 +181,7 @@ impl Core {
         let mut replies = Vec::with_capacity(chunk.entries.len());
         // For the change buffer: the position of each command that changed keys, and the end index of its rows.
         let mut followed = replica_state.change_buffer.is_active().then(Vec::new);
+        let mut commits_staged = false;
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
             progress.applied = Some(*log_id);
@@ -210,6 +212,9 @@ impl Core {
                             Some((tag, at, bytes)) => {
                                 let damaged = |_| rows::damaged("prepared transaction");
                                 let part = Command::decode(prepared.alloc(bytes)).map_err(damaged)?;
+                                if let Some(Step::Prepare { participants, .. }) = part.step() {
+                                    commits_staged |= at.is_some() && is_staged(participants);
+                                }
                                 (steps::finish(&overlay, tag, at, &part)?, at.map_or(commit, |commit| commit.at))
                             }
                             None => (decide(&overlay, commit, command)?, commit),
@@ -238,7 +243,7 @@ impl Core {
         let leased = std::mem::take(&mut changed.leased);
         let last_commit = progress.last_commit;
         let progress = Arc::new(progress);
-        let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends));
+        let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged));
         replica_state.raise_floor(progress.safepoint);
         replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
         replica_state.publish(progress);

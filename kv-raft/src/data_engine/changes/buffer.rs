@@ -10,8 +10,8 @@
 //! Not here: watchers and their key ranges (kv-node, `watch`); older changes (`catch_up`).
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -34,6 +34,10 @@ const LINGER: Duration = Duration::from_secs(60);
 
 /// The memory that a change uses besides its key and value, in bytes.
 const CHANGE_OVERHEAD: usize = 96;
+
+/// The budget for staged transactions, as a multiple of that for other changes. A staged transaction commits faster
+/// than a watcher can read, so it must fit as a whole: by default, this is twice the largest Redis value.
+const STAGED_BUDGET_FACTOR: usize = 8;
 
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -84,11 +88,42 @@ pub(crate) struct ChangeBufferBudget {
     used: AtomicUsize,
     buffers: AtomicUsize,
     most: usize,
+    staged: Mutex<StagedChunks>,
+}
+
+/// The newest chunks of staged transactions in all buffers of a node, oldest first. Some may be evicted already.
+#[derive(Debug, Default)]
+struct StagedChunks {
+    chunks: VecDeque<StagedChunk>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct StagedChunk {
+    buffer: Weak<ChangeBuffer>,
+    last: Timestamp,
+    bytes: usize,
 }
 
 impl ChangeBufferBudget {
     pub(crate) fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), buffers: AtomicUsize::new(0), most })
+        Arc::new(Self { used: AtomicUsize::new(0), buffers: AtomicUsize::new(0), most, staged: Mutex::default() })
+    }
+
+    /// Charges a chunk to the budget for staged transactions, and evicts the oldest such chunks of any buffer to make
+    /// room. The caller must hold no buffer's lock.
+    fn charge_staged(&self, chunk: StagedChunk) {
+        let mut staged = self.staged.lock();
+        staged.bytes += chunk.bytes;
+        while staged.bytes > self.most.saturating_mul(STAGED_BUDGET_FACTOR)
+            && let Some(oldest) = staged.chunks.pop_front()
+        {
+            staged.bytes -= oldest.bytes;
+            if let Some(buffer) = oldest.buffer.upgrade() {
+                buffer.forget_up_to(oldest.last);
+            }
+        }
+        staged.chunks.push_back(chunk);
     }
 
     /// Returns whether a buffer of `own` bytes must shrink: the budget is exceeded, and the buffer is above its equal
@@ -107,6 +142,15 @@ struct BufferedChunk {
     rows: Arc<[(Timestamp, LatestRow)]>,
     bytes: usize,
     made: Instant,
+    /// Whether the chunk counts against the budget for staged transactions.
+    is_staged: bool,
+}
+
+impl BufferedChunk {
+    /// Returns the bytes that count against the ordinary budget.
+    fn charged_bytes(&self) -> usize {
+        if self.is_staged { 0 } else { self.bytes }
+    }
 }
 
 /// A key range that a merge moved into this shard.
@@ -144,8 +188,8 @@ impl BufferState {
     }
 
     fn push(&mut self, chunk: BufferedChunk) {
-        self.bytes += chunk.bytes;
-        self.space.used.fetch_add(chunk.bytes, Ordering::Relaxed);
+        self.bytes += chunk.charged_bytes();
+        self.space.used.fetch_add(chunk.charged_bytes(), Ordering::Relaxed);
         self.chunks.push_back(chunk);
         // Keep the newest chunk, or no watcher could ever read it.
         while self.chunks.len() > 1 && self.space.is_over(self.bytes) {
@@ -156,8 +200,8 @@ impl BufferState {
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.chunks.pop_front() else { return };
         self.since = oldest.last;
-        self.bytes -= oldest.bytes;
-        self.space.used.fetch_sub(oldest.bytes, Ordering::Relaxed);
+        self.bytes -= oldest.charged_bytes();
+        self.space.used.fetch_sub(oldest.charged_bytes(), Ordering::Relaxed);
         self.taken.retain(|taken| taken.at > oldest.last);
     }
 
@@ -216,14 +260,32 @@ impl ChangeBuffer {
     }
 
     /// Appends the changes of a chunk. The caller holds the writer lock and has already published the progress.
-    pub(crate) fn push(&self, rows: ChunkChanges, reached: Timestamp) {
+    pub(crate) fn push(self: &Arc<Self>, rows: ChunkChanges, reached: Timestamp) {
+        let mut staged = None;
         if let Some(state) = self.state.lock().as_mut() {
-            if let Some(chunk) = rows.0 {
+            if let Some(mut chunk) = rows.0 {
+                // Only a node that serves a watcher spends the additional memory.
+                chunk.is_staged &= self.followers.load(Ordering::Acquire) > 0;
+                if chunk.is_staged {
+                    let charge = StagedChunk { buffer: Arc::downgrade(self), last: chunk.last, bytes: chunk.bytes };
+                    staged = Some((Arc::clone(&state.space), charge));
+                }
                 state.push(chunk);
             }
             state.reached = reached;
         }
+        if let Some((space, charge)) = staged {
+            space.charge_staged(charge);
+        }
         self.news.send_modify(|news| *news += 1);
+    }
+
+    fn forget_up_to(&self, position: Timestamp) {
+        if let Some(state) = self.state.lock().as_mut() {
+            while state.chunks.front().is_some_and(|oldest| oldest.last <= position) {
+                state.forget_oldest();
+            }
+        }
     }
 
     /// Records a new key range. After a merge, `taken` holds the added keys and the source shard's last position.
@@ -248,13 +310,16 @@ impl ChangeBuffer {
     pub(crate) fn part(&self, progress: &Progress) -> Self {
         let part = Self::default();
         if let Some(state) = self.state.lock().as_ref() {
-            state.space.used.fetch_add(state.bytes, Ordering::Relaxed);
+            // The budget for staged transactions evicts only from the parent, so the child uses the ordinary one.
+            let chunks = state.chunks.iter().map(|chunk| BufferedChunk { is_staged: false, ..chunk.clone() }).collect();
+            let bytes = state.chunks.iter().map(|chunk| chunk.bytes).sum();
+            state.space.used.fetch_add(bytes, Ordering::Relaxed);
             state.space.buffers.fetch_add(1, Ordering::Relaxed);
             let own = BufferState {
                 space: Arc::clone(&state.space),
                 since: state.since,
-                chunks: state.chunks.clone(),
-                bytes: state.bytes,
+                chunks,
+                bytes,
                 reached: progress.last_commit,
                 range: progress.range.clone(),
                 taken: state.taken.clone(),
@@ -346,7 +411,8 @@ pub(crate) struct ChunkChanges(Option<BufferedChunk>);
 
 impl ChunkChanges {
     /// Collects the changes from a chunk's rows. `ends` holds each command's position and the end index of its rows.
-    pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)]) -> Self {
+    /// `is_staged` says that one of the commands commits a part of a staged transaction.
+    pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)], is_staged: bool) -> Self {
         let mut noted = Vec::with_capacity(rows.len());
         let mut begin = 0;
         for (position, end) in ends {
@@ -364,7 +430,7 @@ impl ChunkChanges {
         }
         let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).sum();
         let last = noted.last().map(|(position, _)| *position);
-        Self(last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now() }))
+        Self(last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now(), is_staged }))
     }
 }
 
