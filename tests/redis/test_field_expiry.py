@@ -42,8 +42,7 @@ class FieldExpiry(unittest.TestCase):
     def assert_only_the_lasting_field(self, server: Connection) -> None:
         keys = ask(server, "KEYS *").split()
         self.assertEqual(ask(server, "DBSIZE"), str(len(keys)))
-        # A standby keeps the state of its replication in a key of the database.
-        self.assertEqual(set(keys) - {"replicate:state"}, {"mixed"})
+        self.assertEqual(keys, ["mixed"])
         self.assertEqual(ask(server, "EXISTS brief short"), "0")
         self.assertEqual(ask(server, "HGETALL mixed"), "lasting 1")
         self.assertEqual(ask(server, "HPEXPIRETIME mixed FIELDS 2 lasting f1"), f"{FAR_MS} -2")

@@ -29,6 +29,11 @@ const CANDIDATES: usize = 16;
 /// The number of further candidates from a slot that has more keys.
 const LARGE_SLOT_CANDIDATES: usize = 256;
 
+/// The key in which a standby stores its replication state (kv-backup, `bookmark`).
+const BOOKMARK_KEY: &[u8] = b"replicate:state";
+/// The prefix that distinguishes that state from a user's value under the same key.
+const BOOKMARK_MAGIC: &[u8] = b"\xffkvstate1";
+
 impl KeyState {
     /// Returns whether the key has a value in this round, but possibly no stored row.
     fn is_unstored(&self) -> bool {
@@ -162,13 +167,19 @@ impl Db {
             let (page, next) = self.source.rows.keys(among, Some(position), page_keys)?;
             page_keys = page_keys.max(2 * page.len());
             for key in page.iter().filter_map(user_key) {
-                if let Some(result) = visit(Slot::of(&key), key)? {
+                if !self.is_bookmark(&key)?
+                    && let Some(result) = visit(Slot::of(&key), key)?
+                {
                     return Ok(Some(result));
                 }
             }
             from = next;
         }
         Ok(None)
+    }
+
+    fn is_bookmark(&self, key: &Bytes) -> Result<bool> {
+        Ok(key == BOOKMARK_KEY && self.source.rows.get(key)?.is_some_and(|row| row.value.starts_with(BOOKMARK_MAGIC)))
     }
 
     /// Returns whether a stored key is visible to the caller, and not among [`Self::unstored_keys`].
