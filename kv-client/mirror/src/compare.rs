@@ -156,7 +156,7 @@ fn difference(layout: Layout, wanted: Page<'_>, actual: Page<'_>, now: Instant) 
     let last = up_to.as_ref().map(|key| sort_key(layout, key));
     let is_in = |entry: &KeyValue| last.as_ref().is_none_or(|last| sort_key(layout, &entry.key) <= *last);
     let taken = |(entries, _): Page<'_>| -> BTreeMap<Bytes, KeyValue> {
-        let taken = entries.drain(..entries.partition_point(is_in)).filter(|entry| entry.key != state::KEY);
+        let taken = entries.drain(..entries.partition_point(is_in)).filter(|entry| !state::is_reserved(&entry.key));
         taken.map(|entry| (entry.key.clone(), entry)).collect()
     };
     let wanted = taken(wanted);

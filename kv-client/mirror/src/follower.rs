@@ -157,6 +157,8 @@ impl Follower {
             Some(writer) => writer,
             None => FencedWriter::begin(&self.target, self.resync_state(&State::default()).await?).await?,
         };
+        // A rollback would also revert local writes.
+        writer.keeps_undo_log = !self.merges;
         if !self.is_of(&writer.state) {
             let state = self.resync_state(&writer.state).await?;
             writer.write(Vec::new(), state).await?;
@@ -194,7 +196,7 @@ impl Follower {
         let source = self.source_id;
         let link = self.link;
         let owner = self.owner;
-        Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole })
+        Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole, undo: before.undo })
     }
 
     fn reading(&self) -> String {

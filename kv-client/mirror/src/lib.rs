@@ -5,7 +5,7 @@
 //! changes.
 //!
 //! Invariants: as long as a copy keeps up, it shows only states that the source had: transactions are applied
-//! atomically.
+//! atomically. A standby applies a transaction that exceeds one batch in pieces, which a failover rolls back.
 //!
 //! Not here: backups (kv-backup).
 
@@ -14,8 +14,9 @@ pub mod switch;
 pub mod standby;
 pub mod pair;
 pub mod follower;
-mod compare;
 mod writer;
+mod compare;
+mod undo;
 mod pieces;
 pub mod state;
 pub mod feed;

@@ -63,9 +63,9 @@ pub(crate) fn is_leased(entry: &KeyValue) -> bool {
 
 impl Write {
     /// Converts a change. A leased key becomes a delete, since no client renews it on the standby. Returns `None` for
-    /// the replication state's key, which the primary must not overwrite.
+    /// the keys of the replication state, which the primary must not overwrite.
     pub(crate) fn of(change: KeyChange, now: Instant) -> Option<(Timestamp, Self)> {
-        let entry = change.entry.filter(|entry| entry.key != state::KEY)?;
+        let entry = change.entry.filter(|entry| !state::is_reserved(&entry.key))?;
         let is_there = !change.deleted && !is_leased(&entry);
         let at = Timestamp(entry.commit_timestamp);
         let key = entry.key.clone();

@@ -1,6 +1,7 @@
 //! The status of standby keyspaces, and failover: promoting a standby to accept writes without contacting its primary.
 //!
-//! Invariants: a standby that is not a consistent snapshot is promoted only if the caller forces it.
+//! Invariants: a standby that is not a consistent snapshot is rolled back to one, or is promoted only if the caller
+//! forces it.
 //!
 //! Not here: a planned switchover, which loses no writes (`switch`).
 
@@ -45,6 +46,13 @@ impl Standby {
         self.state.as_ref().is_some_and(|state| state.phase() == Phase::Following)
     }
 
+    /// Returns whether the keyspace is inconsistent, and a promotion can restore its last consistent snapshot.
+    #[must_use]
+    pub fn can_roll_back(&self) -> bool {
+        let has_log = self.state.as_ref().is_some_and(|state| state.undo.is_complete);
+        has_log && self.link.role() == LinkRole::Follows && !self.is_whole()
+    }
+
     /// Returns the timestamp up to which changes were applied, even if the copy is inconsistent; `None` before
     /// replication starts.
     #[must_use]
@@ -80,22 +88,45 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
 }
 
 /// Makes a standby writable without contacting its primary, and returns its last replication state. Also makes a former
-/// primary writable again after a switchover.
+/// primary writable again after a switchover. An inconsistent standby is first rolled back, if possible.
 ///
 /// # Errors
-/// If the standby is inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
+/// If the standby stays inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
 pub async fn promote(client: &Client, standby: &Standby, force: bool) -> Result<Option<State>> {
+    promote_with(client, standby, PromoteOptions { force, rolls_back: true }).await
+}
+
+/// How a promotion treats an inconsistent standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PromoteOptions {
+    /// Promotes the standby even if it stays inconsistent.
+    pub force: bool,
+    /// Restores the last consistent snapshot, if possible.
+    pub rolls_back: bool,
+}
+
+/// Like [`promote`], with a choice of whether to roll back.
+///
+/// # Errors
+/// As for [`promote`].
+pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOptions) -> Result<Option<State>> {
     let Standby { name, link, .. } = standby;
     if !standby.follows() {
         set_link(client, name, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
         return Ok(None);
     }
     // Fence off any replicating process, so that the state read here is final.
-    let writer = FencedWriter::take(&client.keyspace(name).following(link.number), rand::random()).await?;
-    let last = standby.with(writer.map(|writer| writer.state));
-    if !last.is_whole() && !force {
+    let mut writer = FencedWriter::take(&client.keyspace(name).following(link.number), rand::random()).await?;
+    let mut last = standby.with(writer.as_ref().map(|writer| writer.state.clone()));
+    if let Some(writer) = writer.as_mut().filter(|_| options.rolls_back && last.can_roll_back()) {
+        last.state = Some(writer.roll_back().await?);
+    }
+    if !last.is_whole() && !options.force {
         let why = format!("keyspace {name} is no longer a consistent copy");
         return Err(MirrorError::refused(why, "check kvctl replicate status; --force promotes it anyway"));
+    }
+    if let Some(writer) = &mut writer {
+        writer.discard_undo_log().await?;
     }
     make_writable(client, name, link).await?;
     Ok(last.state)

@@ -6,8 +6,8 @@
 //! Not here: which process may write it (`writer`).
 
 use bytes::Bytes;
-pub(crate) use kv_backup::bookmark::KEY;
 use kv_backup::bookmark::MAGIC;
+pub(crate) use kv_backup::bookmark::{KEY, is_reserved};
 use kv_client::Timestamp;
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
 use prost::Message;
@@ -36,6 +36,22 @@ pub struct State {
     pub is_torn: bool,
     /// The last timestamp at which the whole keyspace was consistent; 0 if it never was.
     pub whole: Timestamp,
+    /// The undo log, which leads back to `whole`.
+    pub undo: UndoLog,
+}
+
+/// The length and validity of a standby's undo log.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct UndoLog {
+    /// The number of stored segments.
+    #[prost(uint32, tag = "1")]
+    pub(crate) segments: u32,
+    /// The size of all segments that were added.
+    #[prost(uint64, tag = "2")]
+    pub(crate) bytes: u64,
+    /// Whether the log covers every write since the keyspace was last consistent. If not, it awaits deletion.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_complete: bool,
 }
 
 /// The consistency of a standby keyspace.
@@ -45,7 +61,7 @@ pub enum Phase {
     Copying,
     /// The primary has compacted needed changes, so all keys are being compared. Some keys are older than others.
     Comparing,
-    /// The standby is so far behind that transactions are applied in parts.
+    /// The standby applies transactions in parts, because it is far behind or a transaction exceeds one batch.
     CatchingUp,
     /// The standby is a consistent snapshot of the primary.
     Following,
@@ -67,6 +83,9 @@ struct StoredState {
     whole: u64,
     #[prost(uint64, tag = "7")]
     link: u64,
+    /// An older build drops this field with its first write, so it cannot leave an outdated log valid.
+    #[prost(message, optional, tag = "8")]
+    undo: Option<UndoLog>,
 }
 
 impl State {
@@ -104,17 +123,18 @@ impl State {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
         let place = self.place.to_bytes();
         let whole = self.whole.0;
-        [MAGIC, &StoredState { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()].concat()
+        let undo = Some(self.undo);
+        [MAGIC, &StoredState { source, owner, place, compared, is_torn, whole, link, undo }.encode_to_vec()].concat()
     }
 
     /// Decodes a stored state. Returns `None` for other bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let StoredState { source, owner, place, compared, is_torn, whole, link } =
+        let StoredState { source, owner, place, compared, is_torn, whole, link, undo } =
             StoredState::decode(bytes.strip_prefix(MAGIC)?).ok()?;
         let place = Checkpoint::from_bytes(&place)?;
         let whole = Timestamp(whole);
-        Some(Self { source, link, owner, place, compared, is_torn, whole })
+        Some(Self { source, link, owner, place, compared, is_torn, whole, undo: undo.unwrap_or_default() })
     }
 }
 
@@ -177,6 +197,7 @@ mod tests {
             compared: Some("k".into()),
             is_torn: true,
             whole: Timestamp(4),
+            undo: UndoLog { segments: 5, bytes: 6, is_complete: true },
         };
         assert_eq!(State::from_bytes(&state.to_bytes()), Some(state.clone()));
         let first = State { compared: Some(Bytes::new()), ..state.clone() };

@@ -3,19 +3,24 @@
 //!
 //! Invariants:
 //! - only one replicating process writes at a time, and one that has been replaced can write nothing more;
-//! - the data and the replication state change atomically.
+//! - the data and the replication state change atomically;
+//! - while the undo log is marked complete, a key's previous value is logged before the key is written.
 //!
 //! Not here: choosing what to write (`follower`, `compare`).
 
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::{Batch, BatchResult, Keyspace, Timestamp};
+use kv_proto::timestamp::now_ms;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::compare::RoutedKeyspace;
 use crate::error::{ErrorContext as _, MirrorError, Result};
-use crate::pieces::{Expiry, Piece, Put, Write};
-use crate::state::{KEY, NO_OWNER, State};
+use crate::pieces::{Expiry, Piece, Put, Write, unaligned_pieces};
+use crate::state::{KEY, NO_OWNER, Phase, State, UndoLog};
+use crate::undo::{LOG_BYTES_MAX, Segment, decode_segment, segment_keys};
 
 /// The timeout of one batch, including any leader elections.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,12 +34,20 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a waiting process checks whether the owner is still writing.
 const OWNER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many previous values are read at once. Each may have a megabyte.
+const READ_KEYS_MAX: usize = 256;
+
+/// How many segments of the undo log one batch deletes.
+const DELETED_SEGMENTS_MAX: u32 = 256;
+
 /// Writes to a standby keyspace until another process takes over.
 #[derive(Debug)]
 pub(crate) struct FencedWriter {
     keyspace: Keyspace,
     pub(crate) state: State,
     version: Timestamp,
+    /// Whether writes that leave the keyspace inconsistent are logged for a rollback.
+    pub(crate) keeps_undo_log: bool,
 }
 
 /// Reads the replication state of a standby keyspace, with its version.
@@ -95,21 +108,23 @@ impl FencedWriter {
     }
 
     async fn claim(keyspace: &Keyspace, (state, version): (State, Timestamp), owner: u64) -> Result<Self> {
-        let mut writer = Self { keyspace: keyspace.clone(), state: State { owner, ..state }, version };
+        let mut writer =
+            Self { keyspace: keyspace.clone(), state: State { owner, ..state }, version, keeps_undo_log: false };
         writer.heartbeat().await?;
         Ok(writer)
     }
 
     /// Writes the initial state of a keyspace that has none.
     pub(crate) async fn begin(keyspace: &Keyspace, state: State) -> Result<Self> {
-        let mut writer = Self { keyspace: keyspace.clone(), state: state.clone(), version: Timestamp(0) };
-        writer.write(Vec::new(), state).await?;
+        let mut writer =
+            Self { keyspace: keyspace.clone(), state: state.clone(), version: Timestamp(0), keeps_undo_log: false };
+        writer.commit(Vec::new(), state).await?;
         Ok(writer)
     }
 
     /// Rewrites the state to show that this process is alive.
     pub(crate) async fn heartbeat(&mut self) -> Result<()> {
-        self.write(Vec::new(), self.state.clone()).await
+        self.commit(Vec::new(), self.state.clone()).await
     }
 
     /// Awaits a future, sending heartbeats in the meantime.
@@ -136,8 +151,90 @@ impl FencedWriter {
         Ok(())
     }
 
-    /// Atomically applies the writes and the new state. They must fit into one batch.
+    /// Atomically applies the writes and the new state, which must fit into one batch. Maintains the undo log, and
+    /// ignores `state.undo`.
     pub(crate) async fn write(&mut self, writes: Vec<Write>, state: State) -> Result<()> {
+        let needs_undo = self.keeps_undo_log && state.phase() != Phase::Following && state.whole != Timestamp(0);
+        if needs_undo && self.state.phase() == Phase::Following {
+            self.discard_undo_log().await?;
+            self.state.undo = UndoLog { is_complete: true, ..UndoLog::default() };
+        }
+        let is_complete = needs_undo && self.state.undo.is_complete && self.log_previous_values(&writes).await?;
+        let undo = UndoLog { is_complete, ..self.state.undo };
+        self.commit(writes, State { undo, ..state }).await?;
+        if is_complete { Ok(()) } else { self.discard_undo_log().await }
+    }
+
+    /// Appends the current values of the written keys to the undo log. Returns false if the log is full.
+    async fn log_previous_values(&mut self, writes: &[Write]) -> Result<bool> {
+        let mut segment = Segment::default();
+        let mut remaining = writes.len();
+        for writes in writes.chunks(READ_KEYS_MAX) {
+            let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
+            let read = self.keyspace.batch_get(keys).timeout(WRITE_TIMEOUT).in_full();
+            let entries =
+                self.with_heartbeats(read).await?.doing(|| format!("read keyspace {}", self.keyspace.name()))?;
+            for (write, previous) in writes.iter().zip(entries) {
+                segment.push(&write.key, previous, now_ms());
+                remaining -= 1;
+                if segment.is_full() || remaining == 0 {
+                    let mut state = self.state.clone();
+                    state.undo.segments += 1;
+                    state.undo.bytes += segment.bytes();
+                    if state.undo.bytes > LOG_BYTES_MAX {
+                        return Ok(false);
+                    }
+                    let rows = std::mem::take(&mut segment).to_rows(self.state.undo.segments);
+                    self.commit(rows, state).await?;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Applies the undo log, which must be complete, and returns a state that describes the restored data. Can be
+    /// repeated after a failure.
+    pub(crate) async fn roll_back(&mut self) -> Result<State> {
+        let target = RoutedKeyspace::of(&self.keyspace).await?;
+        let name = target.keyspace.name();
+        // The checkpoint is ahead of the restored data, so a replicator that resumes must compare all keys.
+        self.state.compared = Some(Bytes::new());
+        while let Some(last) = self.state.undo.segments.checked_sub(1) {
+            let rows = self.keyspace.batch_get(segment_keys(last)).timeout(WRITE_TIMEOUT).await;
+            let rows = rows.doing(|| format!("read the undo log of keyspace {name}"))?;
+            let Some(writes) = decode_segment(rows.into_iter().map(|row| Some(row?.value))) else {
+                // This fails if another process has taken over and deleted the segment.
+                self.heartbeat().await?;
+                let why = format!("the undo log of keyspace {name} is damaged");
+                return Err(MirrorError::refused(why, "--force --no-rollback promotes the keyspace as it is"));
+            };
+            for piece in unaligned_pieces(writes, self.state.batch_capacity(), |key| target.shard_of(key)) {
+                self.commit(piece.writes, self.state.clone()).await?;
+            }
+            self.truncate_undo_log(last).await?;
+        }
+        let place = self.state.place.clone().with_all_up_to(self.state.whole);
+        Ok(State { compared: None, ..self.state.at(place) })
+    }
+
+    /// Deletes the undo log's rows, if it has any.
+    pub(crate) async fn discard_undo_log(&mut self) -> Result<()> {
+        while self.state.undo.segments > 0 {
+            self.state.undo.is_complete = false;
+            self.truncate_undo_log(self.state.undo.segments.saturating_sub(DELETED_SEGMENTS_MAX)).await?;
+        }
+        Ok(())
+    }
+
+    async fn truncate_undo_log(&mut self, segments: u32) -> Result<()> {
+        let keys = (segments..self.state.undo.segments).flat_map(segment_keys);
+        let deletes = keys.map(|key| Write { key, put: None }).collect();
+        let undo = UndoLog { segments, ..self.state.undo };
+        self.commit(deletes, State { undo, ..self.state.clone() }).await
+    }
+
+    /// Sends one batch with the writes and the state.
+    async fn commit(&mut self, writes: Vec<Write>, state: State) -> Result<()> {
         let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, state.to_bytes());
         let is_first = self.version == Timestamp(0);
         let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };

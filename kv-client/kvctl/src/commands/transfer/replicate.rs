@@ -2,7 +2,7 @@
 //! failover.
 //!
 //! Invariants: replication ends only if it is stopped, has no valid token, or has no keyspace left. An incomplete copy
-//! is promoted only with `--force`.
+//! is rolled back to a complete one, or is promoted only with `--force`.
 //!
 //! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
@@ -18,7 +18,7 @@ use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, FollowerEvent};
 use kv_mirror::pair::{LinkOptions, NO_MERGED_DATABASE, Pair, PrimaryKeyspaces, Site};
-use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
+use kv_mirror::standby::{PromoteOptions, Standby, promote_with, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
 use kv_proto::timestamp;
@@ -26,7 +26,7 @@ use kv_view::human;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use self::view::{table, to_json, word};
+use self::view::{rollback_note, table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
 use crate::context::Context;
 use crate::context::signals;
@@ -114,6 +114,9 @@ pub(crate) struct PromoteArgs {
     /// Also promote keyspaces whose copy is incomplete
     #[arg(long)]
     force: bool,
+    /// Keep partly replicated changes instead of restoring the last consistent state; Redis values may be damaged
+    #[arg(long, requires = "force")]
+    no_rollback: bool,
     /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -398,10 +401,15 @@ impl Context {
             let failure = Failure::no("REFUSED", "no keyspace is replicated from another cluster");
             return Err(failure.advise("to reclaim a keyspace that was handed over, name it with --only"));
         }
-        if let Some(partial) = found.iter().find(|standby| standby.follows() && !standby.is_whole() && !args.force) {
+        let is_partial = |standby: &&Standby| standby.follows() && !standby.is_whole() && !standby.can_roll_back();
+        if let Some(partial) = found.iter().find(is_partial).filter(|_| !args.force) {
             let why =
                 format!("keyspace {} is an incomplete copy: {}", partial.name, describe_copy(partial.state.as_ref()));
             return Err(Failure::no("REFUSED", why).advise("--force promotes it anyway"));
+        }
+        let options = PromoteOptions { force: args.force, rolls_back: !args.no_rollback };
+        for standby in found.iter().filter(|standby| options.rolls_back && standby.can_roll_back()) {
+            self.output.note(&rollback_note(standby));
         }
         if !args.yes {
             let names: Vec<_> = found.iter().map(|standby| values::show(standby.name.as_bytes())).collect();
@@ -411,7 +419,7 @@ impl Context {
         }
         let mut done = Vec::new();
         for standby in found {
-            let doing = promote(&self.client, &standby, args.force);
+            let doing = promote_with(&self.client, &standby, options);
             let state = self.writing("promote", doing).await.map_err(failed)?;
             done.push(Standby { state, ..standby });
         }

@@ -33,6 +33,13 @@ fn as_of(standby: &Standby) -> Option<kv_client::Timestamp> {
     standby.state.as_ref().map(|state| state.whole).filter(|at| at.0 > 0)
 }
 
+/// Announces the rollback that precedes a promotion.
+pub(super) fn rollback_note(standby: &Standby) -> String {
+    let name = values::show(standby.name.as_bytes());
+    let at = human::moment(as_of(standby).unwrap_or_default().millis());
+    format!("keyspace {name} has only some of the writes after {at}, so they will be rolled back")
+}
+
 pub(super) fn to_json(standby: &Standby, now_ms: u64) -> Value {
     let at = as_of(standby);
     json!({
