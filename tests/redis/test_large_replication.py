@@ -30,8 +30,8 @@ VALUE_BYTES = choose(9, 64) * MIB
 SETTINGS = choose(["--data-write-buffer=16MiB"], [])
 # More than the change buffer and a connection's buffers together.
 WATCHED_BYTES = choose(28, 64) * MIB
-# The node with a failpoint must stay the leader, also on a busy machine.
-ELECTIONS = ["--election-timeout-min=1500ms", "--election-timeout-max=2s"]
+# The node with a failpoint must stay the leader on a busy machine, and a stopped watcher must stay connected.
+TIMEOUTS = ["--election-timeout-min=1500ms", "--election-timeout-max=2s", "--keepalive-timeout=300s"]
 FAR_MS = 9_000_000_000_000
 NOBODY = 65_534
 INITDB = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
@@ -127,7 +127,7 @@ class Primary(unittest.TestCase):
     """Three nodes with a database of three shards, and the means to copy it."""
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster(*SETTINGS, *ELECTIONS))
+        self.nodes = self.enterContext(cluster(*SETTINGS, *TIMEOUTS))
         self.jobs: list[Job] = []
         self.directory = self.nodes[0].folder
         self.server = self.enterContext(connect(self.nodes[0]))
@@ -379,7 +379,7 @@ class Watches(Primary):
             data = str(generation) * (WATCHED_BYTES // len(KEYS))
             expect(self.server, ["MSET", *(word for key in KEYS for word in (key, data))], OK)
         watch.process.send_signal(signal.SIGCONT)
-        watch.process.wait(WITHIN_SECONDS)
+        self.assertIn(watch.process.wait(WITHIN_SECONDS), range(128), "a signal ended the watcher")
         return watch
 
     def received(self, watch: Job) -> set[str]:
