@@ -20,6 +20,7 @@ mod deliver;
 mod rounds;
 mod rows;
 mod calls;
+mod large_rounds;
 mod queues;
 
 use std::sync::{Arc, OnceLock};
@@ -36,6 +37,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::large_rounds::LargeRounds;
 use self::queues::Queues;
 use crate::admission::{Admission, Permit};
 use crate::node::NodeShared;
@@ -73,6 +75,7 @@ pub struct Redis {
     buffers: Arc<Admission>,
     /// The memory budget for large requests and jobs. It is separate so that they cannot starve ordinary ones.
     large_requests: Arc<Admission>,
+    large_rounds: LargeRounds,
     queue_threads: Arc<Semaphore>,
     unqueued_threads: Arc<Semaphore>,
     numbers: Arc<Numbers>,
@@ -92,6 +95,7 @@ impl Redis {
         let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
         Arc::new(Self {
+            large_rounds: LargeRounds::new(server.shared().config.memory_budget),
             server,
             jobs,
             job_batches,

@@ -136,5 +136,11 @@ def read_many_keys(server: Connection, scale: int) -> Operation:
     return lambda: expect(server, ["EVAL", script, 1, "runs", 100_000 * scale], number(1))
 
 
+def count_tagged_keys(server: Connection, scale: int) -> Operation:
+    """DBSIZE with 100,000 keys under one hash tag."""
+    fill(server, ["MSET"], (word for key in range(100_000 * scale) for word in (f"{{tag}}:{key}", "x")))
+    return lambda: expect(server, ["DBSIZE"], number(100_000 * scale))
+
+
 QUICK = [remove_jobs, many_keys, many_pages, long_string, long_element, drain_list, set_bits]
-ALL = [*QUICK, trim_sorted_set, add_to_set, read_many_keys]
+ALL = [*QUICK, trim_sorted_set, add_to_set, read_many_keys, count_tagged_keys]

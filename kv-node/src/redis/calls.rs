@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::large_rounds::LargeRoundClaim;
 use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
 use crate::errors::internal;
 use crate::requests::scan::{cursor, ranges::Bounds};
@@ -66,6 +67,7 @@ pub(super) struct Database {
     pub(super) conflicts: u32,
     /// The id under which keys are reserved.
     pub(super) owner: u64,
+    pub(super) large_round: Arc<LargeRoundClaim>,
 }
 
 impl Redis {
@@ -107,6 +109,7 @@ impl Redis {
             until,
             conflicts: 0,
             owner,
+            large_round: Arc::new(self.large_rounds.claim()),
         })
     }
 

@@ -30,12 +30,12 @@ use kv_values::errors::CommandError;
 use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse, JobResult};
 use kv_values::rows::Rows;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::calls::Database;
 use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
-use super::{COMMAND_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
-use crate::errors::{deadline, internal, locked, no_time};
+use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
+use crate::errors::{deadline, internal, locked, no_time, overloaded};
 use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
@@ -60,6 +60,8 @@ enum RoundFailure {
     Conflict,
     /// A row could not be read.
     Unread,
+    /// The round is large, and must wait for other large rounds.
+    NotAdmitted,
     /// The keyspace does not accept writes.
     Closed(ServiceError),
     Failed(ServiceError),
@@ -116,7 +118,7 @@ impl Redis {
         job_batches: Arc<[Arc<JobBatch>]>,
         until: Instant,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
-        let began = Instant::now();
+        let mut began = Instant::now();
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
         let mut database = self.open(queue_id.database, until).await?;
         let mut context = Context {
@@ -139,6 +141,15 @@ impl Redis {
                 }
                 Err(RoundFailure::Conflict) => database.conflicts += 1,
                 Err(RoundFailure::Unread) => {}
+                Err(RoundFailure::NotAdmitted) => {
+                    // The other half of the time is for the round itself.
+                    let admitted = timeout(LARGE_JOB_TIMEOUT / 2, database.large_round.acquire()).await;
+                    admitted.map_err(|_| overloaded("the node's budget of large Redis commands"))?;
+                    until += began.elapsed();
+                    database.until = until;
+                    began = Instant::now();
+                    continue;
+                }
                 // Retry with writes refused, so that reads still succeed. A repeated batch fails anyway, because it
                 // must write its deduplication row.
                 Err(RoundFailure::Closed(why)) if context.refusal.is_none() => {
@@ -214,7 +225,11 @@ impl Redis {
             let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.is_all_local()))
         });
-        let (mut round, is_all_local) = match evaluated.await {
+        let evaluated = evaluated.await;
+        if database.large_round.take_refusal() {
+            return Err(RoundFailure::NotAdmitted);
+        }
+        let (mut round, is_all_local) = match evaluated {
             Ok(Ok(evaluated)) => evaluated,
             Ok(Err(fault)) => {
                 return Err(if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread });

@@ -194,6 +194,10 @@ impl Rows for RowReader {
         self.local.as_ref().is_some_and(|local| local.view.range().contains(&self.database.space.encode(key)))
     }
 
+    fn admits_large_round(&self) -> bool {
+        self.database.large_round.try_acquire()
+    }
+
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
         self.has_remote_reads.set(true);
         let rows = stream::iter(keys).map(|key| self.ask(key)).buffered(READS_AT_ONCE);

@@ -14,6 +14,9 @@ pub const REQUEST_BYTES_MAX: usize = 2 * STRING_BYTES_MAX;
 /// A request above this size is charged to the node's separate memory budget for large requests.
 pub const LARGE_REQUEST_BYTES: usize = 4 << 20;
 
+/// A round that holds more memory than this is large. A node runs only a few large rounds at a time.
+pub const LARGE_ROUND_BYTES: usize = 16 << 20;
+
 /// The most keys that a job reads or changes, including missing ones.
 pub const KEYS_ACCESSED_MAX: usize = 1 << 20;
 

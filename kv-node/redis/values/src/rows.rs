@@ -81,6 +81,12 @@ pub trait Rows {
         true
     }
 
+    /// Returns whether the round may hold more than [`crate::limits::LARGE_ROUND_BYTES`]. If not, the job ends with
+    /// [`crate::errors::CommandError::Unreadable`], and the caller must discard the round.
+    fn admits_large_round(&self) -> bool {
+        true
+    }
+
     /// Returns the version of each row, or `None` for a row that does not exist.
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
         keys.iter().map(|key| Ok(self.get(key)?.map(|row| row.version))).collect()

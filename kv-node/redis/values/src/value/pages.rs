@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::codec::{Reader, put_bytes, put_number};
 use crate::errors::{CommandError, Result};
-use crate::limits::{DATA_BYTES_MAX, LOOKUP_BYTES_MAX, ROW_BYTES_MAX};
+use crate::limits::{DATA_BYTES_MAX, LARGE_ROUND_BYTES, LOOKUP_BYTES_MAX, ROW_BYTES_MAX};
 use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
 /// The part of a leaf that one overflow page holds.
@@ -67,7 +67,7 @@ impl RowSource {
                 "ERR the command needs more than {most} MiB of memory: request less data at a time"
             )));
         }
-        Ok(())
+        self.admit()
     }
 
     /// Counts a page that was loaded to find or change a single element.
@@ -79,7 +79,12 @@ impl RowSource {
                 "ERR the command needs more than {most} MiB of memory for pages: access fewer elements at a time"
             )));
         }
-        Ok(())
+        self.admit()
+    }
+
+    fn admit(&self) -> Result<()> {
+        let is_admitted = self.held() <= LARGE_ROUND_BYTES || self.rows.admits_large_round();
+        if is_admitted { Ok(()) } else { Err(CommandError::Unreadable) }
     }
 
     pub(crate) fn held(&self) -> usize {
