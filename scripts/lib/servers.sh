@@ -3,6 +3,7 @@
 
 REDIS_8_VERSION=8.8.0
 VALKEY_9_VERSION=9.1.0
+KVROCKS_VERSION=2.14.0
 # The psql that the mirror is compared with.
 PSQL_VERSION=18.6
 KEYCLOAK_VERSION=26.4.0
@@ -42,6 +43,15 @@ install_servers() {
         install_conda "${package%-*}" "${package##*-}" || true
     done
     install_keycloak || true
+}
+
+# Installs the servers of the Redis benchmark, and adds them to the PATH. The benchmark reports a missing one.
+use_redis_peers() {
+    local package
+    for package in "valkey-server-$VALKEY_9_VERSION" "kvrocks-$KVROCKS_VERSION"; do
+        install_conda "${package%-*}" "${package##*-}" || true
+        PATH+=":$TOOLS/$package/bin"
+    done
 }
 
 # Shows the tests where the servers are. Programs and variables that the user has provided take precedence.

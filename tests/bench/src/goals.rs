@@ -2,6 +2,7 @@
 //!
 //! Not here: measuring.
 
+use crate::record::Served::{Kvrocks, Replicated, Resp, Single};
 use crate::record::{Record, Sample, Served, Versus, median, most};
 
 /// A node's default memory budget.
@@ -20,7 +21,7 @@ pub(crate) struct Goal {
 
 /// All goals, in their order.
 pub(crate) fn goals(record: &Record) -> Vec<Goal> {
-    vec![
+    let mut goals = vec![
         throughput(record, "put-256", "durable put, 256 clients, 128 B: throughput", 8.0, "at least 8 x etcd"),
         latency(
             record,
@@ -48,23 +49,27 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
         empty(record),
         million(record),
         large(record),
-        beside_grpc(record),
-        ahead(
-            record,
-            "set-256",
-            Served::Single,
-            "Redis clients: SET, 256 clients",
-            "faster than one Redis with appendfsync always",
-        ),
-        ahead(
-            record,
-            "set-pipelined",
-            Served::Replicated,
-            "Redis clients: SET in pipelines of 16",
-            "faster than Redis with two replicas and WAIT 2",
-        ),
-    ]
+    ];
+    goals.extend(REDIS_GOALS.iter().map(|goal| redis_goal(record, goal)));
+    goals
 }
+
+/// A goal for the throughput of the Redis port: its title, load, baseline, minimum ratio and text.
+type RedisGoal = (&'static str, &'static str, (&'static str, Served), f64, &'static str);
+
+#[rustfmt::skip]
+const REDIS_GOALS: [RedisGoal; 10] = [
+    ("Redis clients: SET", "set-256", ("set-256", Single), 1.0, "at least 1 x one Redis"),
+    ("Redis clients: GET", "get-256", ("get-256", Single), 1.0, "at least 1 x one Redis"),
+    ("Redis clients: SET on all nodes", "set-256-spread", ("set-256", Resp), 0.8, "at least 0.8 x on the leader"),
+    ("Redis clients: pipelined SET", "set-pipelined", ("set-pipelined", Single), 0.75, "at least 0.75 x one Redis"),
+    ("Redis clients: pipelined SET", "set-pipelined", ("set-pipelined", Replicated), 1.0, "at least 1 x with WAIT 2"),
+    ("Redis clients: pipelined GET", "get-pipelined", ("get-pipelined", Single), 0.6, "at least 0.6 x one Redis"),
+    ("Redis clients: pipelined GET", "get-pipelined", ("get-pipelined", Kvrocks), 1.0, "at least 1 x Kvrocks"),
+    ("Redis clients: LPUSH", "lpush-256", ("lpush-256", Single), 0.9, "at least 0.9 x one Redis"),
+    ("Redis clients: HSET", "hset-256", ("hset-256", Single), 0.6, "at least 0.6 x one Redis"),
+    ("Redis clients: ZADD", "zadd-256", ("zadd-256", Single), 0.5, "at least 0.5 x one Redis"),
+];
 
 fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>) -> Goal {
     let met = measured.as_ref().map(|(_, met)| *met);
@@ -174,9 +179,9 @@ fn large(record: &Record) -> Goal {
 
 /// Returns the Redis port's throughput relative to `other`, its description, and whether all commands succeeded on
 /// both.
-fn resp_ratio(record: &Record, load: &str, other: Served) -> Option<(f64, String, bool)> {
+fn resp_ratio(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<(f64, String, bool)> {
     let redis = record.redis.as_ref()?;
-    let both = [Served::Resp, other].map(|served| redis.samples(load, served));
+    let both = [redis.samples(load, Resp), redis.samples(other_load, other)];
     if both.iter().any(|samples| samples.is_empty()) {
         return None;
     }
@@ -187,15 +192,8 @@ fn resp_ratio(record: &Record, load: &str, other: Served) -> Option<(f64, String
     Some((ratio, format!("{ratio:.2} x ({ours:.0}/s, {} {theirs:.0}/s{failures})", other.title()), failed == 0))
 }
 
-fn beside_grpc(record: &Record) -> Goal {
-    let of = |load| resp_ratio(record, load, Served::Grpc).map(|(ratio, text, clean)| (text, clean && ratio >= 0.95));
-    let both = of("set-256").zip(of("get-256"));
-    let measured = both.map(|((set, set_met), (get, get_met))| (format!("SET {set}, GET {get}"), set_met && get_met));
-    row("Redis clients: SET and GET, 256 clients", "each at least 95% of the throughput over gRPC", measured)
-}
-
-fn ahead(record: &Record, load: &str, other: Served, what: &'static str, goal: &'static str) -> Goal {
-    row(what, goal, resp_ratio(record, load, other).map(|(ratio, text, clean)| (text, clean && ratio > 1.0)))
+fn redis_goal(record: &Record, &(title, load, baseline, ratio_min, goal): &RedisGoal) -> Goal {
+    row(title, goal, resp_ratio(record, load, baseline).map(|(ratio, text, clean)| (text, clean && ratio >= ratio_min)))
 }
 
 #[cfg(test)]
@@ -213,16 +211,14 @@ mod tests {
             let load = record.redis.get_or_insert_default().loads.entry(load.to_owned()).or_default();
             load.insert(served, vec![Sample { per_second, failed, ..Sample::default() }]);
             let goals = goals(&record).into_iter().filter(|goal| goal.what.starts_with("Redis clients"));
-            goals.map(|goal| goal.met).collect::<Vec<_>>()
+            goals.take(3).map(|goal| goal.met).collect::<Vec<_>>()
         };
-        met_with("set-256", Served::Resp, 96.0, 0);
-        met_with("get-256", Served::Grpc, 100.0, 0);
-        met_with("set-pipelined", Served::Replicated, 100.0, 0);
-        assert_eq!(met_with("set-256", Served::Grpc, 100.0, 0), [None; 3]);
-        assert_eq!(met_with("get-256", Served::Resp, 94.0, 0), [Some(false), None, None]);
-        assert_eq!(met_with("get-256", Served::Resp, 96.0, 0), [Some(true), None, None]);
-        assert_eq!(met_with("set-256", Served::Single, 90.0, 0), [Some(true), Some(true), None]);
-        assert_eq!(met_with("set-pipelined", Served::Resp, 200.0, 1), [Some(true), Some(true), Some(false)]);
+        met_with("get-256", Single, 100.0, 0);
+        assert_eq!(met_with("set-256", Resp, 96.0, 0), [None; 3]);
+        assert_eq!(met_with("set-256", Single, 100.0, 0), [Some(false), None, None]);
+        assert_eq!(met_with("set-256", Single, 90.0, 0), [Some(true), None, None]);
+        assert_eq!(met_with("set-256-spread", Resp, 80.0, 0), [Some(true), None, Some(true)]);
+        assert_eq!(met_with("get-256", Resp, 200.0, 1), [Some(true), Some(false), Some(true)]);
     }
 
     #[test]

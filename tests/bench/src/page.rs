@@ -237,11 +237,15 @@ fn redis_table(record: &Record) -> String {
     if !found.version.is_empty() {
         let _ = write!(
             text,
-            " Every instance of Redis {} has `appendonly yes` and `appendfsync always`. With replicas, each SET or \
+            " The Redis servers are {}, with `appendonly yes` and `appendfsync always`. With replicas, each SET or \
         pipeline ends with `WAIT 2 0`, which is not counted as an operation.",
             found.version
         );
     }
+    if !found.kvrocks_version.is_empty() {
+        let _ = write!(text, " {} syncs its writes, and has 64 workers that share the syncs.", found.kvrocks_version);
+    }
+    text += " Each HSET changes its value, and each ZADD its score.";
     text += " Latencies are in microseconds and cover a whole pipeline. The servers and client columns are CPU \
         microseconds per operation, for all servers together (excluding Redis's AOF rewrite processes) and for the \
         load generator. Figures are medians across rounds; failures are totals.\n\n\

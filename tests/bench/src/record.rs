@@ -186,8 +186,11 @@ pub(crate) struct WatchedSystem {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Redis {
-    /// redis-server's version, or empty if it was skipped.
+    /// The name and version of Valkey or Redis, or empty if it was skipped.
     pub(crate) version: String,
+    /// The name and version of Kvrocks, or empty if it was skipped.
+    #[serde(default)]
+    pub(crate) kvrocks_version: String,
     /// By the load's name: one sample a round.
     pub(crate) loads: BTreeMap<String, BTreeMap<Served, Vec<Sample>>>,
 }
@@ -204,6 +207,8 @@ pub(crate) enum Served {
     Single,
     /// One with two replicas that every write waits for.
     Replicated,
+    /// One Kvrocks server.
+    Kvrocks,
 }
 
 /// Many shards with nothing to do; figures are by node.
@@ -295,7 +300,7 @@ impl Redis {
 
 impl Served {
     /// In the order they are shown.
-    pub(crate) const ALL: [Self; 4] = [Self::Resp, Self::Grpc, Self::Single, Self::Replicated];
+    pub(crate) const ALL: [Self; 5] = [Self::Resp, Self::Grpc, Self::Single, Self::Replicated, Self::Kvrocks];
 
     /// Returns the short name for progress output.
     pub(crate) fn name(self) -> &'static str {
@@ -304,6 +309,7 @@ impl Served {
             Self::Grpc => "kv grpc",
             Self::Single => "redis",
             Self::Replicated => "redis+2",
+            Self::Kvrocks => "kvrocks",
         }
     }
 
@@ -314,6 +320,7 @@ impl Served {
             Self::Grpc => "kv over gRPC",
             Self::Single => "one Redis",
             Self::Replicated => "Redis with two replicas",
+            Self::Kvrocks => "one Kvrocks",
         }
     }
 }
@@ -407,7 +414,10 @@ mod tests {
         let mut kept =
             Record::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/bench/latest.json")).unwrap();
         let loads = [("set-1".to_owned(), [(Served::Single, vec![Sample::default()])].into())].into();
-        kept.update(Record { redis: Some(Redis { version: "7.0.15".to_owned(), loads }), ..Record::default() });
+        kept.update(Record {
+            redis: Some(Redis { version: "7.0.15".to_owned(), loads, ..Redis::default() }),
+            ..Record::default()
+        });
         kept.update(Record::default());
         let read: Record = serde_json::from_str(&serde_json::to_string(&kept).unwrap()).unwrap();
         assert!(!read.shapes.is_empty());

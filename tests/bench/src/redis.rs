@@ -1,4 +1,4 @@
-//! Compares kv's Redis port with its gRPC port and with Redis, in short alternating rounds.
+//! Compares kv's Redis port with its gRPC port, Valkey and Kvrocks, in short alternating rounds.
 //!
 //! Invariants: every RESP server gets the same keys and values from the same code.
 //!
@@ -16,7 +16,7 @@ use kv_tests::settings::Settings;
 use self::connection::Connection;
 use self::generator::RespTarget;
 use self::loads::{Command, LIST, LOADS, Load};
-use self::servers::{Program, Servers};
+use self::servers::{Peers, Servers};
 use crate::footprint::pids;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
@@ -35,25 +35,30 @@ struct Systems<'o> {
     redis_addresses: Vec<String>,
     single: Option<Servers>,
     replicated: Option<Servers>,
+    kvrocks: Option<Servers>,
 }
 
 /// Runs the benchmark. All systems stay up and receive load in turn.
-pub(crate) async fn measure(lines: &[String], rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
+pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> Result<Redis> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let mut ours = KvCluster::start(settings, Guard::Insecure).await?;
-    let found = compare(&mut ours, rounds, program).await;
+    let found = compare(&mut ours, rounds, peers).await;
     ours.cluster.discard().await?;
     found
 }
 
-async fn compare(ours: &mut KvCluster, rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
+async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<Redis> {
     let redis_addresses = enable_redis_ports(ours).await?;
-    let mut systems = Systems { ours, redis_addresses, single: None, replicated: None };
+    let mut systems = Systems { ours, redis_addresses, single: None, replicated: None, kvrocks: None };
     let mut found = Redis::default();
-    if let Some(program) = program {
+    if let Some(program) = &peers.redis {
         found.version.clone_from(&program.version);
         systems.single = Some(Servers::start(program, 0).await?);
         systems.replicated = Some(Servers::start(program, REPLICAS).await?);
+    }
+    if let Some(program) = &peers.kvrocks {
+        found.kvrocks_version.clone_from(&program.version);
+        systems.kvrocks = Some(Servers::start(program, 0).await?);
     }
     systems.fill(rounds).await.context("loading the keys")?;
     for round in 0..rounds.count {
@@ -62,7 +67,7 @@ async fn compare(ours: &mut KvCluster, rounds: Rounds, program: Option<&Program>
             systems.round(load, rounds, round, &mut found).await?;
         }
     }
-    for servers in [systems.single, systems.replicated].into_iter().flatten() {
+    for servers in [systems.single, systems.replicated, systems.kvrocks].into_iter().flatten() {
         servers.stop().await?;
     }
     Ok(found)
@@ -96,9 +101,11 @@ impl Systems<'_> {
             .ask(&["SET", LIST, ""])
             .await?;
         self.ours.cluster.ready().await?;
-        generator::fill(&self.leader().await?, 0).await?;
-        for servers in self.single.iter().chain(&self.replicated) {
-            generator::fill(servers.address(), servers.replicas()).await?;
+        for command in [Command::Set, Command::SetField, Command::SetScore] {
+            generator::fill(&self.leader().await?, 0, command).await?;
+            for servers in self.single.iter().chain(&self.replicated).chain(&self.kvrocks) {
+                generator::fill(servers.address(), servers.replicas(), command).await?;
+            }
         }
         Ok(())
     }
@@ -154,7 +161,8 @@ impl Systems<'_> {
             Served::Resp => Some(ours(vec![self.leader().await?])),
             Served::Single if !load.spread => self.single.as_ref().map(theirs),
             Served::Replicated if !load.spread && load.command == Command::Set => self.replicated.as_ref().map(theirs),
-            Served::Grpc | Served::Single | Served::Replicated => None,
+            Served::Kvrocks if !load.spread => self.kvrocks.as_ref().map(theirs),
+            Served::Grpc | Served::Single | Served::Kvrocks | Served::Replicated => None,
         })
     }
 }

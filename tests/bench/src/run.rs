@@ -24,7 +24,7 @@ use crate::ours::{Guard, KvCluster};
 use crate::page;
 use crate::record::{Record, Run};
 use crate::redis;
-use crate::redis::servers::Program;
+use crate::redis::servers::{Peers, Program};
 use crate::shapes::{SHAPES, Shape};
 use crate::splitting;
 use crate::table;
@@ -42,7 +42,10 @@ const PARTS: [(&str, &str); 11] = [
     (BACKUPS, "backup and restore speed, and put latency during backups and archiving"),
     (SPLITS, "100 shard splits under load"),
     (WATCHES, "puts with 10,000 open watches, some of them stalled"),
-    (REDIS, "the Redis port compared with gRPC, one Redis with appendfsync always, and Redis with two replicas"),
+    (
+        REDIS,
+        "the Redis port compared with gRPC, Valkey (alone and with two replicas) and Kvrocks, all with synced writes",
+    ),
     (IDLE, "1,000 idle shards on each of three nodes"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; slow and needs 50 GiB of disk, so it runs only with --all or --only"),
@@ -93,9 +96,12 @@ pub(crate) struct Arguments {
     /// Where etcd's client sends puts and linearizable gets
     #[arg(long, default_value = "members")]
     etcd_connections: Spread,
-    /// The Redis server to compare with; "none" skips Redis
-    #[arg(long, value_name = "BINARY", default_value = "redis-server")]
+    /// The Valkey or Redis server to compare with; "none" skips it
+    #[arg(long, value_name = "BINARY", default_value = "valkey-server")]
     redis: String,
+    /// The Kvrocks server to compare with; "none" skips it
+    #[arg(long, value_name = "BINARY", default_value = "kvrocks")]
+    kvrocks: String,
     /// Add a line to every node's configuration file, such as 'data_cache = "64MiB"'
     #[arg(long = "set")]
     lines: Vec<String>,
@@ -165,7 +171,7 @@ async fn measure(arguments: &Arguments) -> Result<()> {
         let parts = shapes.iter().map(|shape| shape.name).chain(others).map(str::to_owned).collect();
         record.runs.push(Run { machine: Machine::detect(), parts });
         versus(arguments, &shapes, &mut record).await?;
-        alone(arguments, redis.as_ref(), &mut record).await?;
+        alone(arguments, &redis, &mut record).await?;
         println!("\n{}", table::text(&goals(&record)));
     }
     arguments.publish.as_ref().map_or(Ok(()), |docs| publish(arguments, record, docs))
@@ -193,7 +199,7 @@ fn publish(arguments: &Arguments, measured: Record, docs: &Path) -> Result<()> {
 }
 
 /// Runs the benchmarks that need their own cluster.
-async fn alone(arguments: &Arguments, program: Option<&Program>, record: &mut Record) -> Result<()> {
+async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Result<()> {
     let lines = &arguments.lines;
     if arguments.measures(FAILOVER) {
         eprintln!("{FAILOVER}");
@@ -223,7 +229,7 @@ async fn alone(arguments: &Arguments, program: Option<&Program>, record: &mut Re
     }
     if arguments.measures(REDIS) {
         eprintln!("{REDIS}");
-        record.redis = Some(redis::measure(lines, arguments.rounds(), program).await?);
+        record.redis = Some(redis::measure(lines, arguments.rounds(), peers).await?);
     }
     if arguments.measures(IDLE) {
         eprintln!("{IDLE}");
@@ -323,11 +329,14 @@ impl Arguments {
         Ok(Systems { kv, etcd })
     }
 
-    async fn find_redis(&self) -> Result<Option<Program>> {
-        if !self.measures(REDIS) || self.redis == "none" {
-            return Ok(None);
+    async fn find_redis(&self) -> Result<Peers> {
+        if !self.measures(REDIS) {
+            return Ok(Peers::default());
         }
-        Program::find(&self.redis).await.map(Some)
+        Ok(Peers {
+            redis: Program::find(&self.redis, "--redis").await?,
+            kvrocks: Program::find(&self.kvrocks, "--kvrocks").await?,
+        })
     }
 
     async fn start_etcd(&self) -> Result<Option<Etcd>> {

@@ -20,15 +20,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::connection::{Connection, Expected, REPLY_TIMEOUT};
-use super::loads::{Command, LIST, Load};
+use super::loads::{Command, HASH, LIST, Load, SORTED_SET};
 use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
 use crate::versus::Rounds;
 
 /// Random bytes that values are slices of; as many as kv-load has, so that they compress no better than those over gRPC.
 const POOL_BYTES: usize = 1 << 20;
 /// Keys written at once while loading.
-const FILL_PIPELINE: u64 = 500;
-const _: () = assert!(KEYS.is_multiple_of(FILL_PIPELINE));
+const FILL_KEYS: usize = 500;
 
 /// The servers that receive a load.
 #[derive(Debug)]
@@ -58,12 +57,25 @@ struct Client {
     wait: Option<(String, i64)>,
 }
 
-/// Writes every key once, and waits for so many replicas to have it.
-pub(super) async fn fill(address: &str, replicas: usize) -> Result<()> {
+/// Writes every key, field or member once, and waits until `replicas` replicas have it.
+pub(super) async fn fill(address: &str, replicas: usize, command: Command) -> Result<()> {
     let mut client = Client::open(address, replicas, pool(0), 0).await?;
-    for pipeline in 0..KEYS / FILL_PIPELINE {
-        (0..FILL_PIPELINE).for_each(|at| client.push(Command::Set, pipeline * FILL_PIPELINE + at));
-        let answered = timeout(REPLY_TIMEOUT, client.exchange(Command::Set, FILL_PIPELINE)).await;
+    for first in (0..KEYS).step_by(FILL_KEYS) {
+        // One command for many keys, because Kvrocks syncs after each command of a pipeline.
+        let mut words: Vec<&[u8]> = match command {
+            Command::Set => vec![b"MSET"],
+            Command::SetField => vec![b"HSET", HASH.as_bytes()],
+            Command::SetScore => vec![b"ZADD", SORTED_SET.as_bytes()],
+            Command::Get | Command::Push => return Ok(()),
+        };
+        let offsets = (first..KEYS).take(FILL_KEYS).map(|number| (number, client.random.random_range(0..POOL_BYTES)));
+        let items: Vec<_> = offsets.map(|(number, at)| (key(number), key(at as u64), at)).collect();
+        for (key, [_, score @ ..], at) in &items {
+            let value = client.pool.get(*at..at + VALUE_BYTES).unwrap_or_default();
+            words.extend(if command == Command::SetScore { [score.as_slice(), key] } else { [key.as_slice(), value] });
+        }
+        client.connection.push(&words);
+        let answered = timeout(REPLY_TIMEOUT, client.exchange(command, 1)).await;
         if let Some((_, failure)) = answered.with_context(|| format!("{address} does not answer"))?? {
             return Err(anyhow!("{address} answers {failure}"));
         }
@@ -154,6 +166,11 @@ impl Client {
             Command::Set => self.connection.push(&[b"SET", &key(number), value]),
             Command::Get => self.connection.push(&[b"GET", &key(number)]),
             Command::Push => self.connection.push(&[b"LPUSH", LIST.as_bytes(), value]),
+            Command::SetField => self.connection.push(&[b"HSET", HASH.as_bytes(), &key(number), value]),
+            Command::SetScore => {
+                let [_, score @ ..] = key(at as u64);
+                self.connection.push(&[b"ZADD", SORTED_SET.as_bytes(), &score, &key(number)]);
+            }
         }
     }
 
@@ -167,6 +184,7 @@ impl Client {
             Command::Set => Expected::Ok,
             Command::Get => Expected::Value,
             Command::Push => Expected::AtLeast(1),
+            Command::SetField | Command::SetScore => Expected::AtLeast(0),
         };
         let mut failed = None;
         for _ in 0..count {

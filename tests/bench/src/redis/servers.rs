@@ -1,4 +1,4 @@
-//! Runs redis-server and its replicas on loopback with `appendfsync always`, each in its own directory.
+//! Runs Valkey, Redis or Kvrocks on loopback with synced writes, each server in its own directory.
 //!
 //! Invariants: dropping the servers kills their processes and deletes their data.
 //!
@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use kv_resp::Reply;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
@@ -28,10 +28,24 @@ const SETTINGS: [[&str; 2]; 5] = [
     ["--repl-diskless-sync-delay", "0"],
 ];
 
-/// A redis-server that can be run.
+/// A worker of Kvrocks blocks during its sync, so only writes of different workers share one.
+const KVROCKS_SETTINGS: [[&str; 2]; 4] =
+    [["--bind", HOST], ["--rocksdb.write_options.sync", "yes"], ["--workers", "64"], ["--log-dir", "stdout"]];
+
+/// The servers to compare with.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    /// Valkey or Redis.
+    pub(crate) redis: Option<Program>,
+    pub(crate) kvrocks: Option<Program>,
+}
+
+/// A server binary that runs.
 #[derive(Debug)]
 pub(crate) struct Program {
     binary: PathBuf,
+    settings: &'static [[&'static str; 2]],
+    /// The product and its version, such as "Valkey 9.1.0".
     pub(super) version: String,
 }
 
@@ -44,23 +58,30 @@ pub(super) struct Servers {
 }
 
 impl Program {
-    /// Checks that the binary runs, and reads its version.
-    pub(crate) async fn find(binary: &str) -> Result<Self> {
-        let advice = "install Redis, name its server with --redis BINARY, or leave it out with --redis none";
+    /// Checks that the binary runs, and reads its version. `flag` is the option that named it; "none" skips the server.
+    pub(crate) async fn find(binary: &str, flag: &str) -> Result<Option<Self>> {
+        if binary == "none" {
+            return Ok(None);
+        }
+        let advice = format!("install it, name it with {flag} BINARY, or leave it out with {flag} none");
         let output = Command::new(binary).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output().await;
         let output = output.with_context(|| format!("{binary} cannot be run: {advice}"))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let version = said.split_whitespace().find_map(|word| word.strip_prefix("v="));
-        let version =
-            version.with_context(|| format!("{binary} printed {:?} instead of a version: {advice}", said.trim()))?;
-        Ok(Self { binary: binary.into(), version: version.to_owned() })
+        let (settings, version) = match said.split_whitespace().collect::<Vec<_>>().as_slice() {
+            ["kvrocks", "version", version, ..] => (KVROCKS_SETTINGS.as_slice(), format!("Kvrocks {version}")),
+            [name, "server", version, ..] => {
+                (SETTINGS.as_slice(), format!("{name} {}", version.trim_start_matches("v=")))
+            }
+            _ => bail!("{binary} printed {:?} instead of a version: {advice}", said.trim()),
+        };
+        Ok(Some(Self { binary: binary.into(), settings, version }))
     }
 
     fn spawn(&self, directory: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
         fs::create_dir(directory)?;
         let log = File::create(directory.join("log"))?;
         let mut command = Command::new(&self.binary);
-        command.args(["--port", &port.to_string()]).arg("--dir").arg(directory).args(SETTINGS.as_flattened());
+        command.args(["--port", &port.to_string()]).arg("--dir").arg(directory).args(self.settings.as_flattened());
         if let Some(first) = replica_of {
             command.args(["--replicaof", HOST, &first.to_string()]);
         }
@@ -87,6 +108,9 @@ impl Servers {
     async fn serves(&self) -> Result<()> {
         let mut connection = Connection::open(&self.address).await?;
         connection.ask(&["SET", LIST, ""]).await?;
+        if self.replicas() == 0 {
+            return Ok(());
+        }
         let reached = connection.ask(&["WAIT", &self.replicas().to_string(), "1000"]).await?;
         ensure!(reached == Reply::from(self.replicas()), "a write reached {reached:?} replicas");
         Ok(())
