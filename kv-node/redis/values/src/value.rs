@@ -8,6 +8,7 @@ pub(crate) mod long_string;
 pub mod table;
 pub mod tree;
 mod node;
+mod leaf;
 pub(crate) mod pages;
 mod codec;
 

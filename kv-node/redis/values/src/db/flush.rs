@@ -13,9 +13,9 @@ pub(crate) struct RoundWrites {
 }
 
 impl Db {
-    /// Returns the number of keys accessed and the bytes in memory.
+    /// Returns the number of keys accessed and the size of their data in memory.
     pub(crate) fn weight(&self) -> (usize, usize) {
-        (self.heads.len() + self.edits.len(), self.source.held())
+        (self.heads.len() + self.edits.len(), self.source.data_bytes())
     }
 
     pub(crate) fn flush(mut self) -> RoundWrites {

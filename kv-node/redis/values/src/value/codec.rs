@@ -1,16 +1,39 @@
 //! Varints and length-prefixed byte strings, the building blocks of stored Redis collections.
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 
 use crate::errors::{Result, damaged};
 
-pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
-    prost::encoding::encode_varint(number, out);
+pub(super) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
 }
 
 pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_number(out, bytes.len() as u64);
-    out.put_slice(bytes);
+    out.extend_from_slice(bytes);
+}
+
+/// Removes a varint from the start of `rest`.
+#[inline]
+pub(super) fn take_number(rest: &mut &[u8]) -> Option<u64> {
+    let (number, tail) = match *rest {
+        [low @ ..0x80, tail @ ..] => (u64::from(*low), tail),
+        [low, high @ ..0x80, tail @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, tail),
+        _ => return prost::encoding::decode_varint(rest).ok(),
+    };
+    *rest = tail;
+    Some(number)
+}
+
+/// Removes a length-prefixed byte string from the start of `rest`.
+#[inline]
+pub(super) fn take_bytes<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    let length = usize::try_from(take_number(rest)?).ok()?;
+    rest.split_off(..length)
 }
 
 /// A cursor over the bytes that remain to be decoded.

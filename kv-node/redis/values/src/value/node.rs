@@ -8,14 +8,16 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
+use smallvec::SmallVec;
 
-use super::codec::{Reader, put_bytes, put_number};
+use super::codec::{Reader, put_bytes, put_number, take_bytes, take_number};
+use super::leaf::{Entry, ITEM_MEMORY_BYTES, Leaf};
 use super::pages::{PagePointer, Pages, RowSource, Writer};
 use crate::errors::{CommandError, Result, damaged};
 
-/// A key and its value.
-pub type Entry = (Bytes, Bytes);
+/// A separator key. Most are a few bytes of a hash or score.
+pub(super) type Separator = SmallVec<[u8; 16]>;
 
 /// A node is split above this size. Pages are small because a change rewrites one page per level, which then costs
 /// little more than writing the element alone.
@@ -38,23 +40,30 @@ pub(super) enum Seek<'k> {
 }
 
 pub(super) enum Node {
-    Leaf(Vec<Entry>),
+    Leaf(Leaf),
     /// The node's height and its children.
     Inner(u64, Vec<Child>),
 }
 
 pub(super) struct Child {
-    from: Bytes,
+    from: Separator,
     count: u64,
     stored: Option<PagePointer>,
     /// `None` until the page is loaded.
-    node: Option<Node>,
+    node: Option<Box<Node>>,
     is_changed: bool,
 }
 
 impl Child {
-    pub(super) fn new(from: Bytes, node: Node) -> Self {
-        Self { from, count: node.count(), stored: None, node: Some(node), is_changed: true }
+    pub(super) fn new(from: Separator, node: Node) -> Self {
+        Self { from, count: node.count(), stored: None, node: Some(Box::new(node)), is_changed: true }
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        let from = Separator::from_slice(take_bytes(rest)?);
+        let count = take_number(rest)?.min(COUNT_MAX);
+        let stored = Some(PagePointer { page: take_number(rest)?, stamp: take_number(rest)? });
+        Some(Self { from, count, stored, node: None, is_changed: false })
     }
 
     /// Returns whether the child is an unchanged leaf with one very large element, which is costly to load or move.
@@ -67,7 +76,7 @@ impl Child {
         self.load_and_charge(
             above,
             pages,
-            if self.has_overflow() { RowSource::hold } else { RowSource::hold_for_lookup },
+            if self.has_overflow() { Node::charge_as_data } else { Node::charge_as_lookup },
         )
     }
 
@@ -75,24 +84,24 @@ impl Child {
         &mut self,
         above: u64,
         pages: &Pages,
-        charge: fn(&RowSource, usize) -> Result<()>,
+        charge: fn(&Node, &RowSource) -> Result<()>,
     ) -> Result<&mut Node> {
         if let (None, Some(stored)) = (&self.node, self.stored) {
             let node = Node::decode(&mut pages.read(stored)?)?;
             if node.height() + 1 != above || node.count() != self.count {
                 return Err(damaged());
             }
-            charge(&pages.source, node.bytes() + node.items() * ENTRY_MEMORY_BYTES)?;
-            self.node = Some(node);
+            charge(&node, &pages.source)?;
+            self.node = Some(Box::new(node));
         }
-        self.node.as_mut().ok_or_else(damaged)
+        self.node.as_deref_mut().ok_or_else(damaged)
     }
 
     /// Frees the child's page, and returns its node for use elsewhere in the tree.
     pub(super) fn dissolve(mut self, above: u64, pages: &Pages) -> Result<Node> {
         self.load(above, pages)?;
         pages.free(self.stored);
-        self.node.ok_or_else(damaged)
+        self.node.map(|node| *node).ok_or_else(damaged)
     }
 
     /// Frees all pages of the subtree without reading its leaves.
@@ -127,13 +136,22 @@ impl Node {
 
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Leaf(entries) => entries.iter().map(|(key, value)| ITEM_BYTES + key.len() + value.len()).sum(),
+            Self::Leaf(entries) => ITEM_BYTES * entries.len() + entries.content_bytes(),
             Self::Inner(_, children) => children.iter().map(|child| ITEM_BYTES + child.from.len()).sum(),
         }
     }
 
+    fn charge_as_data(&self, source: &RowSource) -> Result<()> {
+        source.hold(self.bytes() + self.items() * ENTRY_MEMORY_BYTES)
+    }
+
+    fn charge_as_lookup(&self, source: &RowSource) -> Result<()> {
+        let item_bytes = if self.height() == 0 { ITEM_MEMORY_BYTES } else { ENTRY_MEMORY_BYTES };
+        source.hold_for_lookup(self.bytes(), self.items() * item_bytes)
+    }
+
     /// Returns the rank of the sought entry, and the entry if it exists.
-    pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<&Entry>)> {
+    pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<Entry>)> {
         match self {
             Self::Leaf(entries) => Ok(match locate(entries, seek) {
                 Ok(at) => (at as u64, entries.get(at)),
@@ -151,7 +169,7 @@ impl Node {
     pub(super) fn search(&mut self, key: &[u8], pages: &Pages) -> Result<Option<(u64, Bytes)>> {
         match self {
             Self::Leaf(entries) => {
-                Ok((0..).zip(entries).find(|(_, entry)| entry.0 == key).map(|(at, (_, value))| (at, value.clone())))
+                Ok(entries.keys().position(|other| other == key).and_then(|at| Some((at as u64, entries.get(at)?.1))))
             }
             Self::Inner(height, children) => {
                 let mut before = 0;
@@ -171,7 +189,7 @@ impl Node {
         &mut self,
         seek: Seek<'_>,
         pages: &Pages,
-        edit: impl FnOnce(&mut Vec<Entry>, std::result::Result<usize, usize>) -> T,
+        edit: impl FnOnce(&mut Leaf, std::result::Result<usize, usize>) -> T,
     ) -> Result<T> {
         match self {
             Self::Leaf(entries) => {
@@ -189,13 +207,11 @@ impl Node {
 
     pub(super) fn collect(&mut self, wanted: &Range<u64>, pages: &Pages, found: &mut Vec<Entry>) -> Result<()> {
         match self {
-            Self::Leaf(entries) => {
-                found.extend_from_slice(entries.get(within(wanted, entries.len())).unwrap_or_default())
-            }
+            Self::Leaf(entries) => found.extend(entries.entries(within(wanted, entries.len()))),
             Self::Inner(height, children) => {
                 for (at, part) in parts(children, wanted) {
                     let child = children.get_mut(at).ok_or_else(damaged)?;
-                    child.load_and_charge(*height, pages, RowSource::hold)?.collect(&part, pages, found)?;
+                    child.load_and_charge(*height, pages, Self::charge_as_data)?.collect(&part, pages, found)?;
                 }
             }
         }
@@ -204,7 +220,7 @@ impl Node {
 
     pub(super) fn remove(&mut self, unwanted: &Range<u64>, pages: &Pages) -> Result<()> {
         match self {
-            Self::Leaf(entries) => drop(entries.drain(within(unwanted, entries.len()))),
+            Self::Leaf(entries) => _ = entries.remove(within(unwanted, entries.len())),
             Self::Inner(height, children) => {
                 let mut cut = Vec::new();
                 // Go backwards, so that earlier indexes stay valid.
@@ -232,13 +248,13 @@ impl Node {
         let (from, mut right) = match self {
             Self::Leaf(entries) if entries.len() >= 2 => {
                 let right = entries.split_off(entries.len() / 2);
-                let bound = entries.last().zip(right.first()).map(|((left, _), (right, _))| bound(left, right));
+                let bound = entries.keys().next_back().zip(right.keys().next()).map(|(left, right)| bound(left, right));
                 (bound.ok_or_else(damaged)??, Self::Leaf(right))
             }
             Self::Inner(height, children) if children.len() >= 4 => {
                 let mut right = children.split_off(children.len() / 2);
                 (
-                    right.first_mut().map(|first| first.from.split_off(0)).unwrap_or_default(),
+                    right.first_mut().map(|first| std::mem::take(&mut first.from)).unwrap_or_default(),
                     Self::Inner(*height, right),
                 )
             }
@@ -251,9 +267,9 @@ impl Node {
         Ok(following)
     }
 
-    fn append(&mut self, from: Bytes, right: Self) {
+    fn append(&mut self, from: Separator, right: Self) {
         match (self, right) {
-            (Self::Leaf(entries), Self::Leaf(more)) => entries.extend(more),
+            (Self::Leaf(entries), Self::Leaf(more)) => entries.append(&more),
             (Self::Inner(_, children), Self::Inner(_, mut more)) => {
                 more.iter_mut().take(1).for_each(|first| first.from = from.clone());
                 children.extend(more);
@@ -271,19 +287,16 @@ impl Node {
             return Err(damaged());
         }
         if height == 0 {
-            let mut entries = Vec::with_capacity(items as usize + 1);
-            for _ in 0..items {
-                entries.push((reader.bytes()?, reader.bytes()?));
-            }
-            return Ok(Self::Leaf(entries));
+            return Leaf::decode(reader, items as usize).map(Self::Leaf).ok_or_else(damaged);
         }
-        let child = |_| {
-            let from = reader.bytes()?;
-            let count = reader.number()?.min(COUNT_MAX);
-            let stored = Some(PagePointer { page: reader.number()?, stamp: reader.number()? });
-            Ok(Child { from, count, stored, node: None, is_changed: false })
-        };
-        Ok(Self::Inner(height, (0..items).map(child).collect::<Result<_>>()?))
+        let mut rest = reader.0.as_ref();
+        let mut children = Vec::with_capacity(items as usize + 1);
+        for _ in 0..items {
+            children.push(Child::decode(&mut rest).ok_or_else(damaged)?);
+        }
+        let consumed = reader.0.len() - rest.len();
+        reader.0.advance(consumed);
+        Ok(Self::Inner(height, children))
     }
 
     pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
@@ -291,9 +304,7 @@ impl Node {
         put_number(out, self.height());
         put_number(out, self.items() as u64);
         match self {
-            Self::Leaf(entries) => {
-                entries.iter().flat_map(|(key, value)| [key, value]).for_each(|part| put_bytes(out, part))
-            }
+            Self::Leaf(entries) => entries.encode(out),
             Self::Inner(_, children) => {
                 for child in children {
                     let stored = match &mut child.node {
@@ -310,9 +321,9 @@ impl Node {
     }
 }
 
-fn locate(entries: &[Entry], seek: Seek<'_>) -> std::result::Result<usize, usize> {
+fn locate(entries: &Leaf, seek: Seek<'_>) -> std::result::Result<usize, usize> {
     match seek {
-        Seek::Key(key) => entries.binary_search_by(|(other, _)| other.as_ref().cmp(key)),
+        Seek::Key(key) => entries.binary_search(key),
         Seek::Index(index) if index < entries.len() as u64 => Ok(index as usize),
         Seek::Index(_) => Err(entries.len()),
     }
@@ -323,7 +334,7 @@ fn descend<'k>(children: &[Child], seek: Seek<'k>) -> (usize, u64, Seek<'k>) {
     let later = children.get(1..).unwrap_or_default();
     match seek {
         Seek::Key(key) => {
-            let at = later.partition_point(|child| child.from.as_ref() <= key);
+            let at = later.partition_point(|child| child.from.as_slice() <= key);
             (at, children.iter().take(at).map(|child| child.count).sum(), seek)
         }
         Seek::Index(index) => {
@@ -354,7 +365,7 @@ fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
 }
 
 /// Returns the separator key: the shortest prefix of `right` that is greater than `left`.
-fn bound(left: &Bytes, right: &Bytes) -> Result<Bytes> {
+fn bound(left: &[u8], right: &[u8]) -> Result<Separator> {
     let same = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     if same >= BOUND_BYTES_MAX {
         return Err(CommandError::Abort(format!(
@@ -362,7 +373,7 @@ fn bound(left: &Bytes, right: &Bytes) -> Result<Bytes> {
             BOUND_BYTES_MAX >> 10
         )));
     }
-    Ok(right.slice(..right.len().min(same + 1)))
+    Ok(Separator::from_slice(right.get(..=same).unwrap_or(right)))
 }
 
 /// Rebalances a changed child: removes it if empty, splits it if too large, or merges it with a sibling if both are

@@ -30,6 +30,8 @@ pub(crate) struct RowSource {
     pub(crate) rows: Rc<dyn Rows>,
     held: Cell<usize>,
     lookup_bytes: Cell<usize>,
+    /// The part of `lookup_bytes` that exists only in memory.
+    overhead_bytes: Cell<usize>,
     /// Whether the feature level allows overflow pages.
     pub(crate) may_overflow: Cell<bool>,
     /// The cause of the last [`CommandError::Torn`].
@@ -52,6 +54,7 @@ impl RowSource {
             rows,
             held: Cell::new(0),
             lookup_bytes: Cell::new(0),
+            overhead_bytes: Cell::new(0),
             may_overflow: Cell::new(true),
             mismatch: Cell::new(None),
         })
@@ -71,8 +74,9 @@ impl RowSource {
     }
 
     /// Counts a page that was loaded to find or change a single element.
-    pub(super) fn hold_for_lookup(&self, bytes: usize) -> Result<()> {
-        self.lookup_bytes.update(|held| held + bytes);
+    pub(super) fn hold_for_lookup(&self, bytes: usize, overhead_bytes: usize) -> Result<()> {
+        self.lookup_bytes.update(|held| held + bytes + overhead_bytes);
+        self.overhead_bytes.update(|held| held + overhead_bytes);
         if self.lookup_bytes.get() > LOOKUP_BYTES_MAX {
             let most = LOOKUP_BYTES_MAX >> 20;
             return Err(CommandError::Abort(format!(
@@ -85,6 +89,11 @@ impl RowSource {
     fn admit(&self) -> Result<()> {
         let is_admitted = self.held() <= LARGE_ROUND_BYTES || self.rows.admits_large_round();
         if is_admitted { Ok(()) } else { Err(CommandError::Unreadable) }
+    }
+
+    /// Returns the size of the data in memory, which the round may have to write.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.held() - self.overhead_bytes.get()
     }
 
     pub(crate) fn held(&self) -> usize {

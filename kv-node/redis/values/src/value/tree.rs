@@ -13,8 +13,9 @@ use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::codec::{Reader, put_number};
-pub use super::node::Entry;
-use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek};
+pub use super::leaf::Entry;
+use super::leaf::Leaf;
+use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek, Separator};
 use super::pages::{Pages, Writer};
 use crate::errors::{CommandError, Result, needs_upgrade};
 use crate::limits::ENTRY_BYTES_MAX;
@@ -33,7 +34,7 @@ pub struct Tree {
 
 impl Tree {
     pub(super) fn new(pages: &Rc<Pages>) -> Self {
-        Self { root: Node::Leaf(Vec::new()), pages: Rc::clone(pages), is_hashed: false, is_changed: false }
+        Self { root: Node::Leaf(Leaf::default()), pages: Rc::clone(pages), is_hashed: false, is_changed: false }
     }
 
     /// Returns the number of entries.
@@ -50,7 +51,7 @@ impl Tree {
 
     /// Returns the value of a key.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.root.find(Seek::Key(key), &self.pages)?.1.map(|(_, value)| value.clone()))
+        Ok(self.root.find(Seek::Key(key), &self.pages)?.1.map(|(_, value)| value))
     }
 
     /// Returns the number of keys less than `key`, which need not exist.
@@ -60,7 +61,7 @@ impl Tree {
 
     /// Returns the entry at a position.
     pub fn at(&mut self, index: u64) -> Result<Option<Entry>> {
-        Ok(self.root.find(Seek::Index(index), &self.pages)?.1.cloned())
+        Ok(self.root.find(Seek::Index(index), &self.pages)?.1)
     }
 
     /// Returns the entries in a range of positions, clamped to the tree's length.
@@ -82,7 +83,6 @@ impl Tree {
     /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         let (index, Some((_, value))) = self.root.find(Seek::Key(key), &self.pages)? else { return Ok(None) };
-        let value = value.clone();
         self.remove_range(index..index + 1)?;
         Ok(Some(value))
     }
@@ -128,15 +128,13 @@ impl Tree {
             return Err(CommandError::Abort(needs_upgrade("an element of 1 MiB or more")));
         }
         self.is_changed = true;
-        let replaced = self.root.change(seek, &self.pages, |entries, position| match position {
-            Ok(at) if replaces => entries.get_mut(at).map(|old| std::mem::replace(old, entry)),
-            Ok(at) | Err(at) => {
-                entries.insert(at, entry);
-                None
-            }
+        let replaced_bytes = self.root.change(seek, &self.pages, |leaf, position| {
+            let (Ok(at) | Err(at)) = position;
+            let replaced_bytes = (replaces && position.is_ok()).then(|| leaf.remove(at..at + 1));
+            leaf.insert(at, entry);
+            replaced_bytes
         })?;
-        let growth =
-            replaced.map_or(bytes + ENTRY_MEMORY_BYTES, |(key, value)| bytes.saturating_sub(key.len() + value.len()));
+        let growth = replaced_bytes.map_or(bytes + ENTRY_MEMORY_BYTES, |replaced| bytes.saturating_sub(replaced));
         self.pages.source.hold(growth)?;
         self.reshape()
     }
@@ -144,7 +142,7 @@ impl Tree {
     /// Adjusts the height: removes levels while the root has a single child, then adds levels while the root is too
     /// large for the head row.
     fn reshape(&mut self) -> Result<()> {
-        let empty = || Node::Leaf(Vec::new());
+        let empty = || Node::Leaf(Leaf::default());
         while let Node::Inner(height, children) = &mut self.root
             && children.len() <= 1
             && !children.iter().any(Child::has_overflow)
@@ -159,7 +157,8 @@ impl Tree {
             }
             let first = std::mem::replace(&mut self.root, empty());
             let height = first.height() + 1;
-            self.root = Node::Inner(height, [Child::new(Bytes::new(), first)].into_iter().chain(following).collect());
+            self.root =
+                Node::Inner(height, [Child::new(Separator::new(), first)].into_iter().chain(following).collect());
         }
     }
 
