@@ -2,7 +2,7 @@
 //!
 //! A job is one command or one MULTI/EXEC transaction. The node that received it adds it to a shard queue, and sends
 //! the queued jobs to the shard's leader as one job batch. The leader evaluates job batches in an execution round, and
-//! commits all their changes with one conditional write.
+//! commits all their changes with one conditional write. Jobs that only read have a queue of their own, and need no round.
 //!
 //! Invariants: evaluating on the leader only avoids conflicts. Correctness depends solely on the write's conditions,
 //! which are checked when the Raft log is applied, whichever node evaluated the jobs and however stale its state was.
@@ -17,7 +17,9 @@ mod expired;
 mod sweep;
 mod job_batches;
 mod deliver;
+mod reads;
 mod rounds;
+mod threads;
 mod rows;
 mod calls;
 mod large_rounds;
@@ -33,12 +35,12 @@ use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
 use kv_values::limits::LARGE_REQUEST_BYTES;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::large_rounds::LargeRounds;
 use self::queues::Queues;
+use self::threads::Threads;
 use crate::admission::{Admission, Permit};
 use crate::node::NodeShared;
 use crate::panics::supervise;
@@ -58,10 +60,6 @@ const LARGE_REQUESTS_FACTOR: u64 = 5;
 /// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// The limit on concurrent rounds, and separately on unqueued jobs. Each occupies a blocking thread, and may wait for a
-/// read that needs another.
-const THREADS_MAX: usize = 32;
-
 /// A node's executor for Redis jobs.
 pub struct Redis {
     server: Server,
@@ -76,8 +74,9 @@ pub struct Redis {
     /// The memory budget for large requests and jobs. It is separate so that they cannot starve ordinary ones.
     large_requests: Arc<Admission>,
     large_rounds: LargeRounds,
-    queue_threads: Arc<Semaphore>,
-    unqueued_threads: Arc<Semaphore>,
+    queue_threads: Threads,
+    unqueued_threads: Threads,
+    read_threads: Threads,
     numbers: Arc<Numbers>,
     feeds: OnceLock<Arc<Feeds>>,
     tasks: TaskTracker,
@@ -91,7 +90,6 @@ impl Redis {
         let request_bytes = server.shared().config.memory().requests;
         let [budget, buffers, large_requests] = [1, 1, LARGE_REQUESTS_FACTOR]
             .map(|factor| Arc::new(Admission::new(u32::MAX, request_bytes.saturating_mul(factor))));
-        let [queue_threads, unqueued_threads] = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
         let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
         Arc::new(Self {
@@ -102,8 +100,9 @@ impl Redis {
             budget,
             buffers,
             large_requests,
-            queue_threads,
-            unqueued_threads,
+            queue_threads: Threads::default(),
+            unqueued_threads: Threads::default(),
+            read_threads: Threads::default(),
             numbers,
             feeds,
             tasks,

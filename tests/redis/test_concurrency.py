@@ -1,5 +1,6 @@
 """Commands that run at the same time as slow or large ones."""
 
+import select
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
@@ -26,3 +27,19 @@ class Concurrency(unittest.TestCase):
 
             self.assertEqual(list(pool.map(run, "abcd")), [number(17 * MIB + 1)] * 4)
             expect(server, ["SET", "small", "x"], OK)
+
+    def test_a_slow_script_does_not_hold_up_reads(self) -> None:
+        with cluster() as nodes, connect(nodes[0]) as slow, connect(nodes[0]) as follower, connect(nodes[1]) as leader:
+            create_database(slow)
+            lead(nodes, nodes[1])
+            expect(slow, ["MSET", "a", "old", "{a}:other", "x", "b", "y"], OK)
+            expect(slow, ["HSET", "{a}:hash", "field", "z"], number(1))
+            # The script runs until its time limit. It is queued by the time that PING is answered.
+            slow.send(["PING"], ["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", 1, "a"])
+            slow.read()
+            for reader in (follower, leader):
+                expect(reader, ["GET", "a"], Reply("$", b"old"))
+                expect(reader, ["HLEN", "{a}:hash"], number(1))
+                expect(reader, ["EXISTS", "{a}:other", "b", "c"], number(2))
+            self.assertFalse(select.select([slow.socket], [], [], 0)[0], "the script ended before the reads")
+            self.assertIn(b"time limit", slow.read().text)

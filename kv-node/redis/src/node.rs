@@ -21,13 +21,23 @@ use tokio::sync::oneshot;
 pub type PendingJob = oneshot::Receiver<Result<JobResponse, ServiceError>>;
 
 /// Identifies a shard queue. Jobs in one queue are evaluated in submission order; there is no order between queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardQueueId {
     /// The database number, as in SELECT.
     pub database: u32,
     /// The shard that holds each job's first key. `None` evaluates a job on its own, unordered with respect to all
     /// others.
     pub shard: Option<u64>,
+    /// Selects the shard's second queue, whose jobs usually bypass its execution rounds.
+    pub only_reads: bool,
+}
+
+impl ShardQueueId {
+    /// Returns the queue of a shard that accepts all jobs.
+    #[must_use]
+    pub fn new(database: u32, shard: Option<u64>) -> Self {
+        Self { database, shard, only_reads: false }
+    }
 }
 
 /// The node that the frontend runs on.

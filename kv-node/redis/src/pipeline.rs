@@ -56,6 +56,13 @@ impl Pipeline {
         self.jobs.map(|(queue_id, _)| queue_id)
     }
 
+    /// Chooses between the two queues of a shard. A read follows this connection's writes into their queue, so that it
+    /// shares their round instead of waiting for it.
+    pub(crate) fn dependency(&self, queue_id: ShardQueueId, only_reads: bool) -> Dependency {
+        let for_writes = ShardQueueId { only_reads: false, ..queue_id };
+        Dependency::of(ShardQueueId { only_reads: only_reads && self.queue_id() != Some(for_writes), ..queue_id })
+    }
+
     /// Returns whether this pipeline keeps switching between shards.
     pub(crate) fn is_scattered(&self) -> bool {
         self.switches.is_some_and(|(_, count)| count >= SWITCHES_MAX)
@@ -85,7 +92,8 @@ impl Pipeline {
         (self.open, self.bytes, self.is_alone) = (self.open + 1, self.bytes + bytes, dependency == Dependency::Alone);
         if let Dependency::Job(queue_id) = dependency {
             self.jobs.get_or_insert((queue_id, 0)).1 += 1;
-            let count = self.switches.map_or(0, |(last, count)| count.saturating_add((last != queue_id).into()));
+            let count =
+                self.switches.map_or(0, |(last, count)| count.saturating_add((last.shard != queue_id.shard).into()));
             self.switches = Some((queue_id, count));
         }
     }

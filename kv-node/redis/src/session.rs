@@ -171,11 +171,8 @@ impl Session {
     /// job's messages.
     pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<JobResponse> {
         let scans = job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect == Effect::Scans));
-        let queue_id = if scans {
-            ShardQueueId { database, shard: None }
-        } else {
-            self.shared.queue_id(database, first_key(&job))
-        };
+        let queue_id =
+            if scans { ShardQueueId::new(database, None) } else { self.shared.queue_id(database, first_key(&job)) };
         Ok(self.shared.node.submit(queue_id, job).await.map_err(|_| Failure::Close)??)
     }
 

@@ -90,7 +90,7 @@ async fn count_all(
 }
 
 async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Option<DatabaseSize> {
-    let alone = ShardQueueId { database, shard: None };
+    let alone = ShardQueueId::new(database, None);
     let keys = match local {
         Some(local) => local.await,
         None => number(ask(node, alone, vec!["DBSIZE".into()]).await),

@@ -109,7 +109,7 @@ impl Node for NodeAdapter {
     /// If the database does not exist yet, its jobs wait under the unused shard ID 0 while it is created.
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
-        ShardQueueId { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
+        ShardQueueId::new(database, Some(shard.map_or(0, |shard| shard.0)))
     }
 
     /// The cross-shard queue has the unused shard ID `u64::MAX`, so its rounds run on this node and read each key by a
@@ -126,7 +126,7 @@ impl Node for NodeAdapter {
         }
         let view = self.redis.shared().view.load();
         let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
-        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId { database, shard: Some(u64::MAX) })
+        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId::new(database, Some(u64::MAX)))
     }
 
     fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {

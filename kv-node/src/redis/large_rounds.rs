@@ -2,12 +2,14 @@
 //! many shards.
 //!
 //! A round learns its size only while it is evaluated. If no permit is free at that time, the round is discarded, and
-//! waits for a permit without holding memory, a thread or locks.
+//! waits for a permit without holding memory, a thread or locks. If that takes too long, only its large jobs fail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 /// The part of `memory_budget` that allows one large round.
 const BUDGET_BYTES_PER_ROUND: u64 = 256 << 20;
@@ -20,6 +22,7 @@ pub(super) struct LargeRoundClaim {
     permits: Arc<Semaphore>,
     permit: OnceLock<OwnedSemaphorePermit>,
     was_refused: AtomicBool,
+    has_waited: AtomicBool,
 }
 
 impl LargeRounds {
@@ -30,7 +33,12 @@ impl LargeRounds {
 
     /// Returns a claim that holds no permit yet.
     pub(super) fn claim(&self) -> LargeRoundClaim {
-        LargeRoundClaim { permits: Arc::clone(&self.0), permit: OnceLock::new(), was_refused: AtomicBool::new(false) }
+        LargeRoundClaim {
+            permits: Arc::clone(&self.0),
+            permit: OnceLock::new(),
+            was_refused: AtomicBool::new(false),
+            has_waited: AtomicBool::new(false),
+        }
     }
 }
 
@@ -45,15 +53,16 @@ impl LargeRoundClaim {
         holds
     }
 
-    /// Returns whether [`Self::try_acquire`] has failed since the last call.
+    /// Returns whether [`Self::try_acquire`] has failed since the last call, and the round has yet to wait.
     pub(super) fn take_refusal(&self) -> bool {
-        self.was_refused.swap(false, Ordering::Relaxed)
+        self.was_refused.swap(false, Ordering::Relaxed) && !self.has_waited.load(Ordering::Relaxed)
     }
 
     /// Waits for a permit. Claims are served in order.
-    pub(super) async fn acquire(&self) {
+    pub(super) async fn acquire(&self, wait_max: Duration) {
+        self.has_waited.store(true, Ordering::Relaxed);
         if self.permit.get().is_none()
-            && let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await
+            && let Ok(Ok(permit)) = timeout(wait_max, Arc::clone(&self.permits).acquire_owned()).await
         {
             self.permit.get_or_init(|| permit);
         }
@@ -74,11 +83,13 @@ mod tests {
         let [first, second, third] = [(); 3].map(|()| rounds.claim());
         assert!(first.try_acquire() && first.try_acquire() && !first.take_refusal());
         assert!(!second.try_acquire() && second.take_refusal());
-        let mut waiting = pin!(second.acquire());
+        let mut waiting = pin!(second.acquire(Duration::MAX));
         assert!(poll!(&mut waiting).is_pending());
         drop(first);
         assert!(!third.try_acquire());
         waiting.await;
         assert!(second.try_acquire() && !second.take_refusal());
+        third.acquire(Duration::ZERO).await;
+        assert!(!third.try_acquire() && !third.take_refusal(), "a round waits only once");
     }
 }

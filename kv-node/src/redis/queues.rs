@@ -2,17 +2,17 @@
 //!
 //! A queue exists exactly while a task is draining it.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use kv_redis::node::ShardQueueId;
 use parking_lot::Mutex;
 
 /// The queues, or `None` after shutdown. They are bounded because each item holds part of the memory budget.
-pub(super) struct Queues<T>(Mutex<Option<HashMap<ShardQueueId, VecDeque<T>>>>);
+pub(super) struct Queues<T>(Mutex<Option<BTreeMap<ShardQueueId, VecDeque<T>>>>);
 
 impl<T> Default for Queues<T> {
     fn default() -> Self {
-        Self(Mutex::new(Some(HashMap::new())))
+        Self(Mutex::new(Some(BTreeMap::new())))
     }
 }
 

@@ -21,21 +21,20 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::LARGE_REDIS;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
-use kv_proto::pb::redis::v1::Job;
 use kv_raft::panic_failpoint;
-use kv_raft::panics::{Panicked, Scope, contain};
 use kv_raft::replica::{ReadMode, Replica};
 use kv_redis::node::ShardQueueId;
 use kv_values::errors::CommandError;
-use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse, JobResult};
+use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse};
 use kv_values::rows::Rows;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::calls::Database;
 use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
+use super::threads::guard;
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
-use crate::errors::{deadline, internal, locked, no_time, overloaded};
+use crate::errors::{deadline, internal, locked, no_time};
 use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
@@ -68,16 +67,13 @@ enum RoundFailure {
 }
 
 impl Redis {
-    /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
-    pub(super) async fn evaluate(
+    /// Evaluates a job batch in the next round of its queue.
+    pub(super) async fn evaluate_in_turn(
         self: &Arc<Self>,
         queue_id: ShardQueueId,
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        if self.stop.is_cancelled() {
-            return Err(stopping());
-        }
         if queue_id.shard.is_none() {
             return Ok(self.round(queue_id, [job_batch].into(), until).boxed().await?.pop().unwrap_or_default());
         }
@@ -91,6 +87,22 @@ impl Redis {
             Err(_) if self.stop.is_cancelled() => Err(unknown(&stopping())),
             Err(_) => Err(internal("the execution round ended without a response", Outcome::Unknown)),
         }
+    }
+
+    /// Makes one attempt beside the rounds of the queue. The jobs must be safe to repeat, because `None` hides the
+    /// outcome.
+    pub(super) async fn evaluate_once(
+        &self,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> Option<Vec<Option<JobResponse>>> {
+        let mut database = self.open(queue_id.database, until).await.ok()?;
+        let context = self.context(queue_id, &database);
+        let local = self.local(queue_id).ok()?;
+        let mut round = self.attempt(queue_id, &mut database, local, &[job_batch].into(), context).await.ok()?;
+        self.count_round(round.answers.iter().flatten());
+        round.answers.pop()
     }
 
     async fn lead(self: Arc<Self>, queue_id: ShardQueueId) {
@@ -121,30 +133,21 @@ impl Redis {
         let mut began = Instant::now();
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
         let mut database = self.open(queue_id.database, until).await?;
-        let mut context = Context {
-            database: queue_id.database,
-            notifications: self.notifications(),
-            uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
-            encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
-            ..Context::default()
-        };
+        let mut context = self.context(queue_id, &database);
         let mut misses = 0;
         loop {
             let local = self.local(queue_id)?;
             match self.attempt(queue_id, &mut database, local, &job_batches, context.clone()).await {
                 Ok(round) => {
                     panic_failpoint!("redis.committed", job_batches);
-                    let metrics = &self.server.metrics().redis;
-                    metrics.rounds.inc();
-                    metrics.jobs.inc_by(round.answers.iter().flatten().flatten().count() as u64);
+                    self.count_round(round.answers.iter().flatten());
                     return Ok(round.answers);
                 }
                 Err(RoundFailure::Conflict) => database.conflicts += 1,
                 Err(RoundFailure::Unread) => {}
                 Err(RoundFailure::NotAdmitted) => {
                     // The other half of the time is for the round itself.
-                    let admitted = timeout(LARGE_JOB_TIMEOUT / 2, database.large_round.acquire()).await;
-                    admitted.map_err(|_| overloaded("the node's budget of large Redis commands"))?;
+                    database.large_round.acquire(LARGE_JOB_TIMEOUT / 2).await;
                     until += began.elapsed();
                     database.until = until;
                     began = Instant::now();
@@ -181,8 +184,32 @@ impl Redis {
         }
     }
 
+    pub(super) fn count_round<'a>(&self, answers: impl Iterator<Item = &'a Option<JobResponse>>) {
+        let metrics = &self.server.metrics().redis;
+        metrics.rounds.inc();
+        metrics.jobs.inc_by(answers.flatten().count() as u64);
+    }
+
+    /// Returns the parameters of a round, except for its time.
+    pub(super) fn context(&self, queue_id: ShardQueueId, database: &Database) -> Context {
+        Context {
+            database: queue_id.database,
+            notifications: self.notifications(),
+            uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
+            encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
+            ..Context::default()
+        }
+    }
+
+    /// Returns a round's Unix time in milliseconds. The log expires keys by the shard's time. If that is ahead, a TTL
+    /// counted from the node's time would end at once.
+    pub(super) fn round_time(&self, local: Option<&LocalReplica>) -> Result<u64, ServiceError> {
+        let now = self.shared().clock.stamp().ok_or_else(no_time)?;
+        Ok(local.map_or(now, |local| now.max(local.view.last_commit())).millis())
+    }
+
     /// Returns the local replica of the queue's shard, if it has one. Fails if this node is not the leader.
-    fn local(&self, queue_id: ShardQueueId) -> Result<Option<Arc<Replica>>, ServiceError> {
+    pub(super) fn local(&self, queue_id: ShardQueueId) -> Result<Option<Arc<Replica>>, ServiceError> {
         let shared = self.shared();
         let view = self.shared().view.load();
         let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
@@ -209,40 +236,24 @@ impl Redis {
             None => None,
         };
         let reader = RowReader::new(database.clone(), local.clone());
-        let now = self.shared().clock.stamp().ok_or_else(|| RoundFailure::Failed(no_time()))?;
-        // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at
-        // once.
-        let last_commit = local.as_ref().map(|local| local.view.last_commit());
-        context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
+        context.now = self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?;
         let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
-        let is_scan = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).all(round::only_scans);
-        let permit = Arc::clone(threads).acquire_owned().await;
+        let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
+        let is_scan = jobs().all(round::only_scans);
+        let is_fast = local.is_some() && jobs().all(round::is_fast);
         let job_batches = Arc::clone(job_batches);
         let evaluation_began = Instant::now();
-        let evaluated = kv_raft::blocking::spawn_blocking(move || {
-            let _permit = permit;
+        let evaluation = move || {
             let reader = Rc::new(reader);
             let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.is_all_local()))
-        });
-        let evaluated = evaluated.await;
+        };
+        let evaluated = threads.run(is_fast, evaluation).await.map_err(RoundFailure::Failed)?;
         if database.large_round.take_refusal() {
             return Err(RoundFailure::NotAdmitted);
         }
-        let (mut round, is_all_local) = match evaluated {
-            Ok(Ok(evaluated)) => evaluated,
-            Ok(Err(fault)) => {
-                return Err(if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread });
-            }
-            // A panic outside of any job. After a refusal the round takes one job at a time, which finds the cause.
-            Err(error) if error.is_panic() => {
-                return Err(RoundFailure::Failed(ServiceError::Refused {
-                    why: Panicked.to_string(),
-                    force: String::new(),
-                }));
-            }
-            Err(_) => return Err(RoundFailure::Failed(stopping())),
-        };
+        let (mut round, is_all_local) = evaluated
+            .map_err(|fault| if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread })?;
         // A long evaluation must leave time for its commit.
         database.until = database.until.max(Instant::now() + evaluation_began.elapsed().min(COMMAND_TIMEOUT));
         let holds = if !round.batch.edits.is_empty() {
@@ -262,16 +273,6 @@ impl Redis {
         };
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
-}
-
-/// Runs one job of a round; `None` if it panicked. Only the failpoint reads the job.
-fn guard(_job: &Job, run: &mut dyn FnMut() -> JobResult) -> Option<JobResult> {
-    let mut result = None;
-    let contained = contain(Scope::Redis, || {
-        result = Some(run());
-        panic_failpoint!("redis.evaluated", _job);
-    });
-    contained.ok().and(result)
 }
 
 fn refused(error: ServiceError) -> RoundFailure {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::ids::ShardId;
 use kv_proto::limits::KEY_BYTES_MAX;
+use kv_raft::blocking::off_async_threads;
 use kv_raft::data_engine::{ReadKeys, ReadView};
 use kv_raft::replica::{ReadMode, Replica};
 use kv_values::errors::{CommandError, Result};
@@ -25,12 +26,18 @@ use super::calls::Database;
 /// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// After this many bytes, a round treats even cached rows as blocking reads, so that it does not occupy a worker thread.
+const CACHED_BYTES_MAX: usize = 2 << 20;
+
 /// The limits of prefetching. Further rows are read one at a time.
 const PREFETCH_ROWS_MAX: usize = 4096;
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
 /// The number of read requests after which a round switches to follower reads. Requests are cheaper for a few rows.
 const REQUESTS_BEFORE_FOLLOWER_READS: usize = 128;
+
+/// A request that is sent alone counts as this many, because it shares its round trip with no other.
+const SINGLE_REQUEST_WEIGHT: usize = 32;
 
 /// The most concurrent read requests of one round.
 pub(super) const READS_AT_ONCE: usize = 128;
@@ -48,6 +55,8 @@ pub(super) struct RowReader {
     local: Option<LocalReplica>,
     fetched: RefCell<HashMap<Bytes, Result<Option<Row>>>>,
     fetched_bytes: Cell<usize>,
+    /// The size of the rows that were read from local replicas.
+    read_bytes: Cell<usize>,
     has_remote_reads: Cell<bool>,
     requests: Cell<usize>,
     /// The views for follower reads. `None` if the replica could not catch up.
@@ -63,6 +72,7 @@ impl RowReader {
             local,
             fetched,
             fetched_bytes,
+            read_bytes: Cell::new(0),
             has_remote_reads,
             requests,
             followers,
@@ -74,7 +84,8 @@ impl RowReader {
     pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         // A timer panics if it is polled after its runtime has shut down, so a stopping node waits for this call.
         let _waiting = self.database.tasks.token();
-        self.runtime.block_on(self.database.stop.run_until_cancelled(read)).unwrap_or(Err(CommandError::Unreadable))
+        off_async_threads(|| self.runtime.block_on(self.database.stop.run_until_cancelled(read)))
+            .unwrap_or(Err(CommandError::Unreadable))
     }
 
     /// Returns whether all rows were read from the local replica.
@@ -82,7 +93,8 @@ impl RowReader {
         !self.has_remote_reads.get()
     }
 
-    fn local_view(&self, key: &Bytes) -> Option<(&ReadView, Bytes)> {
+    /// Returns the view and the encoded key for a row of the local replica.
+    pub(super) fn local_view(&self, key: &Bytes) -> Option<(&ReadView, Bytes)> {
         let LocalReplica { replica, view } = self.local.as_ref()?;
         let encoded = self.database.space.encode(key);
         // Script reads are not validated, so nothing would detect that an acknowledged transaction has yet to write the
@@ -115,8 +127,11 @@ impl RowReader {
     }
 
     /// Reads and decrypts a row of a local replica.
-    fn read(&self, view: &ReadView, key: &Bytes, encoded: &Bytes) -> Result<Option<Row>> {
-        let Some(found) = view.get(encoded).map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
+    pub(super) fn read(&self, view: &ReadView, key: &Bytes, encoded: &Bytes) -> Result<Option<Row>> {
+        let cached = if self.read_bytes.get() < CACHED_BYTES_MAX { view.get_cached(encoded).transpose() } else { None };
+        let found = cached.unwrap_or_else(|| off_async_threads(|| view.get(encoded)));
+        let Some(found) = found.map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
+        self.read_bytes.update(|bytes| bytes + found.value.len());
         let value = match &self.database.cipher {
             None => Some(found.value),
             Some(cipher) => cipher.decrypt(key, &found.value),
@@ -127,6 +142,14 @@ impl RowReader {
             return self.wait(self.ask(key));
         };
         Ok(Some(Row { value, version: found.commit.0, expires: found.ends.at().map(|at| at.millis()) }))
+    }
+
+    fn remember(&self, key: Bytes, row: Result<Option<Row>>) {
+        if self.fetched_bytes.get() < PREFETCH_BYTES_MAX {
+            let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();
+            self.fetched_bytes.update(|fetched| fetched + bytes);
+            self.fetched.borrow_mut().insert(key, row);
+        }
     }
 
     fn briefly(&self) -> Database {
@@ -159,10 +182,17 @@ impl Rows for RowReader {
         if let Some(row) = self.fetched.borrow().get(key) {
             return row.clone();
         }
-        match self.follower_view(key) {
-            Some((view, encoded)) => self.read(&view, key, &encoded),
-            None => self.wait(self.ask(key)),
+        if let Some((view, encoded)) = self.follower_view(key) {
+            return self.read(&view, key, &encoded);
         }
+        let row = self.wait(self.ask(key));
+        if is_script(key) {
+            // The jobs of a round often run the same script.
+            self.remember(key.clone(), row.clone());
+        } else if self.database.conflicts == 0 {
+            self.requests.update(|requests| requests + SINGLE_REQUEST_WEIGHT);
+        }
+        row
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Bytes>) {
@@ -170,21 +200,22 @@ impl Rows for RowReader {
         if self.local.as_ref().is_some_and(|local| local.view.range().covers(&whole)) {
             return;
         }
-        let mut fetched = self.fetched.borrow_mut();
         let mut seen = HashSet::new();
-        let is_new =
-            |key: &Bytes| key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !fetched.contains_key(key);
+        let is_new = |key: &Bytes| {
+            key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !self.fetched.borrow().contains_key(key)
+        };
         let keys = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone()));
         let keys: Vec<_> = keys.filter(|key| self.follower_view(key).is_none()).collect();
+        if keys.is_empty() {
+            return;
+        }
         let mut rows =
             stream::iter(keys).map(|key| self.ask(&key).map(|row| (key, row))).buffer_unordered(READS_AT_ONCE);
         let _ = self.wait(async {
             while self.fetched_bytes.get() < PREFETCH_BYTES_MAX
                 && let Some((key, row)) = rows.next().await
             {
-                let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();
-                self.fetched_bytes.set(self.fetched_bytes.get() + bytes);
-                fetched.insert(key, row);
+                self.remember(key, row);
             }
             Ok(())
         });

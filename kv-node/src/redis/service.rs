@@ -106,10 +106,8 @@ impl Api {
             let name = job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
             (job_batch.name, job_batch.is_repeat) = (Some(name), true);
         }
-        let queue_id = ShardQueueId {
-            database,
-            shard: (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)),
-        };
+        let queue_id =
+            ShardQueueId::new(database, (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)));
         let delivered = timeout_at(until, redis.deliver(queue_id, Arc::new(job_batch), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
         let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(queue_id, error) })?;
@@ -161,7 +159,7 @@ impl RedisPeerService for Api {
         }
         let _permit = self.redis.reserve(jobs.iter().map(bytes).sum())?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
-        let queue_id = ShardQueueId { database, shard: Some(shard_id) };
+        let queue_id = ShardQueueId::new(database, Some(shard_id));
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
         let answers =
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;

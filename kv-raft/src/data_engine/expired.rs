@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
-use rocksdb::ReadOptions;
+use rocksdb::{ReadOptions, ReadTier};
 
 use super::error::DataError;
 use super::keys;
@@ -65,7 +65,7 @@ impl ReadView {
     /// Returns whether an index entry matches the key's current version. A put without expiry leaves a stale entry.
     /// Blocking.
     pub(crate) fn is_marked(&self, key: &[u8], expires: Timestamp) -> bool {
-        let row = self.latest_row(key, &ReadOptions::default());
+        let row = self.latest_row(key, ReadTier::All);
         row.ok().flatten().flatten().is_some_and(|row| row.ends.at() == Some(expires))
     }
 

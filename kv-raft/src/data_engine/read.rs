@@ -82,9 +82,14 @@ impl ReadView {
     /// Returns whether all reads so far saw exactly the state at which the view was taken.
     #[must_use]
     pub fn is_latest(&self) -> bool {
+        self.latest_commit() == self.last_commit()
+    }
+
+    /// Returns the timestamp of the last command whose writes a read could see now.
+    #[must_use]
+    pub fn latest_commit(&self) -> Timestamp {
         // Rows become readable slightly before their progress is published.
-        self.replica_state.write_buffer.read().last_commit().max(self.replica_state.progress().last_commit)
-            == self.last_commit()
+        self.replica_state.write_buffer.read().last_commit().max(self.replica_state.last_commit())
     }
 
     pub(crate) fn session_clock(&self) -> SessionClock {
@@ -105,14 +110,12 @@ impl ReadView {
 
     /// Returns the latest version of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Versioned>, DataError> {
-        Ok(self.latest_row(key, &ReadOptions::default())?.flatten().filter(|row| self.is_alive(row)))
+        Ok(self.latest_row(key, ReadTier::All)?.flatten().filter(|row| self.is_alive(row)))
     }
 
     /// Like [`ReadView::get`], but never blocks. The outer `None` means that the read needs the disk.
     pub fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Versioned>>, DataError> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(ReadTier::BlockCache);
-        Ok(self.latest_row(key, &options)?.map(|row| row.filter(|row| self.is_alive(row))))
+        Ok(self.latest_row(key, ReadTier::BlockCache)?.map(|row| row.filter(|row| self.is_alive(row))))
     }
 
     /// Returns whether a row, which may be newer than the view, is unexpired. It uses the view's time, because in a
@@ -121,9 +124,9 @@ impl ReadView {
         row.ends.is_alive(self.now)
     }
 
-    /// Reads a row from the write buffer, the row cache or RocksDB. The outer `None` means that `options` forbid the
+    /// Reads a row from the write buffer, the row cache or RocksDB. The outer `None` means that `tier` forbids the
     /// necessary disk read.
-    pub(super) fn latest_row(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Option<Versioned>>, DataError> {
+    pub(super) fn latest_row(&self, key: &[u8], tier: ReadTier) -> Result<Option<Option<Versioned>>, DataError> {
         self.within(key)?;
         let key = self.latest_key(key);
         let buffered = self.replica_state.write_buffer.read().get(&key);
@@ -136,7 +139,9 @@ impl ReadView {
         // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
         // from here.
         let ticket = self.replica_state.gate.ticket().filter(|_| self.is_current());
-        let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, options) {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(tier);
+        let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
             row => self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?,
         };

@@ -8,9 +8,9 @@
 //! Not here: the block cache (`options`); the read path (`read`); changes that have not reached RocksDB
 //! (`write_buffer`).
 
-use std::collections::hash_map::RandomState;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
@@ -94,7 +94,7 @@ impl RowCache {
             .shards(PARTS_MIN.max(bytes.div_ceil(PART_BYTES_MAX)))
             .build()
             .expect("all required options are set");
-        Self(Cache::with_options(options, Weight, RandomState::new(), DefaultLifecycle::default()))
+        Self(Cache::with_options(options, Weight, RandomState::default(), DefaultLifecycle::default()))
     }
 
     /// Returns the cached row for a key of the `latest` table.

@@ -20,6 +20,12 @@ impl Replica {
         self.locks.is_idle()
     }
 
+    /// Returns whether a prepared transaction writes this encoded key.
+    #[must_use]
+    pub fn is_write_locked(&self, key: &[u8]) -> bool {
+        !self.is_unlocked() && !self.locks.writers(ReadKeys::Keys(&[key]), None).is_empty()
+    }
+
     /// Waits for the transactions that may affect a read at `at` (or of the latest state), and returns a new view.
     pub async fn settled(&self, among: ReadKeys<'_>, at: Option<Timestamp>) -> Result<ReadView, ReadError> {
         let writers = self.locks.writers(among, at);

@@ -2,7 +2,7 @@
 //!
 //! Not here: measuring.
 
-use crate::record::Served::{Kvrocks, Replicated, Resp, Single};
+use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
 use crate::record::{Record, Sample, Served, Versus, median, most};
 
 /// A node's default memory budget.
@@ -58,7 +58,7 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
 type RedisGoal = (&'static str, &'static str, (&'static str, Served), f64, &'static str);
 
 #[rustfmt::skip]
-const REDIS_GOALS: [RedisGoal; 10] = [
+const REDIS_GOALS: [RedisGoal; 12] = [
     ("Redis clients: SET", "set-256", ("set-256", Single), 1.0, "at least 1 x one Redis"),
     ("Redis clients: GET", "get-256", ("get-256", Single), 1.0, "at least 1 x one Redis"),
     ("Redis clients: SET on all nodes", "set-256-spread", ("set-256", Resp), 0.8, "at least 0.8 x on the leader"),
@@ -69,6 +69,8 @@ const REDIS_GOALS: [RedisGoal; 10] = [
     ("Redis clients: LPUSH", "lpush-256", ("lpush-256", Single), 0.9, "at least 0.9 x one Redis"),
     ("Redis clients: HSET", "hset-256", ("hset-256", Single), 0.6, "at least 0.6 x one Redis"),
     ("Redis clients: ZADD", "zadd-256", ("zadd-256", Single), 0.5, "at least 0.5 x one Redis"),
+    ("Redis clients: SET", "set-256", ("set-256", Grpc), 0.95, "at least 0.95 x gRPC"),
+    ("Redis clients: GET", "get-256", ("get-256", Grpc), 0.95, "at least 0.95 x gRPC"),
 ];
 
 fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>) -> Goal {

@@ -111,12 +111,17 @@ impl Connection {
             // The versions from a pending WATCH must arrive before they are used or cleared.
             Handler::Exec | Handler::Discard | Handler::Unwatch if self.watches > 0 => Dependency::Alone,
             Handler::Quick(_) | Handler::Multi | Handler::Discard | Handler::Unwatch => Dependency::Free,
-            Handler::Exec if self.transaction.is_plain() => Dependency::of(self.queue_id(self.transaction.first_key())),
+            Handler::Exec if self.transaction.is_plain() => {
+                let only_reads =
+                    self.transaction.run_by(command).all(|(queued, _)| queued.spec.effect == Effect::Reads);
+                self.pipeline.dependency(self.queue_id(self.transaction.first_key()), only_reads)
+            }
             Handler::Job | Handler::Watch if self.is_plain(command, words) => {
                 // A script reads one key at a time, which is fast only on the leader of its keys.
                 let is_scattered = self.pipeline.is_scattered() && command.spec.effect != Effect::Script;
                 let across = is_scattered.then(|| self.session.shared.node.cross_shard_queue(self.settings.database));
-                Dependency::of(across.flatten().unwrap_or_else(|| self.queue_id(command.spec.keys.first(words))))
+                let queue_id = across.flatten().unwrap_or_else(|| self.queue_id(command.spec.keys.first(words)));
+                self.pipeline.dependency(queue_id, command.spec.effect == Effect::Reads)
             }
             Handler::Publish => Dependency::Message,
             Handler::Job

@@ -32,8 +32,8 @@ impl goldenscript::Runner for Runner {
                 "free" => Dependency::Free,
                 "message" => Dependency::Message,
                 "alone" => Dependency::Alone,
-                "laneless" => Dependency::of(ShardQueueId { database: 0, shard: None }),
-                shard => Dependency::of(ShardQueueId { database: 0, shard: Some(shard.parse()?) }),
+                "laneless" => Dependency::of(ShardQueueId::new(0, None)),
+                shard => Dependency::of(ShardQueueId::new(0, Some(shard.parse()?))),
             };
             self.waiting.extend(std::iter::repeat_n((name.to_owned(), dependency, bytes), times));
         }
@@ -46,6 +46,23 @@ impl goldenscript::Runner for Runner {
         let waiting: Vec<_> = self.waiting.iter().map(|(name, ..)| name.as_str()).collect();
         Ok(format!("open={} waiting=[{}]", self.open.len(), waiting.join(" ")))
     }
+}
+
+#[test]
+fn a_read_follows_the_writes_of_its_connection_and_a_write_waits_for_its_reads() {
+    let shard = ShardQueueId::new(0, Some(1));
+    let mut pipeline = Pipeline::default();
+    let [write, read] = [false, true].map(|only_reads| pipeline.dependency(shard, only_reads));
+    for _ in 0..SWITCHES_MAX {
+        pipeline.begin(read, 1);
+        assert!(pipeline.allows(read, 1) && !pipeline.allows(write, 1));
+        assert_eq!(pipeline.dependency(pipeline.queue_id().unwrap(), false), write);
+        pipeline.end(read, 1);
+        pipeline.begin(write, 1);
+        assert_eq!(pipeline.dependency(shard, true), write);
+        pipeline.end(write, 1);
+    }
+    assert!(!pipeline.is_scattered());
 }
 
 fn script(name: &str) {

@@ -117,11 +117,11 @@ impl Drop for Hold {
 #[tonic::async_trait]
 impl Node for Fake {
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
-        ShardQueueId { database, shard: self.leader(slot) }
+        ShardQueueId::new(database, self.leader(slot))
     }
 
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
-        Some(ShardQueueId { database, shard: Some(u64::MAX) })
+        Some(ShardQueueId::new(database, Some(u64::MAX)))
     }
 
     fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {

@@ -12,6 +12,7 @@ mod effects;
 mod flush;
 mod field_expiry;
 mod functions;
+mod reuse;
 mod scan;
 mod script_clock;
 mod scripts;
@@ -124,6 +125,11 @@ impl Db {
             effects,
             functions: None,
         }
+    }
+
+    pub(crate) fn reserve(&mut self, keys: usize) {
+        self.heads.reserve(keys);
+        self.head_indexes.reserve(keys);
     }
 
     /// Returns the round's Unix time in milliseconds.
@@ -328,6 +334,7 @@ impl Db {
             (head.read, head.expires) = (Some(row.version), row.expires);
             head.value = Some(self.decode(key, row.value, row.version)?);
             head.load_field_expiry(self.context.now);
+            self.saw_expired |= head.outlived_fields;
         }
         self.add(key, head)
     }
@@ -342,7 +349,10 @@ impl Db {
     }
 
     fn add(&mut self, key: &Bytes, head: KeyState) -> Result<usize> {
-        checked(key)?;
+        // Skip the check for ordinary keys, because a head key is at most a few bytes longer.
+        if key.len() > KEY_BYTES_MAX / 2 {
+            checked(key)?;
+        }
         if self.heads.len() >= KEYS_ACCESSED_MAX {
             return Err(too_many_keys("access", KEYS_ACCESSED_MAX));
         }

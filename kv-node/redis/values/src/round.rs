@@ -11,6 +11,7 @@
 //! Not here: command semantics (`commands`).
 
 mod deduplication;
+mod reads;
 
 use std::borrow::Borrow;
 use std::rc::Rc;
@@ -22,6 +23,7 @@ use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
 use kv_resp::Reply;
 
 pub use self::deduplication::{is_job_batch_name, job_batch_name};
+pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::quoted;
 use crate::commands::{call, find};
 pub use crate::db::Context;
@@ -29,7 +31,7 @@ use crate::db::Db;
 use crate::errors::{CommandError, Result, needs_upgrade};
 use crate::limits::DATA_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, head_key};
-use crate::spec::Effect;
+use crate::spec::{Effect, Flag};
 use crate::value::pages::Mismatch;
 
 /// A round accepts no further job after reaching either limit. The rest of the write batch is left for its last job.
@@ -39,6 +41,10 @@ const ROUND_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 /// A round accepts no further job after this time, so that finished jobs are not delayed. Unit tests have no limit,
 /// because they assert which jobs share a round.
 const ROUND_TIME_MAX: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_millis(100) };
+
+/// The size limits of a fast job.
+const FAST_WORDS_MAX: usize = 16;
+const FAST_WORD_BYTES_MAX: usize = 16 << 10;
 
 /// The size of each batch of pages that is written ahead of the commit.
 const AHEAD_BYTES: usize = 1 << 20;
@@ -121,6 +127,22 @@ fn effects(job: &Job) -> impl Iterator<Item = Effect> {
 #[must_use]
 pub fn may_write(job: &Job) -> bool {
     effects(job).any(|effect| effect.writes() || effect == Effect::Script)
+}
+
+/// Returns whether the job only reads keys that it names, and does not block.
+#[must_use]
+pub fn only_reads(job: &Job) -> bool {
+    effects(job).all(|effect| effect == Effect::Reads)
+}
+
+/// Returns whether the job takes microseconds, apart from the time to read its rows.
+#[must_use]
+pub fn is_fast(job: &Job) -> bool {
+    let words = || job.commands.iter().flat_map(|command| &command.words);
+    words().nth(FAST_WORDS_MAX).is_none()
+        && words().all(|word| word.len() <= FAST_WORD_BYTES_MAX)
+        && job.watched.len() <= FAST_WORDS_MAX
+        && job.commands.iter().all(|command| find(&command.words).is_ok_and(|spec| spec.flags.contains(&Flag::Fast)))
 }
 
 /// Returns whether the job only scans keys, which requires no point-in-time consistency.
@@ -237,6 +259,7 @@ fn attempt(
     guard: Guard<'_>,
 ) -> Result<Attempt> {
     let mut db = Db::new(Rc::clone(rows), context.clone());
+    db.reserve(job_batches.iter().map(|job_batch| job_batch.jobs.len()).sum::<usize>().min(ROUND_KEYS_MAX));
     let mut answers = Vec::new();
     let mut stored = Batch::default();
     let mut taken = 0;

@@ -81,8 +81,7 @@ pub trait Rows {
         true
     }
 
-    /// Returns whether the round may hold more than [`crate::limits::LARGE_ROUND_BYTES`]. If not, the job ends with
-    /// [`crate::errors::CommandError::Unreadable`], and the caller must discard the round.
+    /// Returns whether the round may hold more than [`crate::limits::LARGE_ROUND_BYTES`]. If not, the job is aborted.
     fn admits_large_round(&self) -> bool {
         true
     }

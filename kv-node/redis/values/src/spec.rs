@@ -36,6 +36,9 @@ pub enum Flag {
     DenyOom,
     /// `DenyOom` applies only if a STORE option names a second key.
     OptionalStore,
+    /// The command takes a few microseconds for each argument, so it needs no thread of its own. Commands on hashes
+    /// and sets do not qualify: they decode different pages each time, and may purge expired fields.
+    Fast,
 }
 
 /// How a command accesses keys.
@@ -132,7 +135,7 @@ impl Spec {
     /// Returns the number of words in the name: 2 for a subcommand, otherwise 1.
     #[must_use]
     pub fn name_words(&self) -> usize {
-        1 + usize::from(self.name.contains('|'))
+        1 + usize::from(self.name.bytes().any(|byte| byte == b'|'))
     }
 }
 
@@ -180,8 +183,12 @@ impl<T> Table<T> {
             return None;
         }
         let mut name = [0; NAME_BYTES_MAX];
-        let length = parts.iter().map(|part| part.len()).sum();
-        name.iter_mut().zip(parts.iter().copied().flatten()).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+        let mut length = 0;
+        for part in parts {
+            let to = name.get_mut(length..length + part.len())?;
+            to.iter_mut().zip(*part).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+            length += part.len();
+        }
         self.by_name.get(name.get(..length)?).map(Option::as_ref)
     }
 }

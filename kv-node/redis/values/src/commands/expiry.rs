@@ -12,23 +12,23 @@ use crate::errors::{CommandError, NOT_INTEGER, Result, error};
 use crate::spec::Keys;
 
 commands! {
-    "expire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::SECONDS),
+    "expire" -3 Writes + Fast Keys::FIRST => |db, args| expire(db, args, Unit::SECONDS),
         "key seconds [NX|XX|GT|LT]", "Sets a key's TTL in seconds.";
-    "pexpire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::MS),
+    "pexpire" -3 Writes + Fast Keys::FIRST => |db, args| expire(db, args, Unit::MS),
         "key milliseconds [NX|XX|GT|LT]", "Sets a key's TTL in milliseconds.";
-    "expireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_SECONDS),
+    "expireat" -3 Writes + Fast Keys::FIRST => |db, args| expire(db, args, Unit::AT_SECONDS),
         "key unix-time-seconds [NX|XX|GT|LT]", "Sets a key's expiry time, as Unix time in seconds.";
-    "pexpireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_MS),
+    "pexpireat" -3 Writes + Fast Keys::FIRST => |db, args| expire(db, args, Unit::AT_MS),
         "key unix-time-milliseconds [NX|XX|GT|LT]", "Sets a key's expiry time, as Unix time in milliseconds.";
-    "ttl" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::SECONDS),
+    "ttl" 2 Reads + Fast Keys::FIRST => |db, args| read_expiry(db, args, Unit::SECONDS),
         "key", "Returns a key's remaining TTL in seconds.";
-    "pttl" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::MS),
+    "pttl" 2 Reads + Fast Keys::FIRST => |db, args| read_expiry(db, args, Unit::MS),
         "key", "Returns a key's remaining TTL in milliseconds.";
     "expiretime" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::AT_SECONDS),
         "key", "Returns a key's expiry time, as Unix time in seconds.";
     "pexpiretime" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::AT_MS),
         "key", "Returns a key's expiry time, as Unix time in milliseconds.";
-    "persist" 2 Writes Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()),
+    "persist" 2 Writes + Fast Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()),
         "key", "Removes a key's TTL.";
 }
 

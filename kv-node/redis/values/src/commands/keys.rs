@@ -18,12 +18,12 @@ use crate::spec::Keys;
 use crate::value::Kind;
 
 commands! {
-    "del" -2 Writes Keys::ALL => delete, "key [key ...]", "Deletes keys.";
-    "unlink" -2 Writes Keys::ALL => delete,
+    "del" -2 Writes + Fast Keys::ALL => delete, "key [key ...]", "Deletes keys.";
+    "unlink" -2 Writes + Fast Keys::ALL => delete,
         "key [key ...]", "Deletes keys, like DEL. Both free large values in the background.";
-    "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist.";
+    "exists" -2 Reads + Fast Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist.";
     "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist, like EXISTS.";
-    "type" 2 Reads Keys::FIRST => kind, "key", "Returns the data type of a key.";
+    "type" 2 Reads + Fast Keys::FIRST => kind, "key", "Returns the data type of a key.";
     "rename" 3 Writes Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK),
         "key newkey", "Renames a key, replacing any key with the new name.";
     "renamenx" 3 Writes Keys::TWO => |db, args| rename(db, args, false).map(Reply::from),

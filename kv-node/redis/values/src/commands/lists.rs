@@ -19,9 +19,9 @@ use crate::value::Kind;
 use crate::value::tree::Tree;
 
 commands! {
-    "lpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Left),
+    "lpush" -3 Writes + DenyOom + Fast Keys::FIRST => |db, args| ends::push(db, args, Left),
         "key element [element ...]", "Pushes elements onto the head of a list, one at a time.";
-    "rpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Right),
+    "rpush" -3 Writes + DenyOom + Fast Keys::FIRST => |db, args| ends::push(db, args, Right),
         "key element [element ...]", "Pushes elements onto the tail of a list.";
     "lpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Left),
         "key element [element ...]", "Pushes elements onto the head of an existing list.";
@@ -51,9 +51,9 @@ commands! {
     "brpoplpush" 4 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))),
         "source destination timeout",
         "Moves the tail of one list to the head of another, blocking while the source is empty.";
-    "llen" 2 Reads Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()),
+    "llen" 2 Reads + Fast Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()),
         "key", "Counts the elements of a list.";
-    "lindex" 3 Reads Keys::FIRST => get, "key index", "Returns the element at an index.";
+    "lindex" 3 Reads + Fast Keys::FIRST => get, "key index", "Returns the element at an index.";
     "lset" 4 Writes + DenyOom Keys::FIRST => set, "key index element", "Replaces the element at an index.";
     "lrange" 4 Reads Keys::FIRST => range, "key start stop", "Returns the elements in an index range.";
     "ltrim" 4 Writes Keys::FIRST => trim, "key start stop", "Removes all elements outside an index range.";

@@ -25,7 +25,7 @@ commands! {
     "xadd" -5 Writes + DenyOom Keys::FIRST => entries::add,
         "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [<MAXLEN|MINID> [=|~] threshold [LIMIT count]] <*|id> field value [field value ...]",
         "Appends an entry to a stream.";
-    "xlen" 2 Reads Keys::FIRST => entries::length, "key", "Counts the entries of a stream.";
+    "xlen" 2 Reads + Fast Keys::FIRST => entries::length, "key", "Counts the entries of a stream.";
     "xrange" -4 Reads Keys::FIRST => entries::range,
         "key start end [COUNT count]", "Returns the entries in an ID range.";
     "xrevrange" -4 Reads Keys::FIRST => entries::range,

@@ -20,23 +20,24 @@ use crate::spec::Keys;
 use crate::value::Kind;
 
 commands! {
-    "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Reads a string.";
-    "set" -3 Writes + DenyOom Keys::FIRST => set,
+    "get" 2 Reads + Fast Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Reads a string.";
+    "set" -3 Writes + DenyOom + Fast Keys::FIRST => set,
         "key value [NX|XX|IFEQ expected|IFNE unexpected] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
         "Sets a key to a string, replacing a value of any type.";
-    "setnx" 3 Writes + DenyOom Keys::FIRST => set_all_new, "key value", "Sets a key to a string unless the key exists.";
-    "setex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS),
+    "setnx" 3 Writes + DenyOom + Fast Keys::FIRST => set_all_new,
+        "key value", "Sets a key to a string unless the key exists.";
+    "setex" 4 Writes + DenyOom + Fast Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS),
         "key seconds value", "Sets a key to a string with a TTL in seconds.";
-    "psetex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::MS),
+    "psetex" 4 Writes + DenyOom + Fast Keys::FIRST => |db, args| set_for(db, args, Unit::MS),
         "key milliseconds value", "Sets a key to a string with a TTL in milliseconds.";
     "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and returns the old value.";
-    "getdel" 2 Writes Keys::FIRST => take, "key", "Reads a string and deletes its key.";
+    "getdel" 2 Writes + Fast Keys::FIRST => take, "key", "Reads a string and deletes its key.";
     "delifeq" 3 Writes Keys::FIRST => delete_if_equal, "key value", "Deletes a key if it holds this string.";
-    "getex" -2 Writes Keys::FIRST => get_and_expire,
+    "getex" -2 Writes + Fast Keys::FIRST => get_and_expire,
         "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         "Reads a string and changes its TTL.";
-    "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Reads several strings atomically.";
-    "mset" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all,
+    "mget" -2 Reads + Fast Keys::ALL => get_all, "key [key ...]", "Reads several strings atomically.";
+    "mset" -3 Writes + DenyOom + Fast Keys::Range(1, -1, 2) => set_all,
         "key value [key value ...]", "Sets several strings atomically.";
     "msetnx" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all_new,
         "key value [key value ...]", "Sets several strings atomically, unless any of the keys exists.";
@@ -44,17 +45,18 @@ commands! {
         "numkeys key value [key value ...] [NX|XX] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
         "Sets several strings atomically, with one TTL.";
     "append" 3 Writes + DenyOom Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
-    "strlen" 2 Reads Keys::FIRST => length, "key", "Returns the size of a string in bytes.";
+    "strlen" 2 Reads + Fast Keys::FIRST => length, "key", "Returns the size of a string in bytes.";
     "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Returns a byte range of a string.";
     "substr" 4 Reads Keys::FIRST => get_range, "key start end", "Returns a byte range of a string, like GETRANGE.";
     "setrange" 4 Writes + DenyOom Keys::FIRST => set_range,
         "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
-    "incr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds 1 to an integer.";
-    "decr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, -1),
+    "incr" 2 Writes + DenyOom + Fast Keys::FIRST => |db, mut args| add(db, args.take()?, 1),
+        "key", "Adds 1 to an integer.";
+    "decr" 2 Writes + DenyOom + Fast Keys::FIRST => |db, mut args| add(db, args.take()?, -1),
         "key", "Subtracts 1 from an integer.";
-    "incrby" 3 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?),
+    "incrby" 3 Writes + DenyOom + Fast Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?),
         "key increment", "Adds an amount to an integer.";
-    "decrby" 3 Writes + DenyOom Keys::FIRST => subtract, "key decrement", "Subtracts an amount from an integer.";
+    "decrby" 3 Writes + DenyOom + Fast Keys::FIRST => subtract, "key decrement", "Subtracts an amount from an integer.";
     "incrbyfloat" 3 Writes + DenyOom Keys::FIRST => add_float,
         "key increment", "Adds an amount to a floating-point number.";
     "lcs" -3 Reads Keys::TWO => common::subsequence,

@@ -59,6 +59,7 @@ impl Db {
         trees.check_owner()?;
         let purged = purge(Hash::at(trees, now), &self.source);
         let is_changed = trees.take_changed();
+        self.changed_keys += usize::from(is_changed && !head.is_changed);
         head.is_changed |= is_changed;
         // A failed purge may have left a tree half changed, which the round must discard like an aborted write.
         self.effects.wrote |= purged.is_err();

@@ -1,4 +1,5 @@
 mod large;
+mod reads;
 
 use kv_proto::pb::redis::v1::{Rights, Watched};
 use kv_proto::pb::v1::UserRange;

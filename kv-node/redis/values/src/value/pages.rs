@@ -25,6 +25,8 @@ const OVERFLOW_BYTES: usize = 512 << 10;
 /// The position of the byte in a page number that counts the overflow pages. They have the numbers that follow.
 const OVERFLOW_SHIFT: u32 = 48;
 
+const NOT_ADMITTED: &str = "LOADING the node is busy with other large commands: retry, or raise its memory_budget";
+
 /// A round's row source and memory accounting.
 pub(crate) struct RowSource {
     pub(crate) rows: Rc<dyn Rows>,
@@ -88,7 +90,11 @@ impl RowSource {
 
     fn admit(&self) -> Result<()> {
         let is_admitted = self.held() <= LARGE_ROUND_BYTES || self.rows.admits_large_round();
-        if is_admitted { Ok(()) } else { Err(CommandError::Unreadable) }
+        if is_admitted { Ok(()) } else { Err(CommandError::Abort(NOT_ADMITTED.to_owned())) }
+    }
+
+    pub(crate) fn release_all(&self) {
+        [&self.held, &self.lookup_bytes, &self.overhead_bytes].into_iter().for_each(|bytes| bytes.set(0));
     }
 
     /// Returns the size of the data in memory, which the round may have to write.

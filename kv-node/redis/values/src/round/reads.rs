@@ -1,0 +1,99 @@
+//! Evaluates read-only jobs while writes continue, without the conditions of an execution round.
+//!
+//! The caller guarantees that each row is current when it is read. A job that reads one key is then linearizable as it
+//! is, because pages that do not belong to its head are detected. Any other job is valid if nothing was applied while
+//! its rows were read.
+//!
+//! Invariants: once a job is deferred, so are all later jobs of its connection.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Instant;
+
+use kv_proto::pb::redis::v1::Job;
+use kv_resp::Reply;
+
+use super::{Context, Guard, JobResponse, PANICKED, ROUND_BYTES_MAX, ROUND_TIME_MAX, run};
+use crate::db::Db;
+use crate::errors::CommandError;
+use crate::rows::Rows;
+
+/// How often a job is evaluated before it is deferred. The first attempt may use the keys of earlier jobs.
+const ATTEMPTS_MAX: usize = 2;
+
+/// Rows that are current at the time at which each is read.
+pub trait CurrentRows: Rows {
+    /// Returns a number that grows before any change becomes readable.
+    fn generation(&self) -> u64;
+
+    /// Returns a Unix time in milliseconds that is not before any readable change. Until the next call, reading a row
+    /// that was written after that time fails with [`CommandError::Torn`].
+    fn advance_time(&self) -> u64;
+}
+
+/// Evaluates a prefix of the jobs, which must only read. `None` defers a job to an execution round: it needs a row
+/// that cannot be read here, must record an expiry, or keeps meeting concurrent writes.
+pub fn evaluate_reads(
+    jobs: &[Job],
+    rows: Rc<dyn CurrentRows>,
+    context: Context,
+    guard: Guard<'_>,
+) -> Vec<Option<JobResponse>> {
+    let began = Instant::now();
+    let mut reader = Reader { db: Db::new(Rc::<dyn CurrentRows>::clone(&rows), context), rows, generation: 0 };
+    let mut answers = Vec::with_capacity(jobs.len());
+    let mut deferred = BTreeSet::new();
+    let mut reply_bytes = 0;
+    for job in jobs {
+        let answer = if deferred.contains(&job.connection) { None } else { reader.evaluate(job, guard) };
+        match &answer {
+            Some(answer) => reply_bytes += answer.reply.bytes(),
+            None => _ = deferred.insert(job.connection),
+        }
+        answers.push(answer);
+        if reply_bytes >= ROUND_BYTES_MAX || began.elapsed() > ROUND_TIME_MAX {
+            break;
+        }
+    }
+    answers
+}
+
+struct Reader {
+    /// Keeps decoded collections for later jobs.
+    db: Db,
+    rows: Rc<dyn CurrentRows>,
+    /// The generation before the first key in `db` was read.
+    generation: u64,
+}
+
+impl Reader {
+    fn evaluate(&mut self, job: &Job, guard: Guard<'_>) -> Option<JobResponse> {
+        for _ in 0..ATTEMPTS_MAX {
+            let was_empty = self.db.weight().0 == 0;
+            if was_empty {
+                self.generation = self.rows.generation();
+                // A write may depend on an expiry, so a job that sees the write must see the expiry too.
+                self.db.set_now(self.rows.advance_time());
+            }
+            let Some((result, wrote)) = guard(job, &mut || run(&mut self.db, job)) else {
+                self.db.reset();
+                return Some(Reply::error(PANICKED).into());
+            };
+            let (keys, bytes) = self.db.weight();
+            let needs_log = wrote || self.db.needs_log();
+            let is_valid = !needs_log && ((was_empty && keys <= 1) || self.rows.generation() == self.generation);
+            if !(is_valid && result.is_ok() && self.db.first_key_has_pages() && bytes < ROUND_BYTES_MAX) {
+                self.db.reset();
+            }
+            match result {
+                Ok(answer) if is_valid => return Some(answer),
+                // With the keys of earlier jobs in memory, the job may have hit a limit that it is within by itself.
+                Err(CommandError::Abort(text)) if is_valid && was_empty => return Some(Reply::error(text).into()),
+                Err(CommandError::Unreadable) => return None,
+                Ok(_) | Err(_) if needs_log => return None,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,134 @@
+//! Serves read-only Redis jobs on a shard's leader, without queueing behind its execution rounds.
+//!
+//! The leader confirms its leadership once for a job batch (ReadIndex), and then reads its replica. Jobs that need
+//! another shard, a locked key or an expiry run as an ordinary round. That round first runs beside the shard's queue,
+//! and joins the queue only after a conflict.
+//!
+//! Invariants: a read sees every write that was acknowledged, or seen by another read, before it began.
+//!
+//! Not here: when a job's reads are consistent with each other (kv-values, `round::reads`).
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use kv_proto::errors::Outcome;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::replica::ReadMode;
+use kv_redis::node::ShardQueueId;
+use kv_values::errors::{CommandError, Result};
+use kv_values::round::{CurrentRows, JobBatch, evaluate_reads, is_fast, only_reads, read_keys};
+use kv_values::rows::{Among, Position, Row, Rows, head_key};
+use tokio::time::{Instant, timeout_at};
+
+use super::rounds::JobResponses;
+use super::rows::{LocalReplica, RowReader};
+use super::threads::guard;
+use super::{Redis, stopping};
+use crate::errors::deadline;
+
+/// The number of keys per job that decide whether reading locally is worth a try.
+const PROBED_KEYS_MAX: usize = 16;
+
+/// The unlocked rows of a replica whose leadership was just confirmed.
+struct LeaderRows {
+    reader: RowReader,
+    local: LocalReplica,
+    /// The Unix time of the running job, in milliseconds.
+    now: Cell<u64>,
+}
+
+impl Rows for LeaderRows {
+    fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+        let (view, encoded) = self.reader.local_view(key).ok_or(CommandError::Unreadable)?;
+        // The transaction may have been acknowledged already.
+        if self.local.replica.is_write_locked(&encoded) {
+            return Err(CommandError::Unreadable);
+        }
+        let row = self.reader.read(view, key, &encoded)?;
+        let is_newer = row.as_ref().is_some_and(|row| Timestamp(row.version).millis() > self.now.get());
+        if is_newer { Err(CommandError::Torn) } else { Ok(row) }
+    }
+
+    fn admits_large_round(&self) -> bool {
+        self.reader.admits_large_round()
+    }
+
+    fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+        Err(CommandError::Unreadable)
+    }
+}
+
+impl CurrentRows for LeaderRows {
+    fn generation(&self) -> u64 {
+        self.local.view.latest_commit().0
+    }
+
+    fn advance_time(&self) -> u64 {
+        self.now.update(|now| now.max(self.local.view.latest_commit().millis()));
+        self.now.get()
+    }
+}
+
+impl Redis {
+    /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
+    pub(super) async fn evaluate(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
+        if self.stop.is_cancelled() {
+            return Err(stopping());
+        }
+        if queue_id.shard.is_none() || !(queue_id.only_reads || job_batch.jobs.iter().all(only_reads)) {
+            return self.evaluate_in_turn(queue_id, job_batch, until).await;
+        }
+        let mut answers = self.read_locally(queue_id, &job_batch, until).boxed().await?;
+        let deferred = job_batch.jobs.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+        // Reads may be repeated, so the batch needs no name.
+        let deferred =
+            Arc::new(JobBatch { jobs: deferred.map(|(job, _)| job.clone()).collect(), ..JobBatch::default() });
+        if !deferred.jobs.is_empty() {
+            let later = match self.evaluate_once(queue_id, Arc::clone(&deferred), until).boxed().await {
+                Some(later) => later,
+                None => self.evaluate_in_turn(ShardQueueId { only_reads: false, ..queue_id }, deferred, until).await?,
+            };
+            answers.iter_mut().filter(|answer| answer.is_none()).zip(later).for_each(|(answer, later)| *answer = later);
+        }
+        answers.resize(job_batch.jobs.len(), None);
+        Ok(answers)
+    }
+
+    /// Returns the responses to a prefix of the jobs, with `None` for each job that needs an execution round.
+    async fn read_locally(&self, queue_id: ShardQueueId, job_batch: &Arc<JobBatch>, until: Instant) -> JobResponses {
+        let defer_all = || Ok(vec![None; job_batch.jobs.len()]);
+        let database = self.open(queue_id.database, until).await?;
+        let Some(replica) = self.local(queue_id)? else { return defer_all() };
+        let current_view = || replica.read(ReadMode::Stale { max_staleness: None });
+        let Ok(view) = current_view().await else { return defer_all() };
+        let is_local = |key: &Bytes| view.range().contains(&database.space.encode(&head_key(key)));
+        if !job_batch.jobs.iter().any(|job| read_keys(job).take(PROBED_KEYS_MAX).all(is_local)) {
+            return defer_all();
+        }
+        let confirmed = timeout_at(until, replica.read(ReadMode::Linearizable)).await;
+        let Ok(view) = confirmed.map_err(|_| deadline("read", Outcome::NotApplied))? else { return defer_all() };
+        let local = LocalReplica { replica: Arc::clone(&replica), view: view.clone() };
+        let context = self.context(queue_id, &database);
+        let now = Cell::new(self.round_time(Some(&local))?);
+        let large_round = Arc::clone(&database.large_round);
+        let rows = LeaderRows { reader: RowReader::new(database, Some(local.clone())), local, now };
+        let jobs = Arc::clone(job_batch);
+        let evaluation = move || evaluate_reads(&jobs.jobs, Rc::new(rows), context, &guard);
+        let evaluated = self.read_threads.run(job_batch.jobs.iter().all(is_fast), evaluation).await;
+        // After a split, a merge or a snapshot, later writes to these keys may have gone elsewhere.
+        let is_same = replica.is_leader() && current_view().await.is_ok_and(|now| now.range() == view.range());
+        let (Ok(answers), true) = (evaluated, is_same && !large_round.take_refusal()) else { return defer_all() };
+        if answers.iter().any(Option::is_some) {
+            self.count_round(answers.iter());
+        }
+        Ok(answers)
+    }
+}
