@@ -178,7 +178,7 @@ impl Sandbox {
         let (is_ok, result, line) =
             ran.and_then(|ran| run.check().map(|()| ran)).map_err(|error| self.abort(&error))?;
         if !is_ok {
-            return Ok(self.failure(invocation.name, &result, line));
+            return self.failure(invocation.name, &result, line);
         }
         let db = db.into_inner();
         replies::from_lua(db, run, &result, 0).or_else(|error| match run.check() {
@@ -200,10 +200,12 @@ impl Sandbox {
         CommandError::Abort(format!("ERR the script was aborted and has changed nothing: {why}"))
     }
 
-    fn failure(&self, name: &str, problem: &Value, line: Option<usize>) -> Reply {
+    /// Returns the reply for an uncaught error. A memory limit aborts the job instead, because Redis has no such limit.
+    fn failure(&self, name: &str, problem: &Value, line: Option<usize>) -> Result<Reply> {
         let (mut text, is_reply) = self.text(problem);
         let source = self.run.source.get();
-        if text.ends_with("not enough memory") {
+        let is_out_of_memory = !is_reply && text.ends_with("not enough memory");
+        if is_out_of_memory {
             text += &format!(
                 " (a script is limited to {} MiB, and {} MiB for a string)",
                 MEMORY_BYTES_MAX >> 20,
@@ -217,7 +219,8 @@ impl Sandbox {
         }
         let location = line.map(|line| format!(", on @{source}:{line}")).unwrap_or_default();
         let kind = if is_reply { "" } else { "ERR " };
-        Reply::error(replies::one_line(format!("{kind}{text} script: {name}{location}.").as_bytes()))
+        let text = replies::one_line(format!("{kind}{text} script: {name}{location}.").as_bytes());
+        if is_out_of_memory { Err(CommandError::Abort(text)) } else { Ok(Reply::error(text)) }
     }
 
     /// Returns the text of a raised value without running script code, and whether that text is a complete error reply.

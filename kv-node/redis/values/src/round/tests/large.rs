@@ -140,3 +140,11 @@ fn a_job_past_a_limit_names_it_and_changes_nothing() {
         matches!(memory.run(&format!("HMGET h{}", " f".repeat(200))), Reply::Error(text) if text.contains("256 MiB"))
     );
 }
+
+#[test]
+fn a_script_past_its_memory_limit_changes_nothing() {
+    let memory = Memory::default();
+    let reply = memory.run("EVAL redis.call('INCR','a');string.rep('x',129*2^20) 0");
+    assert!(matches!(reply, Reply::Error(text) if text.contains("128 MiB")));
+    assert_eq!(memory.count(b""), 0);
+}
