@@ -3,6 +3,7 @@
 //!
 //! Not here: the Raft log's dedicated writer thread (`log_store::writer`).
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
 /// As [`tokio::task::spawn_blocking`]. The work inherits the caller's [panic scope](crate::panics), and a contained
@@ -25,4 +26,12 @@ pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
         crate::simulated::disk(crate::simulated::Disk::Work).await;
         run()
     })
+}
+
+/// Runs blocking work on this thread, while its other tasks move to another. A single-threaded runtime just runs it.
+pub fn off_async_threads<T>(run: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
+        Ok(_) | Err(_) => run(),
+    }
 }

@@ -22,7 +22,7 @@ use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
-use crate::command::{Command, LEASED, Lifetime, Operation, Replies, Reply};
+use crate::command::{Command, Expected, LEASED, Lifetime, Operation, Replies, Reply};
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{
     Areas, ChunkChanges, ChunkWrites, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind, Store,
@@ -43,7 +43,9 @@ pub(crate) struct Core {
 pub(crate) struct Chunk<'a> {
     entries: Vec<(LogId, Content<'a>)>,
     /// Whether any command must read before it writes.
-    pub(crate) reads: bool,
+    reads: bool,
+    /// Whether any command may do much more work than its size suggests.
+    pub(crate) may_be_slow: bool,
     /// How many operations its commands hold.
     operations: usize,
 }
@@ -59,7 +61,7 @@ impl<'a> Chunk<'a> {
     /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
     /// proposed.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
-        let mut chunk = Self { entries: Vec::new(), reads: false, operations: 0 };
+        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, operations: 0 };
         for entry in entries {
             let content = match &entry.payload {
                 EntryPayload::Blank => Content::Nothing,
@@ -76,6 +78,7 @@ impl<'a> Chunk<'a> {
                     let (stamp, commands) = batch.decode().map_err(damaged)?;
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
+                    chunk.may_be_slow |= commands.iter().any(may_be_slow);
                     Content::Commands(stamp, commands)
                 }
             };
@@ -87,6 +90,18 @@ impl<'a> Chunk<'a> {
 
 fn reads(command: &Command<'_>) -> bool {
     !command.conditions.is_empty() || command.operations.iter().any(Operation::reads)
+}
+
+/// Returns false if the command reads at most the header of each key that it names.
+fn may_be_slow(command: &Command<'_>) -> bool {
+    let is_plain = |operation: &Operation<'_>| {
+        matches!(operation, Operation::Put { .. } | Operation::PutUntil { .. } | Operation::Delete { .. })
+    };
+    !command
+        .conditions
+        .iter()
+        .all(|condition| matches!(condition.expected, Expected::WrittenAt(_) | Expected::Exists(_)))
+        || !command.operations.iter().all(is_plain)
 }
 
 impl Core {
@@ -182,6 +197,7 @@ impl Core {
         // For the change buffer: the position of each command that changed keys, and the end index of its rows.
         let mut followed = replica_state.change_buffer.is_active().then(Vec::new);
         let mut commits_staged = false;
+        let last_entry = chunk.entries.last().map(|(log_id, _)| log_id);
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
             progress.applied = Some(*log_id);
@@ -219,6 +235,9 @@ impl Core {
                             }
                             None => (decide(&overlay, commit, command)?, commit),
                         };
+                        if Some(log_id) == last_entry && answers.len() + 1 == commands.len() {
+                            overlay.end_reads();
+                        }
                         let commit = commit.max(written);
                         let command_index =
                             CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };

@@ -49,6 +49,7 @@ pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
 pub use self::source::{SnapshotFile, SnapshotSource};
 use crate::admin_command::AdminCommand;
+use crate::blocking::off_async_threads;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch, Replies};
 use crate::data_engine::checksum::{CheckView, NewestView};
 use crate::data_engine::{DataEngine, DataError};
@@ -237,7 +238,7 @@ impl StateMachine {
         let chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
-        let blocks = chunk.reads || bytes > INLINE_BYTES || core.keeps_history() || is_full;
+        let blocks = chunk.may_be_slow || bytes > INLINE_BYTES || core.keeps_history() || is_full;
         let mut apply = || {
             if is_full {
                 core.make_room()?;
@@ -256,15 +257,6 @@ impl StateMachine {
         let core = Arc::clone(&self.core);
         let done = crate::blocking::spawn_blocking(move || run(&mut core.lock())).await;
         done.map_err(io::Error::other)?.map_err(io::Error::from)
-    }
-}
-
-/// Runs blocking work while other tasks move to another thread. A single-threaded runtime runs it inline.
-fn off_async_threads<T>(run: impl FnOnce() -> T) -> T {
-    use tokio::runtime::{Handle, RuntimeFlavor};
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
-        Ok(_) | Err(_) => run(),
     }
 }
 

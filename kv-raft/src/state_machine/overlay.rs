@@ -13,11 +13,12 @@ use bytes::Bytes;
 use kv_proto::ids::{ExtentId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::ReadOptions;
+use rocksdb::{ErrorKind, ReadOptions, ReadTier};
 
 use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
+use crate::blocking::off_async_threads;
 use crate::command::{Command, SessionTag};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{Areas, DataError, LocalReplicaState, PinnedSnapshots, Store, Table, TransactionRecord, keys};
@@ -80,6 +81,11 @@ impl<'a, 's> Overlay<'a, 's> {
         if let Some(written) = &mut self.written {
             written.insert(key, version());
         }
+    }
+
+    /// Stops recording writes, once the chunk's last command has been evaluated.
+    pub(crate) fn end_reads(&mut self) {
+        self.written = None;
     }
 
     pub(crate) fn sessions_mut(&mut self) -> &mut Sessions {
@@ -156,7 +162,16 @@ impl<'a, 's> Overlay<'a, 's> {
         if let Some(row) = buffered {
             return row.map(|row| read(&row)).transpose();
         }
-        let row = self.store.db().get_pinned_cf(self.store.table(Table::Latest), key);
+        // A small chunk is applied on an async thread, which must not wait for the disk.
+        let mut cached = ReadOptions::default();
+        cached.set_read_tier(ReadTier::BlockCache);
+        let table = self.store.table(Table::Latest);
+        let row = match self.store.db().get_pinned_cf_opt(table, &key, &cached) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                off_async_threads(|| self.store.db().get_pinned_cf(table, &key))
+            }
+            row => row,
+        };
         self.store.checked(row)?.map(|row| read(&row)).transpose()
     }
 }
