@@ -118,7 +118,10 @@ fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (string, bits) = window(db, key, span(length, first, last, unit(&mut args)?))?;
     let (before, bytes, after) = split(&string, bits);
     let single = before.chain(after).filter(|at| bit(&string, *at)).count();
-    Ok((single + bytes.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()).into())
+    let (words, rest) = bytes.as_chunks();
+    let counts = words.iter().map(|word| u64::from_ne_bytes(*word)).chain(rest.iter().map(|byte| u64::from(*byte)));
+    // The sum cannot overflow, and checking that would prevent vectorization.
+    Ok(counts.fold(single, |sum, word| sum.wrapping_add(word.count_ones() as usize)).into())
 }
 
 fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -136,7 +139,8 @@ fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (string, bits) = window(db, key, searched.clone())?;
     let (before, bytes, _) = split(&string, bits.clone());
     let unwanted = if wanted == 1 { 0 } else { 0xff };
-    let resumed = before.end + 8 * bytes.iter().take_while(|byte| **byte == unwanted).count() as u64;
+    let skipped_words = bytes.as_chunks().0.iter().take_while(|word| **word == [unwanted; 8]).count();
+    let resumed = before.end + 64 * skipped_words as u64;
     let found = before.chain(resumed..bits.end).find(|at| bit(&string, *at) == (wanted == 1));
     let beyond = (wanted == 0 && !has_end && !bits.is_empty()).then_some(bits.end);
     Ok(found.or(beyond).map_or(Reply::Integer(-1), |at| (searched.start - bits.start + at).into()))
