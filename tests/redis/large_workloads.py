@@ -61,6 +61,18 @@ def trim_sorted_set(server: Connection, scale: int) -> Operation:
     return lambda: expect(server, ["ZREMRANGEBYSCORE", "window", 1, 5000 * scale], number(5000 * scale))
 
 
+def build_sorted_set(server: Connection, scale: int) -> Operation:
+    """ZADD of 100,000 members with random scores, 1,000 at a time."""
+    scores = random.Random(scale)
+    words = [word for at in range(100_000 * scale) for word in (str(scores.randrange(1 << 30)), f"member-{at}")]
+
+    def run() -> None:
+        for at in range(0, len(words), 2000):
+            expect(server, ["ZADD", "ranking", *words[at : at + 2000]], number(1000))
+
+    return run
+
+
 def add_to_set(server: Connection, scale: int) -> Operation:
     """SADD of 5,000 members to 200,000."""
     fill(server, ["SADD", "seen"], (f"old-member-{at:020}" for at in range(200_000 * scale)))
@@ -143,4 +155,4 @@ def count_tagged_keys(server: Connection, scale: int) -> Operation:
 
 
 QUICK = [remove_jobs, many_keys, many_pages, long_string, long_element, drain_list, set_bits]
-ALL = [*QUICK, trim_sorted_set, add_to_set, read_many_keys, count_tagged_keys]
+ALL = [*QUICK, trim_sorted_set, add_to_set, read_many_keys, count_tagged_keys, build_sorted_set]
