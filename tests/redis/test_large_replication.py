@@ -256,7 +256,7 @@ class Standby(Primary):
     def fail_over(self, allowed: list[dict[str, object]], *options: str) -> None:
         for node in self.nodes:
             node.kill()
-        promoted = self.replicate("promote", "--yes", *options)
+        promoted = self.replicate("promote", "--yes", "--rollback", *options)
         self.assertIn(summary(self.copy), allowed)
         self.assertEqual(promoted["state"], "following")
         self.assert_promoted()
@@ -289,7 +289,7 @@ class Standby(Primary):
     @long_tier("it needs many pieces")
     def test_a_failover_without_rollback_keeps_the_pieces(self) -> None:
         self.interrupt(write_keys)
-        self.assertEqual(self.replicate("promote", "--yes", "--force", "--no-rollback")["state"], "catching up")
+        self.assertEqual(self.replicate("promote", "--yes", "--force")["state"], "catching up")
         self.assertEqual(len(set(self.copy.ask("MGET", *KEYS).items)), 2)
         self.assert_promoted()
 
@@ -300,7 +300,7 @@ class Standby(Primary):
         self.start_replicator()
         self.assertEqual(self.kill_replicator_after(watch), "catching up")
         watch = self.watch([self.standby], "--keys-only", f"--limit={len(KEYS) // 10}")
-        self.replicator = self.start([self.standby], "replicate", "promote", "--yes")
+        self.replicator = self.start([self.standby], "replicate", "promote", "--yes", "--rollback")
         self.assertEqual(self.kill_replicator_after(watch), "comparing")
         write_keys(self.server, 9)
         watch = self.watch([self.standby], "--keys-only", f"--limit={len(KEYS) // 2}")

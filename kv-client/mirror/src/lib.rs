@@ -5,7 +5,7 @@
 //! changes.
 //!
 //! Invariants: as long as a copy keeps up, it shows only states that the source had: transactions are applied
-//! atomically. A standby applies a transaction that exceeds one batch in pieces, which a failover rolls back.
+//! atomically. A standby applies a transaction that exceeds one batch in pieces, which a failover can roll back.
 //!
 //! Not here: backups (kv-backup).
 

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
+use kv_backup::bookmark::{UNDO_PREFIX, is_bookmark};
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole};
 use kv_client::{Client, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -88,12 +90,12 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
 }
 
 /// Makes a standby writable without contacting its primary, and returns its last replication state. Also makes a former
-/// primary writable again after a switchover. An inconsistent standby is first rolled back, if possible.
+/// primary writable again after a switchover.
 ///
 /// # Errors
-/// If the standby stays inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
+/// If the standby is inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
 pub async fn promote(client: &Client, standby: &Standby, force: bool) -> Result<Option<State>> {
-    promote_with(client, standby, PromoteOptions { force, rolls_back: true }).await
+    promote_with(client, standby, PromoteOptions { force, rolls_back: false }).await
 }
 
 /// How a promotion treats an inconsistent standby.
@@ -150,10 +152,23 @@ pub async fn tidy_up(client: &Client, name: &str) -> Result<bool> {
     if left.is_none_or(|entry| State::from_bytes(&entry.value).is_none()) {
         return Ok(false);
     }
+    with_retries(|| delete_undo_rows(&keyspace)).await?;
     let delete =
         || async { keyspace.delete(KEY).await.doing(|| format!("delete the replication state of keyspace {name}")) };
     with_retries(delete).await?;
     Ok(true)
+}
+
+/// Deletes the rows of an undo log that the state no longer counts, because an older build has rewritten the state.
+async fn delete_undo_rows(keyspace: &kv_client::Keyspace) -> Result<()> {
+    let doing = || format!("delete the undo log of keyspace {}", keyspace.name());
+    let mut rows = keyspace.scan().prefix(UNDO_PREFIX).stream();
+    while let Some(row) = rows.try_next().await.doing(doing)? {
+        if is_bookmark(&row.key, &row.value) {
+            keyspace.delete(row.key).await.doing(doing)?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs an operation, retrying transient errors for up to [`RETRY_TIMEOUT`].

@@ -206,7 +206,7 @@ impl FencedWriter {
                 // This fails if another process has taken over and deleted the segment.
                 self.heartbeat().await?;
                 let why = format!("the undo log of keyspace {name} is damaged");
-                return Err(MirrorError::refused(why, "--force --no-rollback promotes the keyspace as it is"));
+                return Err(MirrorError::refused(why, "--force without --rollback promotes the keyspace as it is"));
             };
             for piece in unaligned_pieces(writes, self.state.batch_capacity(), |key| target.shard_of(key)) {
                 self.commit(piece.writes, self.state.clone()).await?;

@@ -2,7 +2,7 @@
 //! failover.
 //!
 //! Invariants: replication ends only if it is stopped, has no valid token, or has no keyspace left. An incomplete copy
-//! is rolled back to a complete one, or is promoted only with `--force`.
+//! is promoted only with `--rollback` or `--force`.
 //!
 //! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
@@ -114,9 +114,9 @@ pub(crate) struct PromoteArgs {
     /// Also promote keyspaces whose copy is incomplete
     #[arg(long)]
     force: bool,
-    /// Keep partly replicated changes instead of restoring the last consistent state; Redis values may be damaged
-    #[arg(long, requires = "force")]
-    no_rollback: bool,
+    /// Return an incomplete copy to its last consistent state, discarding the writes after it
+    #[arg(long)]
+    rollback: bool,
     /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -401,13 +401,20 @@ impl Context {
             let failure = Failure::no("REFUSED", "no keyspace is replicated from another cluster");
             return Err(failure.advise("to reclaim a keyspace that was handed over, name it with --only"));
         }
-        let is_partial = |standby: &&Standby| standby.follows() && !standby.is_whole() && !standby.can_roll_back();
+        let is_partial = |standby: &&Standby| {
+            standby.follows() && !standby.is_whole() && !(args.rollback && standby.can_roll_back())
+        };
         if let Some(partial) = found.iter().find(is_partial).filter(|_| !args.force) {
             let why =
                 format!("keyspace {} is an incomplete copy: {}", partial.name, describe_copy(partial.state.as_ref()));
-            return Err(Failure::no("REFUSED", why).advise("--force promotes it anyway"));
+            let advice = if partial.can_roll_back() {
+                "--rollback restores its last consistent state; --force promotes it anyway"
+            } else {
+                "--force promotes it anyway"
+            };
+            return Err(Failure::no("REFUSED", why).advise(advice));
         }
-        let options = PromoteOptions { force: args.force, rolls_back: !args.no_rollback };
+        let options = PromoteOptions { force: args.force, rolls_back: args.rollback };
         for standby in found.iter().filter(|standby| options.rolls_back && standby.can_roll_back()) {
             self.output.note(&rollback_note(standby));
         }
