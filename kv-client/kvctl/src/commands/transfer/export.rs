@@ -146,7 +146,7 @@ impl Context {
                 let mut writer = join(writing).await.map_err(write_failure)?;
                 writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
                 progress.set(counts.entries, counts.text());
-                next = collections.next_rows().await.map_err(|error| error.read(READING_PAGES))?;
+                next = collections.next_rows().await.map_err(|error| advise_on_pages(error.read(READING_PAGES)))?;
             }
             cursor = next_page;
             if cursor.is_none() {
@@ -237,6 +237,14 @@ impl Destination {
             Err(error) => Err(write_failure(error.error)),
         }
     }
+}
+
+/// Explains a missing permission, whose error names an internal row.
+fn advise_on_pages(failure: Failure) -> Failure {
+    if !failure.is_access_denied() || failure.is_unauthenticated() {
+        return failure;
+    }
+    failure.advise("the pages of a large Redis value lie outside its key's prefix: grant read on the whole keyspace")
 }
 
 fn exists(file: &Path) -> Failure {
