@@ -22,6 +22,7 @@ mod rounds;
 mod threads;
 mod rows;
 mod calls;
+mod large_messages;
 mod large_rounds;
 mod queues;
 

@@ -14,6 +14,7 @@ mod wire;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_resp::Reply;
+use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::spec::Effect;
 use tokio::time::interval;
 
@@ -157,7 +159,8 @@ impl Connection {
         loop {
             // Read first, so that a disconnect is noticed before a blocked command retries.
             let is_stalled = self.next.is_some() || self.pipeline.is_blocked() || self.wire.is_full();
-            let mut has_moved = self.wire.read(context, is_stalled, self.transaction.bytes());
+            let mut has_moved = self
+                .copying(self.wire.buffered(), |this| this.wire.read(context, is_stalled, this.transaction.bytes()));
             while self.answer(context) | self.begin_all() {
                 has_moved = true;
             }
@@ -166,7 +169,7 @@ impl Connection {
                 self.session.client.kill();
             }
             self.take_pushes();
-            has_moved |= self.wire.write(context);
+            has_moved |= self.copying(self.wire.unwritten(), |this| this.wire.write(context));
             let is_done = self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty());
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
                 return Poll::Ready(());
@@ -175,6 +178,19 @@ impl Connection {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Runs work that may copy this many bytes. A large copy on an async thread could delay heartbeats for long enough
+    /// to cause an election.
+    fn copying<T>(&mut self, bytes: usize, work: impl FnOnce(&mut Self) -> T) -> T {
+        if bytes <= LARGE_REQUEST_BYTES {
+            return work(self);
+        }
+        let node = Arc::clone(&self.session.shared.node);
+        let mut work = Some(work);
+        let mut result = None;
+        node.run_blocking(&mut || result = work.take().map(|work| work(self)));
+        result.expect("the node calls the work once")
     }
 
     fn take_pushes(&mut self) {
@@ -194,7 +210,8 @@ impl Connection {
             && let Poll::Ready(result) = self.poll_first(context)
             && let Some(in_flight) = self.in_flight.pop_front()
         {
-            self.finish(&in_flight, result);
+            let bytes = in_flight.frame.len() + result.as_ref().map_or(0, Reply::bytes);
+            self.copying(bytes, move |this| this.finish(&in_flight, result));
             has_moved = true;
         }
         has_moved

@@ -90,6 +90,11 @@ pub trait Node: Send + Sync {
         self.hold(bytes)
     }
 
+    /// Calls `work` once on this thread, while the node's other tasks continue on another.
+    fn run_blocking(&self, work: &mut dyn FnMut()) {
+        work();
+    }
+
     /// Wraps a task so that a panic ends only that task. The result is false if the task panicked.
     fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
         task.map(|()| true).boxed()

@@ -18,8 +18,10 @@ use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::slot::Slot;
 use kv_redis::node::ShardQueueId;
 use kv_values::round::{JobBatch, JobResponse, first_key, job_batch_name};
+use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::large_messages::{self, LargeMessages};
 use super::rounds::JobResponses;
 use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
 use crate::catalog::ShardInfo;
@@ -104,8 +106,9 @@ impl Redis {
             bundle: job_batch.name.clone().unwrap_or_default(),
             is_repeat: job_batch.is_repeat,
         };
-        let mut leader = RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
-        match timeout_at(until + LARGE_JOB_TIMEOUT, leader.evaluate(timed(request, left + LARGE_JOB_TIMEOUT))).await {
+        let request = large_messages::request(request.encoded_len(), timed(request, left + LARGE_JOB_TIMEOUT));
+        let mut leader = RedisPeerServiceClient::new(LargeMessages(channel)).max_decoding_message_size(usize::MAX);
+        match timeout_at(until + LARGE_JOB_TIMEOUT, leader.evaluate(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(JobResponse::from_pb).collect()),
             // A broken connection shows up as many different gRPC statuses.
             Ok(Err(status)) => {

@@ -241,6 +241,10 @@ impl Node for NodeAdapter {
         Some(Box::new(self.redis.large_requests.admit(bytes as u64).ok()?))
     }
 
+    fn run_blocking(&self, work: &mut dyn FnMut()) {
+        kv_raft::blocking::off_async_threads(work);
+    }
+
     fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
         contain_future(Scope::Redis, task).map(|ended| ended.is_ok()).boxed()
     }

@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status};
 
 use super::deliver::slot_of;
 use super::job_batches::bytes;
+use super::large_messages::{self, LargeMessages};
 use super::{LARGE_JOB_TIMEOUT, Redis};
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
@@ -49,8 +50,12 @@ struct Api {
 pub fn add(routes: Routes, redis: &Arc<Redis>, frontend: &Arc<Frontend>) -> Routes {
     let api = Api { redis: Arc::clone(redis), frontend: Arc::clone(frontend) };
     routes
-        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(EXECUTE_REQUEST_BYTES_MAX))
-        .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(EVALUATE_REQUEST_BYTES_MAX))
+        .add_service(LargeMessages(
+            RedisServiceServer::new(api.clone()).max_decoding_message_size(EXECUTE_REQUEST_BYTES_MAX),
+        ))
+        .add_service(LargeMessages(
+            RedisPeerServiceServer::new(api).max_decoding_message_size(EVALUATE_REQUEST_BYTES_MAX),
+        ))
 }
 
 /// Validates a request, and returns its timeout.
@@ -142,7 +147,10 @@ impl RedisService for Api {
         let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let replies = self.run(&caller, request.into_inner(), grpc).await?;
-        Ok(Response::new(ExecuteResponse { replies: replies.into_iter().map(Into::into).collect() }))
+        let bytes = replies.iter().map(Reply::bytes).sum();
+        Ok(large_messages::response(bytes, || ExecuteResponse {
+            replies: replies.into_iter().map(Into::into).collect(),
+        }))
     }
 }
 
@@ -164,7 +172,10 @@ impl RedisPeerService for Api {
         let answers =
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
-        Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(JobResponse::to_pb).collect() }))
+        let bytes = answers.iter().flatten().map(|answer| answer.reply.bytes()).sum();
+        Ok(large_messages::response(bytes, || EvaluateResponse {
+            answers: answers.into_iter().map(JobResponse::to_pb).collect(),
+        }))
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {

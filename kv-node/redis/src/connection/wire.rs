@@ -22,6 +22,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 10;
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
 /// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
+/// Reserved beyond a reply's estimated size, so that its last bytes do not double a large buffer.
+const FRAMING_BYTES: usize = 64;
 /// How long a closing connection waits for the client to read more output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -116,6 +118,7 @@ impl Wire {
     }
 
     pub(super) fn reply(&mut self, reply: &Reply, protocol: Protocol) {
+        self.output.reserve(reply.bytes() + FRAMING_BYTES);
         reply.encode(protocol, &mut self.output);
         self.count_output();
     }
@@ -128,6 +131,11 @@ impl Wire {
     fn count_output(&mut self) {
         self.is_large |= self.output.len() > KEPT_BYTES_MAX;
         self.is_short.1 = !self.held.1.fit(self.output.len(), |_| self.session.shared.node.hold(STEP_BYTES));
+    }
+
+    /// Returns the size of both buffers.
+    pub(super) fn buffered(&self) -> usize {
+        self.input.bytes() + self.output.len()
     }
 
     pub(super) fn unwritten(&self) -> usize {
