@@ -84,10 +84,10 @@ def lead(nodes: Sequence[Node], leader: Node) -> None:
 
 
 @contextmanager
-def dead(nodes: Sequence[Node], victim: Node, await_moment: Callable[[Node], None] = lambda _: None) -> Iterator[None]:
+def dead(nodes: Sequence[Node], victim: Node, await_trigger: Callable[[Node], None] = lambda _: None) -> Iterator[None]:
     """It leads when it is killed, and is ready again afterwards."""
     lead(nodes, victim)
-    await_moment(victim)
+    await_trigger(victim)
     assert victim.process and victim.process.poll() is None, f"{victim.host} has ended by itself"
     victim.kill()
     try:

@@ -45,12 +45,12 @@ class OneShard(unittest.TestCase):
 
     shards = 1
 
-    def check(self, application: Application, await_moment: Callable[[Node], None] = await_large_write) -> None:
+    def check(self, application: Application, await_trigger: Callable[[Node], None] = await_large_write) -> None:
         with cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
             create_database(server)
             lead(nodes, nodes[1])
-            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_moment)])
+            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_trigger)])
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_bullmq_removes_thousands_of_finished_jobs(self) -> None:
