@@ -116,7 +116,7 @@ class Limits(unittest.TestCase):
     def test_pages_that_are_loaded_for_single_elements(self) -> None:
         # Pages of tiny elements need the most memory for their stored size.
         length = 1_000_000
-        lists = range(20)
+        lists = range(28)
         fill(self.server, ["RPUSH", 0], [b"x"] * length)
         for key in lists[1:]:
             expect(self.server, ["COPY", 0, key], number(1))
