@@ -196,7 +196,7 @@ impl Follower {
         let source = self.source_id;
         let link = self.link;
         let owner = self.owner;
-        Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole, undo: before.undo })
+        Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole })
     }
 
     fn reading(&self) -> String {

@@ -49,10 +49,16 @@ impl Standby {
     }
 
     /// Returns whether the keyspace is inconsistent, and a promotion can restore its last consistent snapshot.
-    #[must_use]
-    pub fn can_roll_back(&self) -> bool {
-        let has_log = self.state.as_ref().is_some_and(|state| state.undo.is_complete);
-        has_log && self.link.role() == LinkRole::Follows && !self.is_whole()
+    ///
+    /// # Errors
+    /// If the cluster does not respond.
+    pub async fn can_roll_back(&self, client: &Client) -> Result<bool> {
+        Ok(self.needs_rollback()
+            && read(&client.keyspace(&self.name)).await?.is_some_and(|(_, undo, _)| undo.is_complete))
+    }
+
+    fn needs_rollback(&self) -> bool {
+        self.state.is_some() && self.link.role() == LinkRole::Follows && !self.is_whole()
     }
 
     /// Returns the timestamp up to which changes were applied, even if the copy is inconsistent; `None` before
@@ -78,7 +84,7 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
         let Some(link) = link.filter(|_| only.is_empty() || only.contains(&name)) else { continue };
         let mut standby = Standby { name, link, state: None };
         if standby.follows() {
-            standby = standby.with(read(&client.keyspace(&standby.name)).await?.map(|(state, _)| state));
+            standby = standby.with(read(&client.keyspace(&standby.name)).await?.map(|(state, ..)| state));
         }
         found.push(standby);
     }
@@ -120,7 +126,9 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
     // Fence off any replicating process, so that the state read here is final.
     let mut writer = FencedWriter::take(&client.keyspace(name).following(link.number), rand::random()).await?;
     let mut last = standby.with(writer.as_ref().map(|writer| writer.state.clone()));
-    if let Some(writer) = writer.as_mut().filter(|_| options.rolls_back && last.can_roll_back()) {
+    if let Some(writer) =
+        writer.as_mut().filter(|writer| options.rolls_back && writer.undo.is_complete && last.needs_rollback())
+    {
         last.state = Some(writer.roll_back().await?);
     }
     if !last.is_whole() && !options.force {

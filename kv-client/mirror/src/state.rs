@@ -36,13 +36,11 @@ pub struct State {
     pub is_torn: bool,
     /// The last timestamp at which the whole keyspace was consistent; 0 if it never was.
     pub whole: Timestamp,
-    /// The undo log, which leads back to `whole`.
-    pub undo: UndoLog,
 }
 
-/// The length and validity of a standby's undo log.
+/// The length and validity of a standby's undo log, which leads back to [`State::whole`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct UndoLog {
+pub(crate) struct UndoLog {
     /// The number of stored segments.
     #[prost(uint32, tag = "1")]
     pub(crate) segments: u32,
@@ -52,6 +50,11 @@ pub struct UndoLog {
     /// Whether the log covers every write since the keyspace was last consistent. If not, it awaits deletion.
     #[prost(bool, tag = "3")]
     pub(crate) is_complete: bool,
+}
+
+impl UndoLog {
+    /// The value with the longest encoding.
+    const LARGEST: Self = Self { segments: u32::MAX, bytes: u64::MAX, is_complete: true };
 }
 
 /// The consistency of a standby keyspace.
@@ -116,25 +119,29 @@ impl State {
 
     /// Returns how many bytes of changes fit into a batch with this state, whichever key `compared` holds by then.
     pub(crate) fn batch_capacity(&self) -> usize {
-        BATCH_BYTES_MAX.saturating_sub(self.to_bytes().len() + KEY.len() + 2 * KEY_BYTES_MAX)
+        BATCH_BYTES_MAX.saturating_sub(self.to_bytes(UndoLog::LARGEST).len() + KEY.len() + 2 * KEY_BYTES_MAX)
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self, undo: UndoLog) -> Vec<u8> {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
         let place = self.place.to_bytes();
         let whole = self.whole.0;
-        let undo = Some(self.undo);
+        let undo = Some(undo);
         [MAGIC, &StoredState { source, owner, place, compared, is_torn, whole, link, undo }.encode_to_vec()].concat()
     }
 
     /// Decodes a stored state. Returns `None` for other bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes).map(|(state, _)| state)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, UndoLog)> {
         let StoredState { source, owner, place, compared, is_torn, whole, link, undo } =
             StoredState::decode(bytes.strip_prefix(MAGIC)?).ok()?;
         let place = Checkpoint::from_bytes(&place)?;
         let whole = Timestamp(whole);
-        Some(Self { source, link, owner, place, compared, is_torn, whole, undo: undo.unwrap_or_default() })
+        Some((Self { source, link, owner, place, compared, is_torn, whole }, undo.unwrap_or_default()))
     }
 }
 
@@ -197,13 +204,13 @@ mod tests {
             compared: Some("k".into()),
             is_torn: true,
             whole: Timestamp(4),
-            undo: UndoLog { segments: 5, bytes: 6, is_complete: true },
         };
-        assert_eq!(State::from_bytes(&state.to_bytes()), Some(state.clone()));
+        let undo = UndoLog { segments: 5, bytes: 6, is_complete: true };
+        assert_eq!(State::decode(&state.to_bytes(undo)), Some((state.clone(), undo)));
         let first = State { compared: Some(Bytes::new()), ..state.clone() };
-        assert_eq!(State::from_bytes(&first.to_bytes()), Some(first), "nothing was compared yet");
+        assert_eq!(State::from_bytes(&first.to_bytes(undo)), Some(first), "nothing was compared yet");
         let all = State { compared: None, ..state };
-        assert_eq!(State::from_bytes(&all.to_bytes()), Some(all), "all was");
+        assert_eq!(State::from_bytes(&all.to_bytes(undo)), Some(all), "all was");
     }
 
     #[test]

@@ -116,7 +116,7 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
         let linked = listed.iter().find(|other| other.name == *name);
         match linked.filter(|linked| is_linked(linked, &STANDBY_ROLES, &id)).and_then(|linked| linked.link.clone()) {
             Some(link) => {
-                let state = read(&target.keyspace(name)).await?.map(|(state, _)| state);
+                let state = read(&target.keyspace(name)).await?.map(|(state, ..)| state);
                 refuse_partial(name, state.as_ref())?;
                 following.push((keyspace, link));
             }

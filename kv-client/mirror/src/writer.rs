@@ -45,21 +45,22 @@ const DELETED_SEGMENTS_MAX: u32 = 256;
 pub(crate) struct FencedWriter {
     keyspace: Keyspace,
     pub(crate) state: State,
+    pub(crate) undo: UndoLog,
     version: Timestamp,
     /// Whether writes that leave the keyspace inconsistent are logged for a rollback.
     pub(crate) keeps_undo_log: bool,
 }
 
-/// Reads the replication state of a standby keyspace, with its version.
-pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<(State, Timestamp)>> {
+/// Reads the replication state of a standby keyspace, with its undo log and version.
+pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<(State, UndoLog, Timestamp)>> {
     let entry =
         keyspace.get(KEY).await.doing(|| format!("read the replication state of keyspace {}", keyspace.name()))?;
     let Some(entry) = entry else { return Ok(None) };
-    let state = State::from_bytes(&entry.value).ok_or_else(|| {
+    let (state, undo) = State::decode(&entry.value).ok_or_else(|| {
         let why = format!("the replication state of keyspace {} has an unknown format", keyspace.name());
         MirrorError::refused(why, "try a newer kvctl")
     })?;
-    Ok(Some((state, entry.version)))
+    Ok(Some((state, undo, entry.version)))
 }
 
 impl FencedWriter {
@@ -68,14 +69,14 @@ impl FencedWriter {
     pub(crate) async fn acquire(keyspace: &Keyspace, owner: u64, waiting: impl Fn()) -> Result<Option<Self>> {
         let mut seen = None;
         loop {
-            let Some((state, version)) = read(keyspace).await? else { return Ok(None) };
+            let Some((state, undo, version)) = read(keyspace).await? else { return Ok(None) };
             let (since, is_new) = match seen {
                 Some((last, since)) if last == version => (since, false),
                 _ => (Instant::now(), seen.is_none()),
             };
             seen = Some((version, since));
             if [owner, NO_OWNER].contains(&state.owner) || since.elapsed() >= OWNER_TIMEOUT {
-                return Self::claim(keyspace, (state, version), owner).await.map(Some);
+                return Self::claim(keyspace, (state, undo, version), owner).await.map(Some);
             }
             if is_new {
                 waiting();
@@ -98,7 +99,7 @@ impl FencedWriter {
     /// Releases the keyspace to the next process, if `owner` still owns it.
     pub(crate) async fn resign(keyspace: &Keyspace, owner: u64) -> Result<()> {
         // The owner's last batch may still be in flight and be applied first.
-        while let Some(known) = read(keyspace).await?.filter(|(state, _)| state.owner == owner) {
+        while let Some(known) = read(keyspace).await?.filter(|(state, ..)| state.owner == owner) {
             match Self::claim(keyspace, known, NO_OWNER).await {
                 Err(MirrorError::Overtaken(_)) => {}
                 ended => return ended.map(drop),
@@ -107,24 +108,33 @@ impl FencedWriter {
         Ok(())
     }
 
-    async fn claim(keyspace: &Keyspace, (state, version): (State, Timestamp), owner: u64) -> Result<Self> {
+    async fn claim(
+        keyspace: &Keyspace,
+        (state, undo, version): (State, UndoLog, Timestamp),
+        owner: u64,
+    ) -> Result<Self> {
         let mut writer =
-            Self { keyspace: keyspace.clone(), state: State { owner, ..state }, version, keeps_undo_log: false };
+            Self { keyspace: keyspace.clone(), state: State { owner, ..state }, undo, version, keeps_undo_log: false };
         writer.heartbeat().await?;
         Ok(writer)
     }
 
     /// Writes the initial state of a keyspace that has none.
     pub(crate) async fn begin(keyspace: &Keyspace, state: State) -> Result<Self> {
-        let mut writer =
-            Self { keyspace: keyspace.clone(), state: state.clone(), version: Timestamp(0), keeps_undo_log: false };
-        writer.commit(Vec::new(), state).await?;
+        let mut writer = Self {
+            keyspace: keyspace.clone(),
+            state,
+            undo: UndoLog::default(),
+            version: Timestamp(0),
+            keeps_undo_log: false,
+        };
+        writer.heartbeat().await?;
         Ok(writer)
     }
 
     /// Rewrites the state to show that this process is alive.
     pub(crate) async fn heartbeat(&mut self) -> Result<()> {
-        self.commit(Vec::new(), self.state.clone()).await
+        self.commit(Vec::new(), self.state.clone(), self.undo).await
     }
 
     /// Awaits a future, sending heartbeats in the meantime.
@@ -151,17 +161,16 @@ impl FencedWriter {
         Ok(())
     }
 
-    /// Atomically applies the writes and the new state, which must fit into one batch. Maintains the undo log, and
-    /// ignores `state.undo`.
+    /// Atomically applies the writes and the new state, which must fit into one batch. Maintains the undo log.
     pub(crate) async fn write(&mut self, writes: Vec<Write>, state: State) -> Result<()> {
         let needs_undo = self.keeps_undo_log && state.phase() != Phase::Following && state.whole != Timestamp(0);
         if needs_undo && self.state.phase() == Phase::Following {
             self.discard_undo_log().await?;
-            self.state.undo = UndoLog { is_complete: true, ..UndoLog::default() };
+            self.undo = UndoLog { is_complete: true, ..UndoLog::default() };
         }
-        let is_complete = needs_undo && self.state.undo.is_complete && self.log_previous_values(&writes).await?;
-        let undo = UndoLog { is_complete, ..self.state.undo };
-        self.commit(writes, State { undo, ..state }).await?;
+        let is_complete = needs_undo && self.undo.is_complete && self.log_previous_values(&writes).await?;
+        let undo = UndoLog { is_complete, ..self.undo };
+        self.commit(writes, state, undo).await?;
         if is_complete { Ok(()) } else { self.discard_undo_log().await }
     }
 
@@ -178,14 +187,14 @@ impl FencedWriter {
                 segment.push(&write.key, previous, now_ms());
                 remaining -= 1;
                 if segment.is_full() || remaining == 0 {
-                    let mut state = self.state.clone();
-                    state.undo.segments += 1;
-                    state.undo.bytes += segment.bytes();
-                    if state.undo.bytes > LOG_BYTES_MAX {
+                    let mut undo = self.undo;
+                    undo.segments += 1;
+                    undo.bytes += segment.bytes();
+                    if undo.bytes > LOG_BYTES_MAX {
                         return Ok(false);
                     }
-                    let rows = std::mem::take(&mut segment).to_rows(self.state.undo.segments);
-                    self.commit(rows, state).await?;
+                    let rows = std::mem::take(&mut segment).to_rows(self.undo.segments);
+                    self.commit(rows, self.state.clone(), undo).await?;
                 }
             }
         }
@@ -199,7 +208,7 @@ impl FencedWriter {
         let name = target.keyspace.name();
         // The checkpoint is ahead of the restored data, so a replicator that resumes must compare all keys.
         self.state.compared = Some(Bytes::new());
-        while let Some(last) = self.state.undo.segments.checked_sub(1) {
+        while let Some(last) = self.undo.segments.checked_sub(1) {
             let rows = self.keyspace.batch_get(segment_keys(last)).timeout(WRITE_TIMEOUT).await;
             let rows = rows.doing(|| format!("read the undo log of keyspace {name}"))?;
             let Some(writes) = decode_segment(rows.into_iter().map(|row| Some(row?.value))) else {
@@ -209,7 +218,7 @@ impl FencedWriter {
                 return Err(MirrorError::refused(why, "--force without --rollback promotes the keyspace as it is"));
             };
             for piece in unaligned_pieces(writes, self.state.batch_capacity(), |key| target.shard_of(key)) {
-                self.commit(piece.writes, self.state.clone()).await?;
+                self.commit(piece.writes, self.state.clone(), self.undo).await?;
             }
             self.truncate_undo_log(last).await?;
         }
@@ -219,23 +228,23 @@ impl FencedWriter {
 
     /// Deletes the undo log's rows, if it has any.
     pub(crate) async fn discard_undo_log(&mut self) -> Result<()> {
-        while self.state.undo.segments > 0 {
-            self.state.undo.is_complete = false;
-            self.truncate_undo_log(self.state.undo.segments.saturating_sub(DELETED_SEGMENTS_MAX)).await?;
+        while self.undo.segments > 0 {
+            self.undo.is_complete = false;
+            self.truncate_undo_log(self.undo.segments.saturating_sub(DELETED_SEGMENTS_MAX)).await?;
         }
         Ok(())
     }
 
     async fn truncate_undo_log(&mut self, segments: u32) -> Result<()> {
-        let keys = (segments..self.state.undo.segments).flat_map(segment_keys);
+        let keys = (segments..self.undo.segments).flat_map(segment_keys);
         let deletes = keys.map(|key| Write { key, put: None }).collect();
-        let undo = UndoLog { segments, ..self.state.undo };
-        self.commit(deletes, State { undo, ..self.state.clone() }).await
+        let undo = UndoLog { segments, ..self.undo };
+        self.commit(deletes, self.state.clone(), undo).await
     }
 
     /// Sends one batch with the writes and the state.
-    async fn commit(&mut self, writes: Vec<Write>, state: State) -> Result<()> {
-        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, state.to_bytes());
+    async fn commit(&mut self, writes: Vec<Write>, state: State, undo: UndoLog) -> Result<()> {
+        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, state.to_bytes(undo));
         let is_first = self.version == Timestamp(0);
         let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };
         let written =
@@ -250,6 +259,7 @@ impl FencedWriter {
             return Err(MirrorError::Overtaken(self.keyspace.name().to_owned()));
         };
         self.state = state;
+        self.undo = undo;
         self.version = version;
         Ok(())
     }

@@ -401,23 +401,20 @@ impl Context {
             let failure = Failure::no("REFUSED", "no keyspace is replicated from another cluster");
             return Err(failure.advise("to reclaim a keyspace that was handed over, name it with --only"));
         }
-        let is_partial = |standby: &&Standby| {
-            standby.follows() && !standby.is_whole() && !(args.rollback && standby.can_roll_back())
-        };
-        if let Some(partial) = found.iter().find(is_partial).filter(|_| !args.force) {
-            let why =
-                format!("keyspace {} is an incomplete copy: {}", partial.name, describe_copy(partial.state.as_ref()));
-            let advice = if partial.can_roll_back() {
-                "--rollback restores its last consistent state; --force promotes it anyway"
-            } else {
-                "--force promotes it anyway"
-            };
-            return Err(Failure::no("REFUSED", why).advise(advice));
+        let mut notes = Vec::new();
+        for partial in found.iter().filter(|standby| standby.follows() && !standby.is_whole()) {
+            let can_roll_back = partial.can_roll_back(&self.client).await.map_err(failed)?;
+            if args.rollback && can_roll_back {
+                notes.push(rollback_note(partial));
+            } else if !args.force {
+                let copy = describe_copy(partial.state.as_ref());
+                let why = format!("keyspace {} is an incomplete copy: {copy}", partial.name);
+                let rollback = if can_roll_back { "--rollback restores its last consistent state; " } else { "" };
+                return Err(Failure::no("REFUSED", why).advise(format!("{rollback}--force promotes it anyway")));
+            }
         }
+        notes.iter().for_each(|note| self.output.note(note));
         let options = PromoteOptions { force: args.force, rolls_back: args.rollback };
-        for standby in found.iter().filter(|standby| options.rolls_back && standby.can_roll_back()) {
-            self.output.note(&rollback_note(standby));
-        }
         if !args.yes {
             let names: Vec<_> = found.iter().map(|standby| values::show(standby.name.as_bytes())).collect();
             let names = names.join(", ");
