@@ -47,7 +47,8 @@ mod s3_settings;
 pub mod part;
 mod cipher;
 mod digest;
-pub mod bookmark;
 pub mod keyspaces;
 pub mod progress;
 pub mod error;
+
+pub use kv_proto::bookmark;

@@ -349,10 +349,7 @@ impl Db {
     }
 
     fn add(&mut self, key: &Bytes, head: KeyState) -> Result<usize> {
-        // Skip the check for ordinary keys, because a head key is at most a few bytes longer.
-        if key.len() > KEY_BYTES_MAX / 2 {
-            checked(key)?;
-        }
+        checked(key)?;
         if self.heads.len() >= KEYS_ACCESSED_MAX {
             return Err(too_many_keys("access", KEYS_ACCESSED_MAX));
         }

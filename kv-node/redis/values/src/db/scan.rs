@@ -9,6 +9,7 @@
 mod cursors;
 
 use bytes::Bytes;
+use kv_proto::bookmark;
 use kv_proto::slot::{SLOTS, Slot};
 use rand::seq::IndexedRandom as _;
 
@@ -28,11 +29,6 @@ const SAMPLE_FACTOR_MIN: u64 = 16;
 const CANDIDATES: usize = 16;
 /// The number of further candidates from a slot that has more keys.
 const LARGE_SLOT_CANDIDATES: usize = 256;
-
-/// The key in which a standby stores its replication state (kv-backup, `bookmark`).
-const BOOKMARK_KEY: &[u8] = b"replicate:state";
-/// The prefix that distinguishes that state from a user's value under the same key.
-const BOOKMARK_MAGIC: &[u8] = b"\xffkvstate1";
 
 impl KeyState {
     /// Returns whether the key has a value in this round, but possibly no stored row.
@@ -179,7 +175,7 @@ impl Db {
     }
 
     fn is_bookmark(&self, key: &Bytes) -> Result<bool> {
-        Ok(key == BOOKMARK_KEY && self.source.rows.get(key)?.is_some_and(|row| row.value.starts_with(BOOKMARK_MAGIC)))
+        Ok(key == bookmark::KEY && self.source.rows.get(key)?.is_some_and(|row| row.value.starts_with(bookmark::MAGIC)))
     }
 
     /// Returns whether a stored key is visible to the caller, and not among [`Self::unstored_keys`].

@@ -1,6 +1,6 @@
 //! Varints and length-prefixed byte strings, the building blocks of stored Redis collections.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 
 use crate::errors::{Result, damaged};
 
@@ -41,7 +41,10 @@ pub(super) struct Reader(pub(super) Bytes);
 
 impl Reader {
     pub(super) fn number(&mut self) -> Result<u64> {
-        prost::encoding::decode_varint(&mut self.0).map_err(|_| damaged())
+        let mut rest = self.0.as_ref();
+        let number = take_number(&mut rest).ok_or_else(damaged)?;
+        self.0.advance(self.0.len() - rest.len());
+        Ok(number)
     }
 
     pub(super) fn bytes(&mut self) -> Result<Bytes> {
