@@ -22,6 +22,8 @@ pub(super) const RESULTS_MAX: usize = 8000;
 pub(super) const SCRIPT_SOURCE: &str = "user_script";
 /// The chunk name of a function library.
 pub(super) const LIBRARY_SOURCE: &str = "user_function";
+/// The text of Lua's allocation error.
+pub(super) const OUT_OF_MEMORY: &str = "not enough memory";
 /// The number of small steps, such as byte comparisons, between two timeout checks.
 const STEPS: usize = 1 << 14;
 /// The number of stack frames that are searched for the script's own function.
@@ -37,6 +39,8 @@ pub(super) struct ScriptRun {
     steps: Cell<usize>,
     /// The script has been aborted and must not continue, even if it catches the error.
     pub(super) is_aborted: Cell<bool>,
+    /// The script has hit a memory limit. This distinguishes that error from one of its own with the same text.
+    pub(super) hit_memory_limit: Cell<bool>,
     /// Set by `redis.setresp`.
     pub(super) is_resp3: Cell<bool>,
     /// The state of `math.random`, seeded on first use.
@@ -45,14 +49,24 @@ pub(super) struct ScriptRun {
 
 impl ScriptRun {
     pub(super) fn new() -> Self {
-        let (source, live_bytes, steps, is_aborted, is_resp3, seed) = Default::default();
-        Self { clock: Cell::new(ScriptClock::start()), source, live_bytes, steps, is_aborted, is_resp3, seed }
+        let (source, live_bytes, steps, is_aborted, hit_memory_limit, is_resp3, seed) = Default::default();
+        Self {
+            clock: Cell::new(ScriptClock::start()),
+            source,
+            live_bytes,
+            steps,
+            is_aborted,
+            hit_memory_limit,
+            is_resp3,
+            seed,
+        }
     }
 
     pub(super) fn begin(&self, clock: ScriptClock, source: &'static str) {
         self.clock.set(clock);
         self.source.set(source);
         self.live_bytes.set(0);
+        self.hit_memory_limit.set(false);
         self.is_resp3.set(false);
         self.seed.set(None);
     }
@@ -83,7 +97,11 @@ impl ScriptRun {
     /// Counts the work of converting one value to or from Lua, and checks the `bytes` built so far against the memory
     /// limit.
     pub(super) fn spend_value(&self, bytes: usize) -> Result<()> {
-        if bytes > BUFFER_BYTES_MAX { fail("not enough memory") } else { self.spend(STEPS / 64) }
+        if bytes > BUFFER_BYTES_MAX {
+            self.hit_memory_limit.set(true);
+            return fail(OUT_OF_MEMORY);
+        }
+        self.spend(STEPS / 64)
     }
 }
 

@@ -15,7 +15,7 @@ use kv_resp::Reply;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use super::json_settings::JsonSettings;
-use super::native::{BUFFER_BYTES_MAX, Call, Library, MEMORY_BYTES_MAX, ScriptRun, line, type_name};
+use super::native::{BUFFER_BYTES_MAX, Call, Library, MEMORY_BYTES_MAX, OUT_OF_MEMORY, ScriptRun, line, type_name};
 use super::redis::{self, Refusal};
 use super::{NO_SCRIPT, json, long_strings, message_pack, numbers, replies, sha1, strings, structs};
 use crate::db::{Db, ScriptClock};
@@ -204,7 +204,9 @@ impl Sandbox {
     fn failure(&self, name: &str, problem: &Value, line: Option<usize>) -> Result<Reply> {
         let (mut text, is_reply) = self.text(problem);
         let source = self.run.source.get();
-        let is_out_of_memory = !is_reply && text.ends_with("not enough memory");
+        // Lua's own error is only a string, but unlike one from `error` it has no source position.
+        let hit_limit = self.run.hit_memory_limit.get() || text == OUT_OF_MEMORY;
+        let is_out_of_memory = hit_limit && !is_reply && text.ends_with(OUT_OF_MEMORY);
         if is_out_of_memory {
             text += &format!(
                 " (a script is limited to {} MiB, and {} MiB for a string)",
@@ -249,8 +251,10 @@ fn add_host(host: &Library<'_>) -> mlua::Result<()> {
         let problem = call.value(1);
         if let Value::Error(error) = problem {
             let (text, is_reply) = explain(error);
+            call.run.hit_memory_limit.update(|hit| hit || text == OUT_OF_MEMORY);
             return Ok((Value::String(call.lua.create_string(text)?), is_reply));
         }
+        call.run.hit_memory_limit.update(|hit| hit || problem.as_string().is_some_and(|text| *text == OUT_OF_MEMORY));
         let reply = problem.as_table().map(|table| table.raw_get::<Value>("err")).transpose()?;
         Ok((reply.filter(Value::is_string).unwrap_or_else(|| problem.clone()), false))
     })

@@ -215,6 +215,15 @@ fn one_string_that_is_named_many_times_counts_each_time() {
 }
 
 #[test]
+fn an_error_of_the_script_is_not_mistaken_for_the_memory_limit() {
+    let memory = Memory::default();
+    eval_as(&memory, None, "redis.call('INCR', 'n') error('the job has not enough memory')");
+    eval_as(&memory, None, "redis.call('INCR', 'n') error('not enough memory')");
+    eval_as(&memory, None, "redis.call('INCR', 'n') error(select(2, pcall(string.rep, 'x', 2^30)))");
+    assert_eq!(memory.run("INCRBY n 0"), Reply::Integer(2));
+}
+
+#[test]
 fn what_was_written_before_an_error_stays() {
     let (memory, script) = (Memory::default(), "redis.call('XADD', 's', '1', 'a', 'b')\nerror('late')");
     let error = format!("ERR user_script:2: late script: {}, on @user_script:2.", sha1(script.as_bytes()));
