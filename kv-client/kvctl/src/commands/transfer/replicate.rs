@@ -403,7 +403,8 @@ impl Context {
         }
         let mut notes = Vec::new();
         for partial in found.iter().filter(|standby| standby.follows() && !standby.is_whole()) {
-            let can_roll_back = partial.can_roll_back(&self.client).await.map_err(failed)?;
+            let can_roll_back =
+                (args.rollback || !args.force) && partial.can_roll_back(&self.client).await.map_err(failed)?;
             if args.rollback && can_roll_back {
                 notes.push(rollback_note(partial));
             } else if !args.force {
