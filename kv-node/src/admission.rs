@@ -106,6 +106,11 @@ impl Admission {
         Ok(permit)
     }
 
+    /// Returns whether requests hold more than half of their byte budget.
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
+    }
+
     /// The budget for decompressing requests.
     pub(crate) fn decompression(&self) -> &DecompressionBudget {
         &self.decompression

@@ -19,6 +19,7 @@ mod job_batches;
 mod deliver;
 mod reads;
 mod rounds;
+mod validation;
 mod threads;
 mod rows;
 mod calls;

@@ -3,6 +3,7 @@
 import select
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 from doors import OK, cluster, connect, create_database, lead
 from large_workloads import MIB, expect, number
@@ -43,3 +44,54 @@ class Concurrency(unittest.TestCase):
                 expect(reader, ["EXISTS", "{a}:other", "b", "c"], number(2))
             self.assertFalse(select.select([slow.socket], [], [], 0)[0], "the script ended before the reads")
             self.assertIn(b"time limit", slow.read().text)
+
+    def test_a_read_that_conflicts_does_not_wait_for_a_slow_script(self) -> None:
+        with cluster() as nodes, connect(nodes[0]) as slow, connect(nodes[0]) as reader, ThreadPoolExecutor(3) as pool:
+            create_database(slow)
+            lead(nodes, nodes[1])
+            expect(slow, ["SET", "b", 0], OK)
+            slow.send(["PING"], ["EVAL", "while true do end", 1, "a"])
+            slow.read()
+
+            def write() -> None:
+                with connect(nodes[1]) as writer:
+                    for _ in range(20):
+                        writer.ask("INCR", "b")
+
+            writers = [pool.submit(write) for _ in range(3)]
+            while not all(writer.done() for writer in writers):
+                expect(reader, ["EXISTS", "a", "b"], number(1))
+            expect(reader, ["GET", "b"], Reply("$", b"60"))
+            self.assertFalse(select.select([slow.socket], [], [], 0)[0], "the script ended before the reads")
+
+    def test_deep_pipelines_wait_instead_of_exhausting_the_budget(self) -> None:
+        with cluster("--memory-budget=128MiB") as nodes, ExitStack() as stack:
+            slow, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(31))
+            create_database(slow)
+            slow.send(["PING"], ["EVAL", "while os.clock() < 1 do end", 1, "n"])
+            slow.read()
+            for client in clients:
+                client.send(*[["INCR", "n"]] * 1000)
+            replies = [client.read() for client in clients for _ in range(1000)]
+            self.assertEqual({reply.text for reply in replies if reply.kind == "-"}, set())
+            expect(clients[0], ["GET", "n"], Reply("$", b"30000"))
+
+    def test_pipelined_reads_of_several_shards_see_writes_in_order(self) -> None:
+        with cluster() as nodes, connect(nodes[0]) as reader, connect(nodes[1]) as writer, ThreadPoolExecutor() as pool:
+            create_database(reader)
+            lead(nodes, nodes[1])
+            keys = [f"key-{at}" for at in range(200)]
+            acknowledged = [0]
+
+            def write() -> None:
+                for value in range(1, 100):
+                    expect(writer, ["MSET", *(word for key in keys for word in (key, str(value)))], OK)
+                    acknowledged.append(value)
+
+            writing = pool.submit(write)
+            while not writing.done():
+                floor = acknowledged[-1]
+                reader.send(*(["GET", key] for key in keys))
+                values = [floor, *(int(reader.read().text or 0) for _ in keys)]
+                self.assertEqual(values, sorted(values))
+            writing.result()

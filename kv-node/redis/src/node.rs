@@ -90,6 +90,11 @@ pub trait Node: Send + Sync {
         self.hold(bytes)
     }
 
+    /// Returns whether so many jobs are in flight that a pipeline should wait for its own before it submits more.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
     /// Calls `work` once on this thread, while the node's other tasks continue on another.
     fn run_blocking(&self, work: &mut dyn FnMut()) {
         work();

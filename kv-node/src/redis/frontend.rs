@@ -241,6 +241,10 @@ impl Node for NodeAdapter {
         Some(Box::new(self.redis.large_requests.admit(bytes as u64).ok()?))
     }
 
+    fn is_congested(&self) -> bool {
+        self.redis.budget.is_half_full()
+    }
+
     fn run_blocking(&self, work: &mut dyn FnMut()) {
         kv_raft::blocking::off_async_threads(work);
     }

@@ -11,6 +11,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -21,7 +22,7 @@ use kv_redis::node::ShardQueueId;
 use kv_values::errors::{CommandError, Result};
 use kv_values::round::{CurrentRows, JobBatch, evaluate_reads, is_fast, only_reads, read_keys};
 use kv_values::rows::{Among, Position, Row, Rows, head_key};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rounds::JobResponses;
 use super::rows::{LocalReplica, RowReader};
@@ -31,6 +32,9 @@ use crate::errors::deadline;
 
 /// The number of keys per job that decide whether reading locally is worth a try.
 const PROBED_KEYS_MAX: usize = 16;
+
+/// Longer than an ordinary round keeps its queue waiting.
+const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// The unlocked rows of a replica whose leadership was just confirmed.
 struct LeaderRows {
@@ -92,14 +96,35 @@ impl Redis {
         let deferred =
             Arc::new(JobBatch { jobs: deferred.map(|(job, _)| job.clone()).collect(), ..JobBatch::default() });
         if !deferred.jobs.is_empty() {
+            let began = Instant::now();
             let later = match self.evaluate_once(queue_id, Arc::clone(&deferred), until).boxed().await {
                 Some(later) => later,
-                None => self.evaluate_in_turn(ShardQueueId { only_reads: false, ..queue_id }, deferred, until).await?,
+                None => self.evaluate_after_conflict(queue_id, deferred, began.elapsed(), until).boxed().await?,
             };
             answers.iter_mut().filter(|answer| answer.is_none()).zip(later).for_each(|(answer, later)| *answer = later);
         }
         answers.resize(job_batch.jobs.len(), None);
         Ok(answers)
+    }
+
+    /// Repeats reads in the queue for writes, where those cannot disturb them. If that takes much longer than the first
+    /// attempt, as it does behind a slow script, they are also repeated beside the queue (a hedged request).
+    async fn evaluate_after_conflict(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        attempt_time: Duration,
+        until: Instant,
+    ) -> JobResponses {
+        let hedged = async {
+            sleep(HEDGE_DELAY + 2 * attempt_time).await;
+            self.evaluate_unqueued(queue_id, Arc::clone(&job_batch), until).await
+        };
+        let for_writes = ShardQueueId { only_reads: false, ..queue_id };
+        tokio::select! {
+            answers = self.evaluate_in_turn(for_writes, Arc::clone(&job_batch), until) => answers,
+            Ok(answers) = hedged => Ok(answers),
+        }
     }
 
     /// Returns the responses to a prefix of the jobs, with `None` for each job that needs an execution round.

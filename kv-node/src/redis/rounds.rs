@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::calls::Database;
 use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
 use super::threads::guard;
+use super::validation::validate_locally;
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
 use crate::errors::{deadline, internal, locked, no_time};
 use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
@@ -75,7 +76,7 @@ impl Redis {
         until: Instant,
     ) -> JobResponses {
         if queue_id.shard.is_none() {
-            return Ok(self.round(queue_id, [job_batch].into(), until).boxed().await?.pop().unwrap_or_default());
+            return self.evaluate_unqueued(queue_id, job_batch, until).await;
         }
         let (answers, answered) = oneshot::channel();
         if self.job_batches.push(queue_id, QueuedBatch { job_batch, until, answers }) {
@@ -87,6 +88,16 @@ impl Redis {
             Err(_) if self.stop.is_cancelled() => Err(unknown(&stopping())),
             Err(_) => Err(internal("the execution round ended without a response", Outcome::Unknown)),
         }
+    }
+
+    /// Evaluates a job batch in a round of its own, beside the rounds of the queue.
+    pub(super) async fn evaluate_unqueued(
+        &self,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
+        Ok(self.round(queue_id, [job_batch].into(), until).boxed().await?.pop().unwrap_or_default())
     }
 
     /// Makes one attempt beside the rounds of the queue. The jobs must be safe to repeat, because `None` hides the
@@ -235,7 +246,10 @@ impl Redis {
             }
             None => None,
         };
-        let reader = RowReader::new(database.clone(), local.clone());
+        let mut reader = RowReader::new(database.clone(), local.clone());
+        if queue_id.only_reads && queue_id.shard.is_some() {
+            reader.allow_follower_reads();
+        }
         context.now = self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?;
         let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
         let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
@@ -246,13 +260,13 @@ impl Redis {
         let evaluation = move || {
             let reader = Rc::new(reader);
             let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
-            round.map(|round| (round, reader.is_all_local()))
+            round.map(|round| (round, reader.is_all_local(), reader.take_followers()))
         };
         let evaluated = threads.run(is_fast, evaluation).await.map_err(RoundFailure::Failed)?;
         if database.large_round.take_refusal() {
             return Err(RoundFailure::NotAdmitted);
         }
-        let (mut round, is_all_local) = evaluated
+        let (mut round, is_all_local, followers) = evaluated
             .map_err(|fault| if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread })?;
         // A long evaluation must leave time for its commit.
         database.until = database.until.max(Instant::now() + evaluation_began.elapsed().min(COMMAND_TIMEOUT));
@@ -267,6 +281,12 @@ impl Redis {
             database.commit(std::mem::take(&mut round.batch)).await.map_err(refused)?
         } else if is_scan {
             true
+        } else if !followers.is_empty()
+            && !round.saw_expired
+            && let Some(holds) =
+                validate_locally(database, &[&followers, local.as_slice()].concat(), &round.batch.conditions).await
+        {
+            holds
         } else {
             let local = local.filter(|_| is_all_local && !round.saw_expired);
             confirm(database, local, &round).await?

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::calls::Database;
 
 /// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this many bytes, a round treats even cached rows as blocking reads, so that it does not occupy a worker thread.
 const CACHED_BYTES_MAX: usize = 2 << 20;
@@ -59,8 +59,9 @@ pub(super) struct RowReader {
     read_bytes: Cell<usize>,
     has_remote_reads: Cell<bool>,
     requests: Cell<usize>,
-    /// The views for follower reads. `None` if the replica could not catch up.
-    followers: RefCell<HashMap<ShardId, Option<ReadView>>>,
+    allows_follower_reads: bool,
+    /// The replicas for follower reads. `None` if the replica could not catch up.
+    followers: RefCell<HashMap<ShardId, Option<LocalReplica>>>,
     runtime: Handle,
 }
 
@@ -69,6 +70,7 @@ impl RowReader {
         let (fetched, fetched_bytes, has_remote_reads, requests, followers) = Default::default();
         Self {
             database,
+            allows_follower_reads: local.is_some(),
             local,
             fetched,
             fetched_bytes,
@@ -78,6 +80,16 @@ impl RowReader {
             followers,
             runtime: Handle::current(),
         }
+    }
+
+    /// Allows follower reads although the round has no replica of its own. Its reads must be validated.
+    pub(super) fn allow_follower_reads(&mut self) {
+        self.allows_follower_reads = true;
+    }
+
+    /// Returns the replicas that were used for follower reads.
+    pub(super) fn take_followers(&self) -> Vec<LocalReplica> {
+        self.followers.take().into_values().flatten().collect()
     }
 
     /// Blocks this thread until the read completes or the node shuts down.
@@ -108,8 +120,8 @@ impl RowReader {
     fn follower_view(&self, key: &Bytes) -> Option<(ReadView, Bytes)> {
         // After a conflict, requests are worth their cost, because they reserve the keys.
         let requests_min = if self.database.conflicts > 0 { PREFETCH_ROWS_MAX } else { REQUESTS_BEFORE_FOLLOWER_READS };
-        // The sweep has no local replica, and needs linearizable reads. So do scripts, whose rows are not validated.
-        if self.local.is_none() || is_script(key) || self.requests.get() < requests_min {
+        // The sweep needs linearizable reads. So do scripts, whose rows are not validated.
+        if !self.allows_follower_reads || is_script(key) || self.requests.get() < requests_min {
             self.requests.update(|requests| requests + 1);
             return None;
         }
@@ -117,13 +129,14 @@ impl RowReader {
         let replica = self.database.replica_of(&encoded)?;
         let catch_up = async {
             let view = replica.read(ReadMode::Stale { max_staleness: Some(Duration::ZERO) }).await.ok()?;
-            replica.settled(ReadKeys::Range(view.range()), None).await.ok()
+            let view = replica.settled(ReadKeys::Range(view.range()), None).await.ok()?;
+            Some(LocalReplica { replica: Arc::clone(&replica), view })
         };
         let mut followers = self.followers.borrow_mut();
-        let view = followers
+        let follower = followers
             .entry(replica.shard())
             .or_insert_with(|| self.wait(async { Ok(timeout(READ_TIMEOUT, catch_up).await) }).ok()?.ok()?);
-        Some((view.clone().filter(|view| view.range().contains(&encoded))?, encoded))
+        Some((follower.as_ref().filter(|follower| follower.view.range().contains(&encoded))?.view.clone(), encoded))
     }
 
     /// Reads and decrypts a row of a local replica.
@@ -205,7 +218,11 @@ impl Rows for RowReader {
             key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !self.fetched.borrow().contains_key(key)
         };
         let keys = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone()));
-        let keys: Vec<_> = keys.filter(|key| self.follower_view(key).is_none()).collect();
+        let mut keys: Vec<_> = keys.collect();
+        if keys.len() >= REQUESTS_BEFORE_FOLLOWER_READS {
+            self.requests.update(|requests| requests.max(REQUESTS_BEFORE_FOLLOWER_READS));
+        }
+        keys.retain(|key| self.follower_view(key).is_none());
         if keys.is_empty() {
             return;
         }

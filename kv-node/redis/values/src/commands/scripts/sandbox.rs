@@ -204,7 +204,7 @@ impl Sandbox {
     fn failure(&self, name: &str, problem: &Value, line: Option<usize>) -> Result<Reply> {
         let (mut text, is_reply) = self.text(problem);
         let source = self.run.source.get();
-        // Lua's own error is only a string, but unlike one from `error` it has no source position.
+        // Lua's own error is only a string, without a source position. `error(text, 0)` can imitate it.
         let hit_limit = self.run.hit_memory_limit.get() || text == OUT_OF_MEMORY;
         let is_out_of_memory = hit_limit && !is_reply && text.ends_with(OUT_OF_MEMORY);
         if is_out_of_memory {
