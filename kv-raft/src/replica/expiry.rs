@@ -4,12 +4,16 @@
 //! leader's clock has reached it, a read that finds the key first commits a no-op. Otherwise the key could reappear
 //! under a new leader with a slower clock.
 //!
+//! Other writes wait while a deletion command is applied. Commands are therefore small, and grow only as deletion falls
+//! behind, until their size matches the rate at which keys expire.
+//!
 //! Invariants: each shard has one deletion command in flight at most; no scan runs before a key is due.
 //!
 //! Not here: how commands treat expired keys (`state_machine::decide`); the expiry index (`data_engine::expired`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, sleep};
@@ -18,8 +22,17 @@ use super::{ProposeError, ReadError, Replica};
 use crate::blocking::spawn_blocking;
 use crate::command::{Command, EncodedCommand, Operation};
 
-/// The maximum keys per deletion command, because other writes wait while it is applied.
-const KEYS_AT_ONCE: usize = 512;
+/// The keys per deletion command while deletion keeps up.
+const COMMAND_KEYS_MIN: usize = 16;
+
+/// The keys per deletion command once deletion lags by [`LAG_MS_MAX`].
+const COMMAND_KEYS_MAX: usize = 512;
+
+/// The time since a key's expiry at which deletion commands reach their full size.
+const LAG_MS_MAX: usize = 5000;
+
+/// Shorter pauses are skipped, because tokio's timers would round them up.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// The maximum keys per scan. Each scan first drains the write buffer.
 const KEYS_FOUND: usize = 4096;
@@ -52,9 +65,13 @@ impl Replica {
             Some((expired, ended))
         });
         let Ok(Some((expired, ended))) = found.await else { return Err(ProposeError::Stopped) };
-        let operations: Vec<_> =
-            expired.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
-        self.collect(&operations, KEYS_AT_ONCE).await?;
+        let mut remaining = expired.iter().peekable();
+        while let Some((oldest, _)) = remaining.peek() {
+            let count = command_keys(self.stamp()?.millis().saturating_sub(oldest.millis()));
+            let operations: Vec<_> =
+                remaining.by_ref().take(count).map(|(at, key)| Operation::Collect { key, expired: *at }).collect();
+            self.collect(&operations, count).await?;
+        }
         if !ended.is_empty() {
             let _ = self.context.expired_keys.send(ended);
         }
@@ -70,7 +87,10 @@ impl Replica {
             self.propose(EncodedCommand::new(&command)).await?;
             self.context.metrics.expired.inc_by(operations.len() as u64);
             // Leave capacity for other writes.
-            sleep(begun.elapsed() / 4).await;
+            let pause = begun.elapsed() / 4;
+            if pause >= TIMER_RESOLUTION {
+                sleep(pause).await;
+            }
         }
         Ok(())
     }
@@ -87,5 +107,22 @@ impl Replica {
     pub(super) async fn propose_nothing(&self) -> Result<(), ProposeError> {
         let nothing = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
         self.propose(EncodedCommand::new(&nothing)).await.map(drop)
+    }
+}
+
+/// Returns the size of a deletion command whose first key expired `lag_ms` ago. The growth is quadratic, so that the lag
+/// of one poll interval has little effect.
+fn command_keys(lag_ms: u64) -> usize {
+    let lag_ms = usize::try_from(lag_ms).unwrap_or(usize::MAX).min(LAG_MS_MAX);
+    COMMAND_KEYS_MIN + (COMMAND_KEYS_MAX - COMMAND_KEYS_MIN) * lag_ms / LAG_MS_MAX * lag_ms / LAG_MS_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletion_commands_grow_with_the_lag_up_to_a_limit() {
+        assert_eq!([0, 500, 2500, 5000, u64::MAX].map(command_keys), [16, 20, 140, 512, 512]);
     }
 }

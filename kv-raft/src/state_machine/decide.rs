@@ -322,11 +322,17 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
     /// Deletes a key. Returns whether it existed and had not expired.
     fn delete(&mut self, key: &'a [u8]) -> Result<bool, V::Error> {
         let Some(found) = self.found(key)? else { return Ok(false) };
-        self.unmark(key)?;
+        self.remove(key, found.ends)?;
+        Ok(found.is_alive(self.commit))
+    }
+
+    /// Deletes a stored key and its entry in the expiry index. The caller has read `ends`, which saves another lookup.
+    fn remove(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
+        self.edits.extend(ends.marked().map(|expires| Edit::Unmark { key, expires }));
         self.keep(key)?;
         self.touch(key, None);
         self.edits.push(Edit::Delete { key });
-        Ok(found.is_alive(self.commit))
+        Ok(())
     }
 
     fn expire(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
@@ -366,7 +372,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         if ends.marked() != Some(expired) {
             self.edits.push(Edit::Unmark { key, expires: expired });
         } else if is_over {
-            self.delete(key)?;
+            self.remove(key, ends)?;
         }
         Ok(())
     }

@@ -19,6 +19,7 @@
 //! `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP`; and `forget`.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::error::Error;
@@ -47,12 +48,14 @@ struct Model {
     keeps_history: bool,
     last_commit: Timestamp,
     time: Timestamp,
+    header_reads: Cell<usize>,
 }
 
 impl View for Model {
     type Error = Infallible;
 
     fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, Infallible> {
+        self.header_reads.set(self.header_reads.get() + 1);
         Ok(self.keys.get(key).map(|(stamp, _)| *stamp))
     }
 
@@ -408,4 +411,16 @@ fn overwritten_versions_are_kept_if_the_keyspace_keeps_history() {
 #[test]
 fn a_transaction_over_several_shards_holds_its_part_back_until_all_have_prepared() {
     run("transactions");
+}
+
+#[test]
+fn a_deletion_reads_its_key_once() {
+    let expired = Timestamp::from_millis(2);
+    let header = VersionHeader { commit: Timestamp::from_millis(1), ends: Lifetime::At(expired) };
+    for operation in [Operation::Collect { key: b"k", expired }, Operation::Delete { key: b"k" }] {
+        let model = Model { keys: [(b"k".to_vec(), (header, Vec::new()))].into(), ..Model::default() };
+        let (edits, _) = super::decide::operate(&model, expired, &[operation]).unwrap();
+        assert!(matches!(edits[..], [Edit::Unmark { .. }, Edit::Delete { .. }]));
+        assert_eq!(model.header_reads.get(), 1);
+    }
 }
