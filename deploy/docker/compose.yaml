@@ -12,6 +12,8 @@ x-node: &node
   environment:
     KV_BOOTSTRAP: "true"
     KV_JOIN: kv-1:7001,kv-2:7001,kv-3:7001
+    # The nodes share a machine. By default, each would use up to half of its memory.
+    KV_MEMORY_BUDGET: 512MiB
     KV_OPEN_TO_THE_NETWORK: "true"
 
 services:

@@ -95,7 +95,7 @@ impl Redis {
         let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
         Arc::new(Self {
-            large_rounds: LargeRounds::new(server.shared().config.memory_budget),
+            large_rounds: LargeRounds::new(server.shared().config.large_command_budget()),
             server,
             jobs,
             job_batches,

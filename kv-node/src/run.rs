@@ -15,6 +15,7 @@ pub mod recover;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, bind, share};
 use kv_raft::log_store::LogMetrics;
@@ -121,9 +122,24 @@ async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let mut signals = Signals::new()?;
     let hangups = signal(SignalKind::hangup()).map_err(RunError::Signals)?;
     tracing::info!(version = VERSION, "starting");
+    log_resources(&config);
     let ended = serve(Arc::new(config), &mut signals, hangups).await?;
     let is_stopped = ended == Ended::Refused && tokio::time::timeout(RESTART_DELAY, signals.next()).await.is_ok();
     Ok(if is_stopped { Ended::Stopped } else { ended })
+}
+
+/// Logs the effective values of the settings whose defaults depend on the machine.
+fn log_resources(config: &Config) {
+    let limit = config.memory_limit.as_ref();
+    tracing::info!(
+        memory_budget = %ByteSize(config.memory_budget()),
+        automatic = config.memory_budget == 0,
+        memory_limit = limit.map(|limit| ByteSize(limit.bytes).to_string()),
+        limit_source = limit.and_then(|limit| limit.source.to_str()),
+        worker_threads = config.worker_threads(),
+        background_threads = config.background_threads(),
+        "sized memory and threads"
+    );
 }
 
 /// Reloads certificates and key files at each SIGHUP.

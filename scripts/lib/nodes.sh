@@ -138,15 +138,17 @@ require_free_ports() {
 
 # Starts node N with the arguments that `prepare` saved.
 launch() {
-    local dir pid arguments redis cluster
+    local dir pid arguments redis cluster budget=512MiB
     dir="$(node_dir "$1")"
     require_free_ports "$1"
     mapfile -t arguments <"$dir/arguments"
     redis="$(redis_address "$1" KV_BASE_REDIS_PORT 7200)" || exit
     cluster="$(redis_address "$1" KV_BASE_REDIS_CLUSTER_PORT 7300)" || exit
     printf '%s' "$redis" >"$dir/redis"
+    # The nodes share this machine, so their budget is fixed. The variable must not override a configuration file.
+    if grep -Eqs '^[^#=]*memory_budget' -- "${KV_CONFIG:-}"; then budget=; fi
     # Use variables rather than flags, since older builds ignore them. The node must not inherit this script's lock.
-    KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" \
+    KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" KV_MEMORY_BUDGET="${KV_MEMORY_BUDGET:-$budget}" \
         setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
     pid=$!
     disown "$pid"

@@ -73,6 +73,10 @@ class Node:
     process: subprocess.Popen[bytes] | None = None
     program: str = "kv-node"
 
+    def __post_init__(self) -> None:
+        # Nodes share the machine, and results must not depend on its memory. A test's flag overrides this.
+        self.env.setdefault("KV_MEMORY_BUDGET", "512MiB")
+
     def start(self) -> None:
         with (self.folder / f"{self.host}.log").open("ab") as log:
             env = choose(GATE_SETTINGS | self.env, self.env)

@@ -75,6 +75,10 @@ impl NodeProcess {
             "log_format = \"json\"".to_owned(),
         ];
         lines.extend(self.advertised.iter().map(|address| format!("advertise = {address:?}")));
+        // Nodes share the machine, and results must not depend on its memory.
+        if !settings.iter().any(|line| line.trim_start().starts_with("memory_budget")) {
+            lines.push("memory_budget = \"512MiB\"".to_owned());
+        }
         lines.extend_from_slice(settings);
         Ok(fs::write(self.folder.join("node.toml"), lines.join("\n") + "\n")?)
     }

@@ -165,14 +165,14 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
 fn memory(need: &mut impl FnMut(bool, &str, String), config: &Config) {
     let shares = config.memory();
     need(
-        config.memory_budget >= Memory::BUDGET_MIN,
+        config.memory_budget() >= Memory::BUDGET_MIN,
         "memory_budget",
         "must be at least 128MiB: a node without data needs half of that".to_owned(),
     );
     need(
         shares.requests >= config.stream_bytes_max,
         "request_bytes_max",
-        "must be at least stream_bytes_max (it is an eighth of memory_budget unless it is set)".to_owned(),
+        "must be at least stream_bytes_max (it is up to an eighth of memory_budget unless it is set)".to_owned(),
     );
     for (key, value) in
         [("log_cache", shares.log), ("data_cache", shares.data_cache), ("data_write_buffer", shares.data_write_buffer)]
@@ -180,7 +180,7 @@ fn memory(need: &mut impl FnMut(bool, &str, String), config: &Config) {
         need(value >= 1 << 20, key, "must be at least 1MiB".to_owned());
     }
     need(
-        shares.total() <= config.memory_budget,
+        shares.total() <= config.memory_budget(),
         "memory_budget",
         format!(
             "is less than the sum of its parts (log_cache, data_cache, data_write_buffer, twice request_bytes_max): {}",

@@ -8,10 +8,10 @@ use std::path::Path;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::Config;
 use super::check::check;
 use super::file;
 use super::settings::{SETTINGS, Setting};
+use super::{Config, MemoryLimit};
 use crate::version::VERSION;
 
 /// An error in one setting.
@@ -139,6 +139,8 @@ pub fn load_with_warnings(
             }
         }
     }
+    config.memory_limit = MemoryLimit::of_process();
+    warnings.insert("memory_budget", config.memory_warning());
     if config.advertise.is_empty() {
         config.advertise = config.listen.to_string();
     }

@@ -1,13 +1,61 @@
-//! Divides the node's memory budget among caches, write buffers and requests in flight.
+//! Chooses the node's memory budget, and divides it among caches, write buffers and requests in flight.
 //!
 //! These are the parts that grow with load. The rest of the budget covers the program itself, idle Raft groups,
 //! connection buffers, compactions and allocator overhead.
 //!
-//! Invariants: the default shares add up to three quarters of the budget.
+//! Invariants: the default shares add up to three quarters of the budget; an explicit budget and its shares are the
+//! same on every machine.
 //!
-//! Not here: how the storage engines subdivide their shares (`kv_raft::log_store`, `kv_raft::data_engine`).
+//! Not here: finding the process's limit (`memory_limit`); how the storage engines subdivide their shares
+//! (`kv_raft::log_store`, `kv_raft::data_engine`).
+
+use bytesize::ByteSize;
 
 use super::Config;
+
+/// The budget if the memory limit is unknown. Earlier releases used it on every machine.
+const FALLBACK_BUDGET_BYTES: u64 = 512 << 20;
+
+/// The cap on each share of an automatic budget, except the data cache. Larger buffers lengthen flushes and queues.
+const BUFFER_BYTES_MAX: u64 = 1 << 30;
+
+impl Config {
+    /// Returns the effective memory budget. The default is half of the memory limit, which leaves the other half to the
+    /// page cache, backups and the peaks of large Redis commands.
+    #[must_use]
+    pub fn memory_budget(&self) -> u64 {
+        if self.memory_budget != 0 {
+            return self.memory_budget;
+        }
+        let Some(limit) = &self.memory_limit else { return FALLBACK_BUDGET_BYTES };
+        let half_mebibytes = (limit.bytes / 2) >> 20;
+        let budget = (half_mebibytes << 20).max(Memory::BUDGET_MIN);
+        // Explicit shares that were valid with the fixed budget of earlier releases stay valid on a small machine.
+        let shares = Memory::of(self, budget);
+        let fits = shares.total() <= budget && shares.requests >= self.stream_bytes_max;
+        if fits { budget } else { budget.max(FALLBACK_BUDGET_BYTES) }
+    }
+
+    /// Returns the part of the budget that determines how many large Redis commands run at once. Their peaks are
+    /// several times this part, and with an automatic budget they have only the other half of the limit.
+    pub(crate) fn large_command_budget(&self) -> u64 {
+        let budget = self.memory_budget();
+        if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
+    }
+
+    /// Returns a warning if the budget exceeds the memory limit.
+    pub(super) fn memory_warning(&self) -> Option<String> {
+        let budget = self.memory_budget();
+        let limit = self.memory_limit.as_ref().filter(|limit| budget > limit.bytes)?;
+        Some(format!(
+            "memory_budget: {} exceeds the memory limit of {} in {}, so the kernel may throttle or kill this node: \
+             lower the budget or raise the limit",
+            ByteSize(budget),
+            ByteSize(limit.bytes),
+            limit.source.display()
+        ))
+    }
+}
 
 /// Shares of the memory budget, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,14 +74,15 @@ impl Memory {
     /// The smallest budget with which a node can work.
     pub const BUDGET_MIN: u64 = 128 << 20;
 
-    pub(super) fn of(config: &Config) -> Self {
+    pub(super) fn of(config: &Config, budget: u64) -> Self {
         let or = |set: u64, share: u64| if set == 0 { share } else { set };
-        let eighth = config.memory_budget / 8;
+        let eighth = budget / 8;
+        let buffer = if config.memory_budget == 0 { eighth.min(BUFFER_BYTES_MAX) } else { eighth };
         Self {
-            log: or(config.log_cache, eighth),
-            data_cache: or(config.data_cache, eighth * 2),
-            data_write_buffer: or(config.data_write_buffer, eighth),
-            requests: or(config.request_bytes_max, eighth),
+            log: or(config.log_cache, buffer),
+            data_cache: or(config.data_cache, eighth * 6 - buffer * 4),
+            data_write_buffer: or(config.data_write_buffer, buffer),
+            requests: or(config.request_bytes_max, buffer),
         }
     }
 

@@ -16,6 +16,7 @@ mod layers;
 pub mod live;
 pub(crate) mod log_filter;
 mod memory;
+mod memory_limit;
 mod settings;
 mod units;
 
@@ -23,10 +24,20 @@ use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
 pub use layers::{ConfigErrors, RECOVER, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
+pub use memory_limit::MemoryLimit;
 pub use settings::Config;
 
 /// Threads that one busy shard uses across the cluster: about two on the leader, and two on the followers together.
 const THREADS_PER_SHARD: u32 = 4;
+
+/// The part of the memory budget that allows one thread for flushes and compactions, since each needs buffers.
+const BUDGET_BYTES_PER_BACKGROUND_THREAD: u64 = 256 << 20;
+
+/// One thread flushes while another compacts.
+const BACKGROUND_THREADS_MIN: u16 = 2;
+
+/// Limits the disk bandwidth that compactions take from the Raft log.
+const BACKGROUND_THREADS_MAX: u16 = 8;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +52,7 @@ impl Config {
     /// Returns the shares of the memory budget.
     #[must_use]
     pub fn memory(&self) -> Memory {
-        Memory::of(self)
+        Memory::of(self, self.memory_budget())
     }
 
     /// Returns the effective number of worker threads. The default leaves half of the cores to the log writer, flushes,
@@ -54,6 +65,12 @@ impl Config {
         } else {
             self.worker_threads as usize
         }
+    }
+
+    /// Returns the number of threads for flushes and compactions: one per worker thread, if the budget allows.
+    pub(crate) fn background_threads(&self) -> u16 {
+        let threads = (self.memory_budget() / BUDGET_BYTES_PER_BACKGROUND_THREAD).min(self.worker_threads() as u64);
+        u16::try_from(threads).unwrap_or(u16::MAX).clamp(BACKGROUND_THREADS_MIN, BACKGROUND_THREADS_MAX)
     }
 
     /// Returns the effective default shard count of a hash keyspace. It is small, because larger batches are cheaper

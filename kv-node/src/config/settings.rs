@@ -10,8 +10,8 @@ use std::time::Duration;
 use kv_proto::duration::months_warning;
 use kv_proto::levels::NEWEST;
 
-use super::LogFormat;
 use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket};
+use super::{LogFormat, MemoryLimit};
 
 /// When a new value of a setting takes effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,18 +63,20 @@ impl Setting {
 /// `key: Type = default, syntax "PLACEHOLDER", Reload, "help";`, where `syntax` is a module of `units`.
 macro_rules! settings {
     ($($key:ident: $type:ty = $default:expr, $syntax:ident $value:literal, $reload:ident, $help:literal;)*) => {
-        /// A node's configuration. Every field but the last is also a key of the configuration file, a flag
+        /// A node's configuration. Every field but the last two is also a key of the configuration file, a flag
         /// (`--data-dir`) and an environment variable (`KV_DATA_DIR`). An empty string or path means "not set".
         #[derive(Clone, Debug, PartialEq)]
         pub struct Config {
             $(#[doc = $help] pub $key: $type,)*
             /// The newest feature level that this process supports. Not a setting: tests use it to mimic other builds.
             pub known_feature_level: u32,
+            /// The memory that this process can use, if known. Not a setting: loading detects it.
+            pub memory_limit: Option<MemoryLimit>,
         }
 
         impl Default for Config {
             fn default() -> Self {
-                Self { $($key: $default,)* known_feature_level: NEWEST }
+                Self { $($key: $default,)* known_feature_level: NEWEST, memory_limit: None }
             }
         }
 
@@ -181,14 +183,14 @@ settings! {
 
     worker_threads: u32 = 0, plain "NUMBER", OnRestart,
         "Threads for requests and consensus; 0: half of the CPU cores, at least one";
-    memory_budget: u64 = 512 << 20, size "SIZE", OnRestart,
-        "Total memory that the process may use";
+    memory_budget: u64 = 0, size "SIZE", OnRestart,
+        "Total memory that the process may use; 0: half of the machine's memory or of a lower cgroup limit";
     log_cache: u64 = 0, size "SIZE", OnRestart,
-        "Memory for caching the Raft logs of all shards; 0: an eighth of memory_budget";
+        "Memory for caching the Raft logs of all shards; 0: up to an eighth of memory_budget";
     data_cache: u64 = 0, size "SIZE", OnRestart,
-        "Memory for the block and row caches; 0: a quarter of memory_budget";
+        "Memory for the block and row caches; 0: at least a quarter of memory_budget";
     data_write_buffer: u64 = 0, size "SIZE", OnRestart,
-        "Memory for data that is not flushed yet; 0: an eighth of memory_budget";
+        "Memory for data that is not flushed yet; 0: up to an eighth of memory_budget";
     flush_interval: Duration = Duration::from_secs(30), duration "DURATION", OnRestart,
         "Interval between flushes of applied data, after which the Raft log can be truncated";
     log_entries_kept: u64 = 10_000, plain "NUMBER", OnRestart,
@@ -222,7 +224,8 @@ settings! {
     requests_max: u32 = 65_536, plain "NUMBER", Live,
         "Maximum number of concurrent requests per node";
     request_bytes_max: u64 = 0, size "SIZE", OnRestart,
-        "Maximum total size of concurrent requests, and separately of unread responses; 0: an eighth of memory_budget";
+        "Maximum total size of concurrent requests, and separately of unread responses; 0: up to an eighth of \
+         memory_budget";
     stream_calls_max: u32 = 4096, plain "NUMBER", OnRestart,
         "Maximum number of calls in flight on one pipelined stream";
     stream_bytes_max: u64 = 16 << 20, size "SIZE", OnRestart,

@@ -121,6 +121,53 @@ fn what_grows_with_load_shares_one_memory_budget() {
     assert!(text.contains("memory_budget: must be at least 128MiB"), "{text}");
 }
 
+/// Returns the default configuration of a process with a memory limit.
+fn limited_to(bytes: u64) -> Config {
+    Config { memory_limit: Some(MemoryLimit { bytes, source: "memory.max".into() }), ..Config::default() }
+}
+
+#[test]
+fn the_default_budget_is_half_of_the_memory_limit() {
+    let budgets = [200, 600, 1025, 131_072].map(|mebibytes| limited_to(mebibytes << 20).memory_budget() >> 20);
+    assert_eq!(budgets, [128, 300, 512, 65_536]);
+    assert_eq!(Config::default().memory_budget(), 512 << 20);
+    assert!(load_from(&["--data-dir", "/a"], &[]).unwrap().memory_limit.is_some());
+}
+
+#[test]
+fn shares_that_fit_the_former_default_stay_valid_on_a_small_machine() {
+    assert_eq!(Config { data_cache: 256 << 20, ..limited_to(700 << 20) }.memory_budget(), 512 << 20);
+    assert_eq!(Config { stream_bytes_max: 64 << 20, ..limited_to(700 << 20) }.memory_budget(), 512 << 20);
+}
+
+#[test]
+fn a_large_automatic_budget_goes_to_the_data_cache_and_an_explicit_one_keeps_its_shares() {
+    let shares = |buffer, data_cache| Memory { log: buffer, data_cache, data_write_buffer: buffer, requests: buffer };
+    let automatic = limited_to(128 << 30);
+    assert_eq!(automatic.memory(), shares(1 << 30, 44 << 30));
+    assert_eq!(automatic.large_command_budget(), 16 << 30);
+    let explicit = Config { memory_budget: 64 << 30, ..automatic };
+    assert_eq!(explicit.memory(), shares(8 << 30, 16 << 30));
+    assert_eq!(explicit.large_command_budget(), 64 << 30);
+}
+
+#[test]
+fn background_threads_need_both_workers_and_memory() {
+    let threads = |worker_threads, limit| Config { worker_threads, ..limited_to(limit) }.background_threads();
+    assert_eq!([1, 4, 64].map(|workers| threads(workers, 128 << 30)), [2, 4, 8]);
+    assert_eq!(threads(64, 1 << 30), 2);
+}
+
+#[test]
+fn a_budget_above_the_memory_limit_is_kept_with_a_warning() {
+    let matches = command().try_get_matches_from(["kv-node", "--data-dir=/a", "--memory-budget=1024TiB"]).unwrap();
+    let (config, warnings) = load_with_warnings(&matches, |_| None).unwrap();
+    assert_eq!(config.memory_budget(), 1 << 50);
+    assert!(warnings.concat().contains("exceeds the memory limit"), "{warnings:?}");
+    assert_eq!(Config { memory_budget: 1 << 30, ..limited_to(1 << 30) }.memory_warning(), None);
+    assert!(limited_to(100 << 20).memory_warning().unwrap().contains("memory.max"));
+}
+
 #[test]
 fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count() {
     let of_nobody = |key: &str| (format!("KV_{}", key.to_uppercase()), " \t".to_owned());
@@ -155,7 +202,8 @@ fn a_capital_m_in_a_duration_means_months_and_causes_a_warning() {
 #[test]
 fn enumerated_values_ignore_letter_case() {
     let expected = load_from(&["--data-dir", "/Data", "--log-format", "json", "--bootstrap"], &[]).unwrap();
-    let file = file("data_dir = '/Data'\nlog_format = 'JSON'\nbootstrap = 'True'\nmemory_budget = '512mib'\n");
+    let file = file("data_dir = '/Data'\nlog_format = 'JSON'\nbootstrap = 'True'\nmemory_budget = '0mib'\n");
+    assert_eq!(units::size::parse("512mib"), Ok(512 << 20));
     assert_eq!(load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap(), expected);
     let variables = [("KV_DATA_DIR", "/Data"), ("KV_LOG_FORMAT", "Json"), ("KV_BOOTSTRAP", "TRUE")];
     assert_eq!(load_from(&[], &variables).unwrap(), expected);

@@ -403,6 +403,7 @@ pub async fn open_engines(
     let data_options = DataOptions {
         cache_bytes: bytes(shares.data_cache),
         write_buffer_bytes: bytes(shares.data_write_buffer),
+        background_threads: config.background_threads(),
         open_files: OpenFiles::of_process().tables,
         known_level: config.known_feature_level,
         ..DataOptions::default()
