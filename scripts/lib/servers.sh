@@ -4,6 +4,8 @@
 REDIS_8_VERSION=8.8.0
 VALKEY_9_VERSION=9.1.0
 KVROCKS_VERSION=2.14.0
+# The etcd that the benchmarks compare with.
+BENCH_ETCD_VERSION=3.7.5
 # The psql that the mirror is compared with.
 PSQL_VERSION=18.6
 KEYCLOAK_VERSION=26.4.0
@@ -52,6 +54,25 @@ use_redis_peers() {
         install_conda "${package%-*}" "${package##*-}" || true
         PATH+=":$TOOLS/$package/bin"
     done
+}
+
+# Builds etcd from its own Go module into $TOOLS/etcd-VERSION, because Debian and conda-forge have old versions.
+install_bench_etcd() {
+    local directory="$TOOLS/etcd-$BENCH_ETCD_VERSION" module=go.etcd.io/etcd/server/v3
+    [[ ! -f "$directory/installed" ]] || return 0
+    command -v go >/dev/null || return 1
+    note "building etcd $BENCH_ETCD_VERSION"
+    rm -rf -- "$directory"
+    mkdir -p "$directory"
+    # `go install` refuses a module with replace directives, so an empty module depends on it.
+    (cd "$directory" && export GOWORK=off CGO_ENABLED=0 &&
+        go mod init etcd && go get "$module@v$BENCH_ETCD_VERSION" && go build -o bin/etcd "$module" && touch installed) >&2
+}
+
+# Puts the benchmarks' etcd first on the PATH. The results name the version that ran.
+use_bench_etcd() {
+    install_bench_etcd || note "cannot build etcd $BENCH_ETCD_VERSION, which needs Go: using the etcd on the PATH"
+    PATH="$TOOLS/etcd-$BENCH_ETCD_VERSION/bin:$PATH"
 }
 
 # Shows the tests where the servers are. Programs and variables that the user has provided take precedence.

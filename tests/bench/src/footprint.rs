@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::StreamExt as _;
 use kv_client::Consistency;
 use kv_load::process::{Usage, usage};
 use kv_load::{Chooser, ClusterTarget, Distribution, Mix, Plan, Workload};
@@ -21,12 +22,14 @@ use crate::shapes::{KEY_BYTES, VALUE_BYTES};
 const SHARDS: u32 = 1000;
 /// Timeout for a thousand shards to be created or to hibernate.
 const CREATED_WITHIN: Duration = Duration::from_secs(300);
+/// Timeout for a watch of all shards to start, or to deliver an event.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The period over which CPU time is measured. The kernel counts in 10 ms ticks.
 const WINDOW: Duration = Duration::from_secs(20);
 /// Time for background work to finish after a start or a load.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Time for the new shards' leaders to be balanced. A shard is not idle during a leader transfer.
-const SPREAD: Duration = Duration::from_secs(90);
+/// Leaders count as balanced when none has moved for this long, which covers several rounds of the controller.
+const BALANCE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Time for leader balancing with a few hundred shards.
 const SPREAD_FEW: Duration = Duration::from_secs(20);
 /// Windows in which two clusters are compared, and how long each is.
@@ -38,32 +41,72 @@ const MILLION: u64 = 1_000_000;
 const LOAD_BATCH: u64 = 500;
 const KIBIBYTE: f64 = 1024.0;
 
-/// A thousand idle shards.
+/// A thousand idle shards, first alone and then with a watch that covers all of them.
 pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
-    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
-    let cluster = Cluster::start(settings).await?;
+    let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default().shards(1) }).await?;
     tokio::time::sleep(SETTLE).await;
-    let before = usages(&cluster)?;
+    let empty = usages(&cluster)?;
     create(&cluster, SHARDS).await?;
     asleep(&cluster, SHARDS).await?;
-    tokio::time::sleep(SPREAD).await;
+    wait::until("the leaders to be balanced", CREATED_WITHIN, || async {
+        let before = leaders(&cluster, "wide").await?;
+        tokio::time::sleep(BALANCE_POLL_INTERVAL).await;
+        ensure!(leaders(&cluster, "wide").await? == before, "leaders are still moving");
+        Ok(())
+    })
+    .await?;
     // A leader that moved woke its shard.
     asleep(&cluster, SHARDS).await?;
-    let began = usages(&cluster)?;
-    tokio::time::sleep(WINDOW).await;
-    let ended = usages(&cluster)?;
+    let (node_percent, replica_kib) = idle_cost(&cluster, &empty).await?;
+
+    let client = cluster.client().await?;
+    let keyspace = client.keyspace("wide");
+    // Keys are placed by hash, so a prefix covers every shard.
+    let mut watch = keyspace.watch().prefix("key").timeout(WATCH_TIMEOUT).await?;
+    let watched = async {
+        tokio::time::sleep(2 * SETTLE).await;
+        idle_cost(&cluster, &empty).await
+    };
+    let (watched_node_percent, watched_replica_kib) = tokio::select! {
+        cost = watched => cost?,
+        event = watch.next() => bail!("the watch of idle shards returned {event:?}"),
+    };
+    keyspace.put("key", "value").await?;
+    let event = tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await.context("the watch missed a put")?;
+    event.context("the watch ended")??;
+    drop(watch);
+    client.close().await;
     cluster.discard().await?;
+    Ok(Idle { shards: SHARDS, node_percent, replica_kib, watched_node_percent, watched_replica_kib })
+}
+
+/// Returns each node's CPU use in percent of a core, and its memory growth since `empty` in KiB per replica.
+async fn idle_cost(cluster: &Cluster, empty: &[Usage]) -> Result<(Vec<f64>, Vec<f64>)> {
+    let began = usages(cluster)?;
+    tokio::time::sleep(WINDOW).await;
+    let ended = usages(cluster)?;
     let percent = |(began, ended): (&Usage, &Usage)| {
         rounded(100.0 * (ended.processor - began.processor).as_secs_f64() / WINDOW.as_secs_f64())
     };
     let grown = |(before, ended): (&Usage, &Usage)| {
         rounded((kibibytes(ended.resident) - kibibytes(before.resident)) / f64::from(SHARDS))
     };
-    Ok(Idle {
-        shards: SHARDS,
-        node_percent: began.iter().zip(&ended).map(percent).collect(),
-        replica_kib: before.iter().zip(&ended).map(grown).collect(),
-    })
+    let percents: Vec<f64> = began.iter().zip(&ended).map(percent).collect();
+    let replica_kib: Vec<f64> = empty.iter().zip(&ended).map(grown).collect();
+    eprintln!("  {percents:?} % of a core, {replica_kib:?} KiB per replica");
+    Ok((percents, replica_kib))
+}
+
+/// Returns the ids of the nodes that lead a keyspace's shards, in key order.
+pub(crate) async fn leaders(cluster: &Cluster, keyspace: &str) -> Result<Vec<u64>> {
+    let shards = cluster.admin().await?.shards(keyspace).await?;
+    let replicas = shards.into_iter().flat_map(|shard| shard.replicas);
+    Ok(replicas.filter(|replica| replica.role == "leader").map(|replica| replica.node_id).collect())
+}
+
+/// Returns the CPU time that all nodes have used.
+pub(crate) fn cpu_seconds(cluster: &Cluster) -> Result<f64> {
+    Ok(usages(cluster)?.iter().map(|usage| usage.processor.as_secs_f64()).sum())
 }
 
 /// Creates idle shards on both clusters. Returns simultaneous samples of each cluster's CPU use, in percent of a core.
@@ -78,13 +121,11 @@ pub(crate) async fn idle_together(clusters: [&Cluster; 2], shards: u32) -> Resul
     for cluster in clusters {
         asleep(cluster, shards).await?;
     }
-    let processor =
-        |cluster| -> Result<f64> { Ok(usages(cluster)?.iter().map(|usage| usage.processor.as_secs_f64()).sum()) };
     let mut samples = Vec::new();
     for _ in 0..SAMPLES {
-        let began = [processor(clusters[0])?, processor(clusters[1])?];
+        let began = [cpu_seconds(clusters[0])?, cpu_seconds(clusters[1])?];
         tokio::time::sleep(SAMPLE_DURATION).await;
-        let ended = [processor(clusters[0])?, processor(clusters[1])?];
+        let ended = [cpu_seconds(clusters[0])?, cpu_seconds(clusters[1])?];
         let percent = |began: f64, ended: f64| rounded(100.0 * (ended - began) / SAMPLE_DURATION.as_secs_f64());
         samples.push([percent(began[0], ended[0]), percent(began[1], ended[1])]);
     }

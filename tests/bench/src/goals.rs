@@ -3,9 +3,10 @@
 //! Not here: measuring.
 
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
-use crate::record::{Record, Sample, Served, Versus, median, most};
+use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most};
+use crate::scaling::{GET, PUT};
 
-/// A node's default memory budget.
+/// The memory budget that the test harness gives each node.
 const BUDGET_MIB: f64 = 512.0;
 
 /// One row of the table.
@@ -45,7 +46,27 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
         group_commit(record),
         batches(record),
         gaps(record),
-        idle(record),
+        row("CPU time per put, 8 shards", "at most 1.5 x one shard", shard_cost(record.shards.as_ref(), 8, PUT, 1.5)),
+        row("CPU time per put, 64 shards", "at most 4 x one shard", shard_cost(record.shards.as_ref(), 64, PUT, 4.0)),
+        row(
+            "CPU time per get, 1,000 gets/s over 300 shards",
+            "at most 2 x one shard",
+            shard_cost(record.light.as_ref(), 300, GET, 2.0),
+        ),
+        idle(
+            "1,000 idle shards on each of three nodes",
+            record.idle.as_ref().and_then(|idle| idle_cost(&idle.node_percent, &idle.replica_kib)),
+        ),
+        idle(
+            "1,000 idle shards, all watched",
+            record.idle.as_ref().and_then(|idle| idle_cost(&idle.watched_node_percent, &idle.watched_replica_kib)),
+        ),
+        expiry_delay(record),
+        expiry_latency(record),
+        split_pause(record),
+        two_shards(record),
+        payments(record),
+        watched_puts(record),
         empty(record),
         million(record),
         large(record),
@@ -137,14 +158,70 @@ fn gaps(record: &Record) -> Goal {
     row(what, "median below 1 s, worst of 20 kills below 2 s", measured)
 }
 
-fn idle(record: &Record) -> Goal {
-    let measured = record.idle.as_ref().map(|idle| {
-        let percent = most(&idle.node_percent);
-        let kib = most(&idle.replica_kib);
-        (format!("{percent:.2}% of a core, {kib:.0} KiB per replica (the worst node)"), percent < 2.0 && kib < 200.0)
-    });
-    let goal = "below 2% of one core per node, below 200 KiB per replica";
-    row("1,000 idle shards on each of three nodes", goal, measured)
+/// Compares a time in microseconds with its baseline, if both were measured.
+fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, bool)> {
+    let ratio = time_us / baseline_us;
+    (time_us > 0.0 && baseline_us > 0.0)
+        .then(|| (format!("{ratio:.2} x ({time_us:.0} us against {baseline_us:.0} us)"), ratio <= ratio_max))
+}
+
+/// Compares the CPU time per operation on `shards` shards with one shard. A failed operation misses the goal.
+fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64) -> Option<(String, bool)> {
+    let many = results?.samples(Layout::new(3, shards), load);
+    let one = results?.samples(Layout::new(3, 1), load);
+    let (text, met) = relative(cpu_us(many)?, cpu_us(one)?, ratio_max)?;
+    Some(match failures(many) + failures(one) {
+        0 => (text, met),
+        failed => (format!("{text}, {failed} failed"), false),
+    })
+}
+
+fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
+    row(what, "below 1% of one core per node, below 200 KiB per replica", measured)
+}
+
+fn idle_cost(node_percent: &[f64], replica_kib: &[f64]) -> Option<(String, bool)> {
+    let percent = most(node_percent);
+    let kib = most(replica_kib);
+    let text = format!("{percent:.2}% of a core, {kib:.0} KiB per replica (the worst node)");
+    (!node_percent.is_empty()).then_some((text, percent < 1.0 && kib < 200.0))
+}
+
+fn expiry_delay(record: &Record) -> Goal {
+    let seconds = record.expiring.as_ref().map(|expiring| expiring.gone_after_seconds);
+    let measured = seconds.map(|seconds| (format!("{seconds:.1} s"), seconds <= 15.0));
+    row("a million keys expire within a minute: removal after the last expiry", "at most 15 s", measured)
+}
+
+fn expiry_latency(record: &Record) -> Goal {
+    let measured = record.expiring.as_ref().and_then(|puts| relative(puts.during_p99_us, puts.before_p99_us, 2.0));
+    row("a million keys expire within a minute: p99 of other puts", "at most 2 x without expiry", measured)
+}
+
+fn split_pause(record: &Record) -> Goal {
+    // The p99 of 100 splits is the worst split.
+    let worst = record.splitting.as_ref().map(|splits| splits.moved_p99_ms.max(splits.stayed_p99_ms));
+    row("worst pause in 100 splits", "at most 50 ms", worst.map(|worst| (format!("{worst:.0} ms"), worst <= 50.0)))
+}
+
+fn two_shards(record: &Record) -> Goal {
+    let latency = |what: &str| {
+        record.transactions.iter().find(|load| load.what == what && load.clients == 1).map_or(0.0, |load| load.p50_us)
+    };
+    let measured = relative(latency("two keys in two shards"), latency("put of one key"), 2.2);
+    row("transaction over two shards, 1 client: median", "at most 2.2 x a put", measured)
+}
+
+fn payments(record: &Record) -> Goal {
+    let load = record.transactions.iter().find(|load| load.what.starts_with("payment") && load.clients == 64);
+    let measured = load.map(|load| (format!("{:.0}/s", load.per_second), load.per_second >= 1000.0));
+    row("payments among ten accounts, 64 clients", "at least 1,000/s", measured)
+}
+
+fn watched_puts(record: &Record) -> Goal {
+    let puts = record.watched.as_ref().filter(|watched| watched.watches >= 10_000).map(|watched| &watched.kv);
+    let measured = puts.and_then(|puts| relative(puts.watched_p99_ms * 1e3, puts.alone_p99_ms * 1e3, 1.1));
+    row("put with 10,000 watches: p99", "at most 1.1 x without watches", measured)
 }
 
 fn empty(record: &Record) -> Goal {
@@ -201,9 +278,24 @@ fn redis_goal(record: &Record, &(title, load, baseline, ratio_min, goal): &Redis
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::LayoutSamples;
 
     fn sample(per_second: f64, p99_us: f64) -> Sample {
         Sample { per_second, p99_us, ..Sample::default() }
+    }
+
+    #[test]
+    fn a_goal_for_many_shards_is_relative_to_one_shard_and_allows_no_failure() {
+        let kv = [(1, 10.0, 0), (8, 15.0, 0), (64, 15.0, 1)].map(|(shards, nodes_us, failed)| LayoutSamples {
+            layout: Layout::new(3, shards),
+            loads: [(PUT.to_owned(), vec![Sample { nodes_us, failed, ..Sample::default() }])].into(),
+        });
+        let results = Scaling { kv: kv.into(), ..Scaling::default() };
+        let met = |shards, ratio_max| shard_cost(Some(&results), shards, PUT, ratio_max).map(|(_, met)| met);
+        assert_eq!(
+            [met(8, 1.5), met(8, 1.4), met(64, 4.0), met(256, 4.0)],
+            [Some(true), Some(false), Some(false), None]
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Benchmarks data much larger than memory: 10 GiB on nodes with a 512 MiB budget.
 //!
-//! Not here: small data sets (footprint).
+//! Not here: small data sets (footprint), the cost of each operation on such data (`on_disk`).
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const VALUE_BYTES: usize = 4096;
 const GIBIBYTE: u64 = 1 << 30;
 /// Replicas, compactions in progress and logs, as a multiple of the data.
 const DISK_FACTOR: u64 = 5;
-const LOAD_BATCH: u64 = 64;
+pub(crate) const LOAD_BATCH: u64 = 64;
 /// Duration of the mixed workload after loading.
 const AFTERWARDS: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 64;
@@ -33,7 +33,7 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
-    let plan = plan(gib);
+    let plan = plan(gib * GIBIBYTE);
     let pids = pids(&cluster);
     let peak = Mutex::new(resident(&pids)?);
     let work = async {
@@ -61,7 +61,7 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
 }
 
 /// Tracks peak memory. Returns only on failure, such as a node's exit.
-async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
+pub(crate) async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
     let mut look = interval(Duration::from_millis(250));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -74,8 +74,9 @@ async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
     }
 }
 
-fn plan(gib: u64) -> Plan {
-    let keys = gib * GIBIBYTE / VALUE_BYTES as u64;
+/// Returns uniform puts and gets over keys whose values total `data_bytes`.
+pub(crate) fn plan(data_bytes: u64) -> Plan {
+    let keys = data_bytes / VALUE_BYTES as u64;
     Plan {
         mix: Mix::of(Workload::YcsbA, 50),
         chooser: Chooser::new(Distribution::Uniform, keys),
@@ -93,7 +94,8 @@ fn plan(gib: u64) -> Plan {
     }
 }
 
-fn check_disk_space(gib: u64) -> Result<()> {
+/// Fails unless the disk has space for three nodes with `gib` of data each.
+pub(crate) fn check_disk_space(gib: u64) -> Result<()> {
     let directory = std::env::temp_dir();
     let facts = rustix::fs::statvfs(&directory)?;
     let free = facts.f_bavail * facts.f_frsize;

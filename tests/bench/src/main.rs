@@ -9,11 +9,16 @@ mod run;
 
 mod table;
 mod page;
+mod scale_tables;
+mod sizing;
+mod markdown;
 mod plot;
 mod goals;
 
 mod against;
 mod redis;
+mod scaling;
+mod on_disk;
 mod versus;
 mod ours;
 mod limits;

@@ -1,6 +1,6 @@
 //! Generates the tables of docs/performance.md and docs/profiling.md from the saved benchmark results.
 //!
-//! Invariants: only the text between a page's two markers is replaced.
+//! Invariants: only the text between a block's two markers is replaced.
 //!
 //! Not here: drawing the chart (plot).
 
@@ -12,10 +12,13 @@ use anyhow::{Context as _, Result};
 
 use crate::goals::goals;
 use crate::limits::LIMITS;
+use crate::markdown::{line, tenth};
 use crate::plot;
 use crate::record::{Limit, Record, Run, Sample, Served, WatchedSystem, median, whole};
 use crate::redis::loads::LOADS;
+use crate::scale_tables;
 use crate::shapes::SHAPES;
+use crate::sizing;
 
 const BEGIN: &str = "<!-- figures: written by scripts/bench -->";
 const END: &str = "<!-- end of figures -->";
@@ -23,22 +26,42 @@ const END: &str = "<!-- end of figures -->";
 /// Updates both pages and the chart in `docs`.
 pub(crate) fn publish(record: &Record, docs: &Path) -> Result<()> {
     fs::write(docs.join("images/performance.svg"), plot::svg(record))?;
-    write_figures(&docs.join("performance.md"), &figures(record))?;
-    write_figures(&docs.join("profiling.md"), &goal_table(record))
+    blocks(record).iter().try_for_each(|(page, begin, figures)| write_figures(&docs.join(page), begin, figures))
 }
 
-fn write_figures(page: &Path, figures: &str) -> Result<()> {
+/// Returns the page, opening marker and text of every generated block.
+fn blocks(record: &Record) -> Vec<(&'static str, String, String)> {
+    let mut blocks = vec![
+        ("performance.md", BEGIN.to_owned(), figures(record)),
+        ("profiling.md", BEGIN.to_owned(), goal_table(record)),
+    ];
+    for (name, table) in [
+        ("shards", record.shards.as_ref().map(scale_tables::scaling)),
+        ("nodes", record.nodes.as_ref().map(scale_tables::scaling)),
+        ("light", record.light.as_ref().map(scale_tables::scaling)),
+        ("idle", record.idle.as_ref().map(scale_tables::idle)),
+        ("on-disk", record.on_disk.as_ref().map(scale_tables::on_disk)),
+        ("throughput model", sizing::throughput(record)),
+        ("storage model", record.on_disk.as_ref().map(sizing::storage)),
+    ] {
+        let begin = format!("<!-- {name}: written by scripts/bench -->");
+        blocks.push(("performance.md", begin, table.unwrap_or_else(|| "Not measured.".to_owned())));
+    }
+    blocks
+}
+
+fn write_figures(page: &Path, begin: &str, figures: &str) -> Result<()> {
     let text = fs::read_to_string(page).with_context(|| format!("reading {}", page.display()))?;
-    let text = replaced(&text, figures)
-        .with_context(|| format!("{} lacks the markers around its generated figures", page.display()))?;
+    let text = replaced(&text, begin, figures)
+        .with_context(|| format!("{} lacks the markers {begin} and {END}", page.display()))?;
     Ok(fs::write(page, text)?)
 }
 
-/// Returns the page with new figures, or `None` if a marker is missing.
-fn replaced(text: &str, figures: &str) -> Option<String> {
-    let (before, rest) = text.split_once(BEGIN)?;
+/// Returns the page with new figures after the marker `begin`, or `None` if a marker is missing.
+fn replaced(text: &str, begin: &str, figures: &str) -> Option<String> {
+    let (before, rest) = text.split_once(begin)?;
     let (_, after) = rest.split_once(END)?;
-    Some(format!("{before}{BEGIN}\n\n{}\n\n{END}{after}", figures.trim()))
+    Some(format!("{before}{begin}\n\n{}\n\n{END}{after}", figures.trim()))
 }
 
 fn figures(record: &Record) -> String {
@@ -100,7 +123,7 @@ fn shape_table(record: &Record) -> String {
     let mut text = "### Compared with etcd\n\n![Throughput of kv and etcd under the same loads](images/performance.svg)\n\n\
         Latencies are in microseconds. The last four columns are CPU microseconds per operation, for all three nodes \
         together and for the load generator. kv is built with profile-guided optimisation, trained on these \
-        workloads among others; etcd is Debian's build ([effect of the \
+        workloads among others; etcd is not ([effect of the \
         optimisation](adr/0022-production-builds-are-guided-by-a-profile.md)).\n\n\
         | load | kv /s | etcd /s | ratio | kv p50 | etcd p50 | kv p99 | etcd p99 | kv nodes | etcd nodes | kv client | etcd client |\n\
         |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n"
@@ -284,16 +307,6 @@ fn named<const ROWS: usize>(text: &mut String, rows: [(&str, [f64; 2]); ROWS], s
     }
 }
 
-fn line<T: AsRef<str>>(text: &mut String, cells: &[T]) {
-    let cells: Vec<&str> = cells.iter().map(AsRef::as_ref).collect();
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "| {} |", cells.join(" | "));
-}
-
-fn tenth(figure: f64) -> String {
-    if figure > 0.0 { format!("{figure:.1}") } else { String::new() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -310,20 +323,20 @@ mod tests {
     #[test]
     fn what_people_wrote_stays_and_the_figures_are_replaced() {
         let page = format!("# Title\n\n{BEGIN}\nold\n{END}\n\n## Where the time goes\n\nwords\n");
-        let page = replaced(&page, &figures(&record())).unwrap();
+        let page = replaced(&page, BEGIN, &figures(&record())).unwrap();
         assert!(page.starts_with("# Title\n") && page.ends_with("words\n"), "{page}");
         assert!(page.contains("| put, 256 clients | 90,000 | 10,000 | 9.0 x |") && !page.contains("old"), "{page}");
-        assert_eq!(replaced(&page, &figures(&record())).unwrap(), page, "writing twice changes nothing");
-        assert_eq!(replaced("no marks", ""), None);
+        assert_eq!(replaced(&page, BEGIN, &figures(&record())).unwrap(), page, "writing twice changes nothing");
+        assert_eq!(replaced("no marks", BEGIN, ""), None);
     }
 
     #[test]
     fn the_published_pages_match_the_saved_results() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
         let record = Record::load(&docs.join("bench/latest.json")).unwrap();
-        for (name, figures) in [("performance.md", figures(&record)), ("profiling.md", goal_table(&record))] {
+        for (name, begin, figures) in blocks(&record) {
             let page = fs::read_to_string(docs.join(name)).unwrap();
-            assert_eq!(replaced(&page, &figures).unwrap(), page, "run scripts/bench --render --publish docs");
+            assert_eq!(replaced(&page, &begin, &figures).unwrap(), page, "run scripts/bench --render --publish docs");
         }
     }
 

@@ -3,6 +3,7 @@
 //! Not here: evaluating results (goals).
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs;
 use std::path::Path;
 
@@ -33,6 +34,10 @@ pub(crate) struct Record {
     pub(crate) idle: Option<Idle>,
     pub(crate) memory: Option<Memory>,
     pub(crate) large: Option<Large>,
+    pub(crate) shards: Option<Scaling>,
+    pub(crate) nodes: Option<Scaling>,
+    pub(crate) light: Option<Scaling>,
+    pub(crate) on_disk: Option<OnDisk>,
 }
 
 /// A run's environment and benchmarks.
@@ -61,7 +66,7 @@ pub(crate) struct Sample {
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) max_us: f64,
-    /// CPU time of all three nodes per operation.
+    /// CPU time of all nodes per operation.
     pub(crate) nodes_us: f64,
     /// CPU time of the load generator per operation.
     pub(crate) own_us: f64,
@@ -220,6 +225,12 @@ pub(crate) struct Idle {
     pub(crate) node_percent: Vec<f64>,
     /// Memory that came with the shards, for each replica.
     pub(crate) replica_kib: Vec<f64>,
+    /// CPU use while a watch covers all shards.
+    #[serde(default)]
+    pub(crate) watched_node_percent: Vec<f64>,
+    /// Memory per replica while a watch covers all shards.
+    #[serde(default)]
+    pub(crate) watched_replica_kib: Vec<f64>,
 }
 
 /// Resident memory by node.
@@ -243,6 +254,75 @@ pub(crate) struct Large {
     pub(crate) afterwards: Sample,
     /// Resident memory by node, the most at any time.
     pub(crate) peak_mib: Vec<f64>,
+}
+
+/// The size of a cluster and of the keyspace under load.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Layout {
+    pub(crate) nodes: usize,
+    pub(crate) shards: u32,
+}
+
+/// Results of the same workloads on several layouts.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Scaling {
+    /// The first layout is the baseline.
+    pub(crate) kv: Vec<LayoutSamples>,
+    /// By workload: one sample a round. Empty if etcd was skipped.
+    pub(crate) etcd: BTreeMap<String, Vec<Sample>>,
+}
+
+/// One layout's results.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LayoutSamples {
+    pub(crate) layout: Layout,
+    /// By workload: one sample a round.
+    pub(crate) loads: BTreeMap<String, Vec<Sample>>,
+}
+
+/// Results with a data set of ten times the memory budget.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OnDisk {
+    pub(crate) budget_mib: u64,
+    /// The size of all values, before replication.
+    pub(crate) data_mib: u64,
+    pub(crate) load_seconds: f64,
+    /// CPU time of all nodes for loading and the compactions that followed.
+    pub(crate) load_cpu_seconds: f64,
+    /// What the mean node wrote to disk for loading and the compactions that followed.
+    pub(crate) written_mib: f64,
+    /// The mean node's SST files after loading.
+    pub(crate) stored_mib: f64,
+    /// By workload: one sample a round.
+    pub(crate) loads: BTreeMap<String, Vec<Sample>>,
+    /// Peak resident memory by node, before the replacement.
+    pub(crate) peak_mib: Vec<f64>,
+    /// From the start of an empty node until it is a voter of every shard.
+    pub(crate) replace_seconds: f64,
+}
+
+impl Layout {
+    pub(crate) const fn new(nodes: usize, shards: u32) -> Self {
+        Self { nodes, shards }
+    }
+}
+
+impl fmt::Display for Layout {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} nodes, {} shard{}", self.nodes, self.shards, if self.shards == 1 { "" } else { "s" })
+    }
+}
+
+impl Scaling {
+    /// Empty if the workload was not measured on this layout.
+    pub(crate) fn samples(&self, layout: Layout, load: &str) -> &[Sample] {
+        let system = self.kv.iter().find(|system| system.layout == layout);
+        system.and_then(|system| system.loads.get(load)).map_or(&[], Vec::as_slice)
+    }
 }
 
 impl Record {
@@ -271,6 +351,10 @@ impl Record {
         self.idle = measured.idle.or(self.idle.take());
         self.memory = measured.memory.or(self.memory.take());
         self.large = measured.large.or(self.large.take());
+        self.shards = measured.shards.or(self.shards.take());
+        self.nodes = measured.nodes.or(self.nodes.take());
+        self.light = measured.light.or(self.light.take());
+        self.on_disk = measured.on_disk.or(self.on_disk.take());
     }
 
     /// Reads saved results. Returns an empty record if the file does not exist.
@@ -341,6 +425,16 @@ impl From<&Report> for Sample {
             failed: all.failed,
         }
     }
+}
+
+/// Returns the median CPU time of all nodes per operation, if it was measured.
+pub(crate) fn cpu_us(samples: &[Sample]) -> Option<f64> {
+    Some(median(samples.iter().map(|sample| sample.nodes_us))).filter(|cost| *cost > 0.0)
+}
+
+/// Returns the number of operations that failed in all rounds.
+pub(crate) fn failures(samples: &[Sample]) -> u64 {
+    samples.iter().map(|sample| sample.failed).sum()
 }
 
 /// Returns the maximum, or 0 for no values.

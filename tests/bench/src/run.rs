@@ -20,11 +20,13 @@ use crate::goals::goals;
 use crate::large;
 use crate::limits;
 use crate::machine::Machine;
+use crate::on_disk;
 use crate::ours::{Guard, KvCluster};
 use crate::page;
-use crate::record::{Record, Run};
+use crate::record::{Record, Run, Scaling};
 use crate::redis;
 use crate::redis::servers::{Peers, Program};
+use crate::scaling::{self, Comparison};
 use crate::shapes::{SHAPES, Shape};
 use crate::splitting;
 use crate::table;
@@ -34,7 +36,7 @@ use crate::watched;
 use crate::watched::Extent;
 
 /// Names and descriptions of the benchmarks other than the workloads in [`SHAPES`].
-const PARTS: [(&str, &str); 11] = [
+const PARTS: [(&str, &str); 15] = [
     (LIMITS, "machine limits: fsync, RocksDB and gRPC on their own"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "single-shard, cross-shard and contended transactions, and snapshots"),
@@ -46,7 +48,11 @@ const PARTS: [(&str, &str); 11] = [
         REDIS,
         "the Redis port compared with gRPC, Valkey (alone and with two replicas) and Kvrocks, all with synced writes",
     ),
-    (IDLE, "1,000 idle shards on each of three nodes"),
+    (SHARDS, "puts, gets and a mix on 1, 8, 64 and 256 shards, and on etcd"),
+    (NODES, "puts, gets and a mix on 3, 6 and 9 nodes, and on etcd"),
+    (LIGHT, "1,000 gets per second on one shard and on 300 shards"),
+    (ON_DISK, "ten times more data than memory: gets, scans, puts, write amplification and replacing a node"),
+    (IDLE, "1,000 idle shards on each of three nodes, without and with a watch"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; slow and needs 50 GiB of disk, so it runs only with --all or --only"),
 ];
@@ -58,6 +64,10 @@ const SPLITS: &str = "splits";
 const BACKUPS: &str = "backups";
 const WATCHES: &str = "watches";
 const REDIS: &str = "redis";
+const SHARDS: &str = "shards";
+const NODES: &str = "nodes";
+const LIGHT: &str = "light";
+const ON_DISK: &str = "on-disk";
 const IDLE: &str = "idle";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
@@ -114,6 +124,9 @@ pub(crate) struct Arguments {
     /// Data size of the large benchmark in GiB
     #[arg(long, default_value_t = 10)]
     gib: u64,
+    /// Memory budget of a node in the on-disk benchmark in MiB; the data is ten times as large
+    #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(128..=1_048_576))]
+    budget_mib: u64,
     /// Update the pages, plot and saved results in this docs directory; results of other benchmarks are kept
     #[arg(long)]
     publish: Option<PathBuf>,
@@ -231,6 +244,22 @@ async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Res
         eprintln!("{REDIS}");
         record.redis = Some(redis::measure(lines, arguments.rounds(), peers).await?);
     }
+    if arguments.measures(SHARDS) {
+        eprintln!("{SHARDS}");
+        record.shards = Some(beside_etcd(arguments, &scaling::SHARDS, record).await?);
+    }
+    if arguments.measures(NODES) {
+        eprintln!("{NODES}");
+        record.nodes = Some(beside_etcd(arguments, &scaling::NODES, record).await?);
+    }
+    if arguments.measures(LIGHT) {
+        eprintln!("{LIGHT}");
+        record.light = Some(scaling::LIGHT.measure(lines, arguments.rounds(), None).await?);
+    }
+    if arguments.measures(ON_DISK) {
+        eprintln!("{ON_DISK}");
+        record.on_disk = Some(on_disk::measure(lines, arguments.budget_mib, arguments.rounds()).await?);
+    }
     if arguments.measures(IDLE) {
         eprintln!("{IDLE}");
         record.idle = Some(footprint::idle(lines).await?);
@@ -244,6 +273,14 @@ async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Res
         record.large = Some(large::measure(lines, arguments.gib).await?);
     }
     Ok(())
+}
+
+/// Compares layouts with each other and with a new etcd cluster.
+async fn beside_etcd(arguments: &Arguments, comparison: &Comparison, record: &mut Record) -> Result<Scaling> {
+    let etcd = arguments.start_etcd().await?;
+    note_etcd(record, etcd.as_ref()).await?;
+    let peer = etcd.as_ref().map(|etcd| (etcd, arguments.etcd_connections));
+    comparison.measure(&arguments.lines, arguments.rounds(), peer).await
 }
 
 /// Records etcd's version, if etcd takes part.

@@ -16,7 +16,7 @@ use crate::record::{Record, Sample};
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
 
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
-const LOAD_BATCH: u64 = 100;
+pub(crate) const LOAD_BATCH: u64 = 100;
 /// The delay between measurements, so that one system's pending writes do not slow the other.
 pub(crate) const SETTLE: Duration = Duration::from_millis(500);
 /// The number and duration of rounds.

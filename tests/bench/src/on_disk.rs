@@ -1,0 +1,234 @@
+//! Benchmarks a data set of ten times the memory budget: reads, writes, scans, write amplification and the time to
+//! replace a node.
+//!
+//! Invariants: after loading, the nodes' SST files are continually evicted from the page cache, so that the machine's
+//! spare memory does not stand in for the disk.
+//!
+//! Not here: memory use during a long load (large).
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use kv_client::{Client, Consistency};
+use kv_load::{Answer, ClusterTarget, Mix, Operation, Plan, Target, Workload};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole};
+use kv_tests::cluster::Cluster;
+use kv_tests::node::NodeProcess;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use rustix::fs::{Advice, fadvise};
+
+use crate::footprint::{cpu_seconds, pids, resident};
+use crate::large;
+use crate::record::{OnDisk, rounded};
+use crate::versus::{Rounds, print_sample};
+
+/// The workloads, with their names in the results.
+pub(crate) const LOADS: [(&str, Workload); 3] =
+    [(GET, Workload::Get), ("scan", Workload::Scan), ("put", Workload::Put)];
+pub(crate) const GET: &str = "get";
+
+/// The size of the values as a multiple of the memory budget.
+const DATA_FACTOR: u64 = 10;
+/// A range keyspace, because every scan of a hash keyspace would start with the same cached rows.
+const KEYSPACE: &str = "large";
+/// Divide the reversed keys evenly among five shards.
+const SPLIT_KEYS: [&str; 4] = ["2", "4", "6", "8"];
+const SCAN_KEYS: usize = 100;
+/// Scans in flight. Their pages together fit the share of the smallest budget for responses.
+const SCAN_CLIENTS: usize = 8;
+const MEBIBYTE: f64 = 1024.0 * 1024.0;
+/// Outlasts a write stall during loading.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
+/// Compactions count as finished when a node writes less than 1 MiB in this time.
+const QUIET_INTERVAL: Duration = Duration::from_secs(2);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Bounds the waits for compactions and for the new node.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The node that loses its data, and the id under which it joins again.
+const LOST_NODE: usize = 3;
+const NEW_NODE_ID: u64 = 4;
+
+/// Reverses each key, which scatters consecutive keys. Loading in key order would need almost no compaction.
+#[derive(Clone)]
+struct ReversedKeys(ClusterTarget);
+
+impl Target for ReversedKeys {
+    type Error = kv_client::Error;
+
+    async fn operate(&self, mut operation: Operation) -> Result<Answer, Self::Error> {
+        let reverse = |key: &mut Bytes| *key = key.iter().rev().copied().collect();
+        match &mut operation {
+            Operation::Get(key)
+            | Operation::Put(key, _)
+            | Operation::CompareAndSet(key, _)
+            | Operation::ReadModifyWrite(key, _)
+            | Operation::Scan(key, _) => reverse(key),
+            Operation::Batch(entries) => entries.iter_mut().for_each(|(key, _)| reverse(key)),
+        }
+        self.0.operate(operation).await
+    }
+}
+
+/// Runs the benchmark on three nodes with `budget_mib` of memory each.
+pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -> Result<OnDisk> {
+    let sets_budget = lines.iter().any(|line| line.trim_start().starts_with("memory_budget"));
+    ensure!(!sets_budget, "the data size follows the memory budget: pass --budget-mib instead of --set");
+    let data_mib = DATA_FACTOR * budget_mib;
+    large::check_disk_space(data_mib.div_ceil(1024))?;
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
+    let mut cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;
+    let keyspace = CreateKeyspaceRequest {
+        name: KEYSPACE.to_owned(),
+        kind: KeyspaceKind::Range.into(),
+        split_keys: SPLIT_KEYS.map(Bytes::from).into(),
+        ..CreateKeyspaceRequest::default()
+    };
+    cluster.admin().await?.create_keyspace(keyspace).await?;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(CLIENT_TIMEOUT).connect().await?;
+    let target = ReversedKeys(ClusterTarget::new(client.keyspace(KEYSPACE), Consistency::Linearizable));
+    let plan = large::plan(data_mib << 20);
+    let pids = pids(&cluster);
+    let directories: Vec<PathBuf> = cluster.nodes().map(NodeProcess::data_dir).collect();
+    let peak = Mutex::new(resident(&pids)?);
+    let mut results = OnDisk { budget_mib, data_mib, ..OnDisk::default() };
+    let work = async {
+        let started = Instant::now();
+        let written_before = written_mib(&pids)?;
+        let cpu_before = cpu_seconds(&cluster)?;
+        kv_load::load_keys(&plan, &target, large::LOAD_BATCH, |_| ()).await.context("loading")?;
+        results.load_seconds = rounded(started.elapsed().as_secs_f64());
+        compactions_finished(&pids).await?;
+        results.load_cpu_seconds = rounded(cpu_seconds(&cluster)? - cpu_before);
+        results.written_mib = rounded(written_mib(&pids)? - written_before);
+        results.stored_mib = rounded(stored_mib(&directories));
+        eprintln!("  loaded {data_mib} MiB in {} s; a node wrote {} MiB", results.load_seconds, results.written_mib);
+        uncached(&directories, run_loads(&plan, rounds, &target, &pids, &mut results)).await
+    };
+    tokio::select! {
+        done = work => done?,
+        ended = large::watch(&pids, &peak) => return Err(ended),
+    }
+    results.peak_mib = peak.into_inner().unwrap_or_default();
+    client.close().await;
+    results.replace_seconds = rounded(uncached(&directories, replace_node(&mut cluster)).await?.as_secs_f64());
+    eprintln!("  replaced a node in {} s", results.replace_seconds);
+    cluster.discard().await?;
+    Ok(results)
+}
+
+/// Runs all rounds of one workload before the next, so that the puts' compactions are not charged to reads.
+async fn run_loads(
+    base: &Plan,
+    rounds: Rounds,
+    target: &ReversedKeys,
+    pids: &[u32],
+    results: &mut OnDisk,
+) -> Result<()> {
+    for (name, workload) in LOADS {
+        for round in 0..rounds.count {
+            let plan = Plan {
+                mix: Mix::of(workload, 0),
+                clients: if workload == Workload::Scan { SCAN_CLIENTS } else { base.clients },
+                page: SCAN_KEYS,
+                warm_up: rounds.warm_up,
+                duration: rounds.duration,
+                seed: 1_000_000 * round,
+                ..base.clone()
+            };
+            let report = kv_load::run(plan, std::slice::from_ref(target), pids, |_, _| ()).await?;
+            results.loads.entry(name.to_owned()).or_default().push(print_sample("kv", name, &report));
+        }
+    }
+    Ok(())
+}
+
+/// Wipes a node. Returns the time from its restart until it is a voter of every shard.
+async fn replace_node(cluster: &mut Cluster) -> Result<Duration> {
+    cluster.node_mut(LOST_NODE).kill().await?;
+    cluster.node(LOST_NODE).wipe()?;
+    let started = Instant::now();
+    cluster.node_mut(LOST_NODE).start().await?;
+    let cluster = &*cluster;
+    wait::until("the new node to be a voter of every shard", BACKGROUND_TIMEOUT, || async {
+        tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+        for shard in cluster.admin().await?.catalog().await?.shards {
+            let replica = shard.replicas.iter().find(|replica| replica.node_id == NEW_NODE_ID);
+            let is_voter = replica.is_some_and(|replica| replica.role() == ReplicaRole::Voter);
+            ensure!(is_voter, "shard {} has no voter on the new node", shard.shard_id);
+        }
+        Ok(())
+    })
+    .await?;
+    Ok(started.elapsed())
+}
+
+async fn compactions_finished(pids: &[u32]) -> Result<()> {
+    wait::until("compactions to finish", BACKGROUND_TIMEOUT, || async {
+        let before = written_mib(pids)?;
+        tokio::time::sleep(QUIET_INTERVAL).await;
+        let written = written_mib(pids)? - before;
+        ensure!(written < 1.0, "a node wrote {written:.0} MiB in {QUIET_INTERVAL:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the mean of what the processes have written to storage, as the kernel counts it.
+fn written_mib(pids: &[u32]) -> Result<f64> {
+    let mut bytes = 0.0;
+    for pid in pids {
+        let path = format!("/proc/{pid}/io");
+        let text = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
+        let field = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+        bytes += field.with_context(|| format!("{path} has no write_bytes"))?.parse::<f64>()?;
+    }
+    Ok(bytes / MEBIBYTE / pids.len() as f64)
+}
+
+/// Returns the mean size of a node's SST files.
+fn stored_mib(directories: &[PathBuf]) -> f64 {
+    let files = directories.iter().flat_map(|directory| sst_files(directory));
+    let bytes: u64 = files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
+    bytes as f64 / MEBIBYTE / directories.len() as f64
+}
+
+/// Runs `work` while the SST files below `directories` are evicted from the page cache at intervals.
+async fn uncached<T>(directories: &[PathBuf], work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        done = work => done,
+        failed = keep_evicting(directories) => match failed? {},
+    }
+}
+
+async fn keep_evicting(directories: &[PathBuf]) -> Result<std::convert::Infallible> {
+    loop {
+        let directories = directories.to_vec();
+        tokio::task::spawn_blocking(move || {
+            let paths = directories.iter().flat_map(|directory| sst_files(directory));
+            paths
+                .filter_map(|path| File::open(path).ok())
+                .try_for_each(|file| fadvise(&file, 0, None, Advice::DontNeed))
+        })
+        .await??;
+        tokio::time::sleep(EVICTION_INTERVAL).await;
+    }
+}
+
+/// Lists the SST files below a directory. Skips whatever a running node deletes meanwhile.
+fn sst_files(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        if path.extension().is_some_and(|extension| extension == "sst") {
+            files.push(path);
+        } else if path.is_dir() {
+            files.extend(sst_files(&path));
+        }
+    }
+    files
+}

@@ -1,0 +1,130 @@
+//! The sizing model of docs/performance.md: extrapolates the saved results to clusters that were not measured.
+//!
+//! Invariants: a table is generated only if all of its inputs were measured; results have two significant digits.
+//!
+//! Not here: measured figures (`scale_tables`). The page states the formulas and their assumptions.
+
+use crate::markdown::{header, line};
+use crate::on_disk;
+use crate::record::{Layout, OnDisk, Record, cpu_us, whole};
+use crate::scaling::{GET, NODES, PUT};
+
+/// The modelled clusters: nodes, cores per node, and terabytes of data before replication.
+const CLUSTERS: [(u32, u32, f64); 5] = [(3, 4, 0.1), (3, 8, 1.0), (9, 8, 3.0), (30, 16, 15.0), (100, 16, 50.0)];
+/// The share of the cores that requests may use. The rest is for peaks, failures and repair.
+const UTILISATION: f64 = 0.5;
+const REPLICAS: u32 = 3;
+/// The controller's limit on concurrent replica copies in a cluster (`ACTIONS_MAX` in kv-node).
+const COPIES_MAX: u32 = 4;
+/// The default of `check_bytes_per_second`.
+const CHECK_MIB_PER_SECOND: f64 = 32.0;
+const MIB_PER_TERABYTE: f64 = 1e12 / (1024.0 * 1024.0);
+
+/// Returns the throughput that each cluster's CPUs allow.
+pub(crate) fn throughput(record: &Record) -> Option<String> {
+    let by_shards = record.shards.as_ref()?;
+    let by_nodes = record.nodes.as_ref()?;
+    let disk = record.on_disk.as_ref()?;
+    let node_factor = |load: &str| -> Option<f64> {
+        let smallest = cpu_us(by_nodes.samples(*NODES.layouts.first()?, load))?;
+        let largest = cpu_us(by_nodes.samples(*NODES.layouts.last()?, load))?;
+        Some((largest / smallest).max(1.0))
+    };
+    let cached = |shards: u32, load: &str| cpu_us(by_shards.samples(Layout::new(3, shards), load));
+    let columns = [
+        ("puts/s, dense", cached(8, PUT)?, node_factor(PUT)?),
+        ("puts/s, sparse", cached(256, PUT)?, node_factor(PUT)?),
+        ("cached gets/s", cached(256, GET)?, node_factor(GET)?),
+        ("gets/s from disk", cpu_us(disk.loads.get(on_disk::GET)?)?, node_factor(GET)?),
+        ("bulk load, MiB/s", disk.load_cpu_seconds * 1e6 / disk.data_mib as f64, node_factor(PUT)?),
+    ];
+    let titles: Vec<&str> = ["", "source"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
+    let mut text = header(2, &titles);
+    let mut row = |title: &str, source: &str, figures: [String; 5]| {
+        line(&mut text, &[title.to_owned(), source.to_owned()].into_iter().chain(figures).collect::<Vec<_>>());
+    };
+    row("cost, CPU microseconds", "measured", columns.map(|(_, cost, _)| whole(cost)));
+    row("node factor", "measured", columns.map(|(.., factor)| format!("{factor:.2}")));
+    for (nodes, cores, _) in CLUSTERS {
+        let available_us = f64::from(nodes * cores) * UTILISATION * 1e6;
+        let costs = columns.map(|(_, cost, factor)| if nodes > REPLICAS { cost * factor } else { cost });
+        row(&format!("{nodes} nodes of {cores} cores"), "computed", costs.map(|cost| estimate(available_us / cost)));
+    }
+    Some(text)
+}
+
+/// Returns each cluster's data per node, and the hours that copying or checking this data takes.
+pub(crate) fn storage(disk: &OnDisk) -> String {
+    let copy_rate = disk.data_mib as f64 / disk.replace_seconds;
+    let titles =
+        ["", "source", "TB per node", "hours to fill a new node", "hours to repair", "hours to check all replicas"];
+    let mut text = header(2, &titles);
+    for (nodes, _, terabytes) in CLUSTERS {
+        let node_terabytes = terabytes * f64::from(REPLICAS) / f64::from(nodes);
+        let hours = |mib_per_second: f64| estimate(node_terabytes * MIB_PER_TERABYTE / mib_per_second / 3600.0);
+        let receivers = (nodes - REPLICAS).clamp(1, COPIES_MAX);
+        let cells = [
+            format!("{terabytes} TB on {nodes} nodes"),
+            "computed".to_owned(),
+            estimate(node_terabytes),
+            hours(copy_rate),
+            hours(copy_rate * f64::from(receivers)),
+            hours(CHECK_MIB_PER_SECOND),
+        ];
+        line(&mut text, &cells);
+    }
+    text
+}
+
+/// Formats a computed figure with at most two significant digits.
+fn estimate(figure: f64) -> String {
+    if figure < 10.0 {
+        return format!("{figure:.1}");
+    }
+    let unit = 10_f64.powf(figure.log10().floor() - 1.0);
+    whole((figure / unit).round() * unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{LayoutSamples, Sample, Scaling};
+
+    fn samples(nodes_us: f64) -> Vec<Sample> {
+        vec![Sample { nodes_us, ..Sample::default() }]
+    }
+
+    fn scaling(costs: [(Layout, f64); 2]) -> Scaling {
+        let kv = costs.map(|(layout, put_us)| LayoutSamples {
+            layout,
+            loads: [(PUT.to_owned(), samples(put_us)), (GET.to_owned(), samples(10.0))].into(),
+        });
+        Scaling { kv: kv.into(), ..Scaling::default() }
+    }
+
+    fn disk() -> OnDisk {
+        let loads = [(on_disk::GET.to_owned(), samples(100.0))].into();
+        OnDisk { data_mib: 1000, load_cpu_seconds: 50.0, replace_seconds: 10.0, loads, ..OnDisk::default() }
+    }
+
+    #[test]
+    fn throughput_follows_from_the_measured_costs() {
+        let shards = Some(scaling([(Layout::new(3, 8), 20.0), (Layout::new(3, 256), 70.0)]));
+        let mut record = Record { shards, on_disk: Some(disk()), ..Record::default() };
+        assert_eq!(throughput(&record), None, "an input is missing");
+        record.nodes = Some(scaling([(Layout::new(3, 18), 30.0), (Layout::new(9, 18), 60.0)]));
+        let text = throughput(&record).unwrap();
+        assert!(
+            text.contains("| 3 nodes of 4 cores | computed | 300,000 | 86,000 | 600,000 | 60,000 | 120 |"),
+            "{text}"
+        );
+        assert!(text.contains("| 9 nodes of 8 cores | computed | 900,000 | 260,000 | 3,600,000 |"), "{text}");
+    }
+
+    #[test]
+    fn repair_is_bounded_by_the_concurrent_copies() {
+        let text = storage(&disk());
+        assert!(text.contains("| 1 TB on 3 nodes | computed | 1.0 | 2.6 | 2.6 | 8.3 |"), "{text}");
+        assert!(text.contains("| 50 TB on 100 nodes | computed | 1.5 | 4.0 | 1.0 | 12 |"), "{text}");
+    }
+}
