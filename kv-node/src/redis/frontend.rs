@@ -226,7 +226,7 @@ impl Node for NodeAdapter {
                 .or(self.redis.replicas())
                 .unwrap_or(1),
             memory: crate::node::status::resident_bytes(),
-            memory_budget: config.memory_budget(),
+            memory_budget: shared.config.memory_budget(),
             connections_max: config.connections_max,
             slow: config.slow_request,
             notifications: config.redis_notifications,
