@@ -38,6 +38,13 @@ use crate::types::ReplicaState;
 /// The check interval of a shard without writes, whose data can still decay on disk.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
+/// The check interval is at least this multiple of the time to read a node's stored bytes. The margin covers
+/// compression, and followers that hold more data than the leader.
+const READ_TIME_FACTOR: u64 = 4;
+
+/// The longest interval that the amount of data can cause.
+const PACED_INTERVAL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
 /// The number of attempts to deliver a report to a leader.
 const REPORT_ATTEMPTS: u32 = 10;
 
@@ -136,6 +143,13 @@ fn evaluate_reports(
     outcome
 }
 
+/// Returns the check interval of a node that stores `bytes` and reads `rate` bytes per second. If checks start faster
+/// than they end, each replica skips different ones, and their checksums are never compared.
+pub(super) fn paced_interval(configured: Duration, bytes: u64, rate: u64) -> Duration {
+    let seconds = bytes.saturating_mul(READ_TIME_FACTOR).checked_div(rate).unwrap_or(0);
+    configured.max(Duration::from_secs(seconds).min(PACED_INTERVAL_MAX))
+}
+
 /// Limits the read rate of a checksum.
 struct ReadThrottle {
     began: Instant,
@@ -197,7 +211,7 @@ impl Replica {
             let mut last = self.checks.last.lock();
             let applied = self.context.data.replica_state(self.shard).ok().and_then(|held| held.progress().applied);
             let unchanged = last.index.is_some_and(|index| applied.is_some_and(|applied| applied.index <= index));
-            let due = last.at.elapsed() >= if unchanged { IDLE_CHECK_INTERVAL } else { interval + spread };
+            let due = last.at.elapsed() >= if unchanged { IDLE_CHECK_INTERVAL.max(interval + spread) } else { interval + spread };
             if due {
                 last.at = Instant::now();
             }
@@ -402,6 +416,15 @@ mod tests {
         // Who is no member any more has none either.
         let outcome = judged(&[1, 2, 3], &[], &[(1, 8), (8, 7), (9, 7)]);
         assert_eq!((outcome.wrong, outcome.missing), (ids(&[]), ids(&[2, 3])));
+    }
+
+    #[test]
+    fn checks_start_no_faster_than_a_node_reads_its_data() {
+        let seconds = |bytes, rate| paced_interval(Duration::from_secs(600), bytes, rate).as_secs();
+        assert_eq!(seconds(2 << 30, 32 << 20), 600);
+        assert_eq!(seconds(100 << 30, 32 << 20), 12_800);
+        assert_eq!(seconds(100 << 30, 0), 600);
+        assert_eq!(seconds(u64::MAX, 1), PACED_INTERVAL_MAX.as_secs());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::checks::paced_interval;
 use super::context::Shared;
 use crate::failpoint;
 
@@ -97,7 +98,20 @@ pub(super) async fn hibernate_idle(shared: Arc<Shared>) {
 /// Starts the due consistency checks of the shards that this node leads.
 pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
     let period = (check / 16).clamp(CHECK_POLL_INTERVAL_MIN, CHECK_POLL_INTERVAL_MAX);
-    repeat(&shared, period, || shared.replicas().iter().for_each(|replica| replica.consider_check(check))).await;
+    // The size of all replicas is costly to measure, so it is refreshed only twice per interval.
+    let measured = parking_lot::Mutex::new((Instant::now(), 0_u64));
+    let poll = || {
+        let replicas = shared.replicas();
+        let mut measured = measured.lock();
+        let (measured_at, bytes) = &mut *measured;
+        if measured_at.elapsed() >= check / 2 {
+            *measured_at = Instant::now();
+            *bytes = replicas.iter().map(|replica| shared.data.estimated_bytes(replica.shard)).sum();
+        }
+        let paced = paced_interval(check, *bytes, shared.check_rate());
+        replicas.iter().for_each(|replica| replica.consider_check(paced));
+    };
+    repeat(&shared, period, poll).await;
 }
 
 /// Expires keys and leases, and applies retention settings, on the shards that this node leads.

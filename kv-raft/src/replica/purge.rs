@@ -22,6 +22,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Replica;
 use super::context::Shared;
+use crate::timing::Timing;
 use crate::types::{LogId, ShardRaft};
 
 /// How often to examine the logs that exceed their normal size.
@@ -81,14 +82,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let disk =
         rustix::fs::statvfs(shared.log.dir()).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
-    let held_max = shared.timing.log_bytes_held.min(disk / DISK_SHARE);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let has_room = shared.transport.has_room(shared.transport.node());
-        poll(&shared, if has_room { held_max } else { 0 }).await;
+        poll(&shared, if has_room { disk / DISK_SHARE } else { 0 }).await;
     }
 }
 
-/// Purges the logs, except for needed entries that fit in `room` bytes.
+/// Purges the logs, except for needed entries that fit in the budget and in `room` bytes of disk space.
 async fn poll(shared: &Shared, room: u64) {
     let mut logs = Vec::new();
     let mut needs = Vec::new();
@@ -111,7 +111,8 @@ async fn poll(shared: &Shared, room: u64) {
         logs.push(log);
         true
     });
-    let held = fitting(needs, room);
+    let largest_shard = needs.iter().map(|need| shared.data.estimated_bytes(need.shard)).max().unwrap_or(0);
+    let held = fitting(needs, room.min(budget(shared.timing.log_bytes_held, largest_shard)));
     shared.metrics.log_bytes_held.set(held.values().map(|need| need.bytes).sum::<u64>().try_into().unwrap_or(i64::MAX));
     for Log { replica, first, kept } in logs {
         let end = held.get(&replica.shard).map_or(kept, |need| need.from);
@@ -119,6 +120,12 @@ async fn poll(shared: &Shared, room: u64) {
             replica.purge_below(end).await;
         }
     }
+}
+
+/// Returns the budget for extra retention. It grows to the size of the largest shard that is catching up, because the
+/// log must cover the writes during that shard's snapshot. A budget that was configured below the default is strict.
+fn budget(configured: u64, largest_shard: u64) -> u64 {
+    if configured < Timing::default().log_bytes_held { configured } else { configured.max(largest_shard) }
 }
 
 /// Returns each shard's largest need that fits the budget, which also covers its smaller needs. The cheapest come
@@ -200,6 +207,14 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_budget_grows_with_a_large_shard_unless_it_was_lowered() {
+        let default = Timing::default().log_bytes_held;
+        assert_eq!(budget(default, 2 << 30), default);
+        assert_eq!(budget(default, 100 << 30), 100 << 30);
+        assert_eq!(budget(1 << 30, 100 << 30), 1 << 30);
+    }
 
     #[test]
     fn all_that_is_held_fits_the_room_and_whoever_needs_least_comes_first() {
