@@ -16,6 +16,8 @@ use crate::record::{Splitting, rounded};
 
 /// The number of splits.
 const SPLITS: u64 = 100;
+/// The number of slowest splits that are printed.
+const SLOWEST_REPORTED: usize = 3;
 /// Keys between two split points.
 const KEYS: u64 = 1_000;
 /// Half write keys that move, and half keys that stay. They keep the nodes busy without saturating the CPUs, which
@@ -75,6 +77,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     }
     client.close().await;
     cluster.discard().await?;
+    report_slowest(&writes, &cuts);
     // Baseline: an equally long period just before each split.
     let calm: Vec<_> =
         cuts.iter().map(|(begun, ended)| (*begun - (*ended - *begun).min(SPLIT_INTERVAL), *begun)).collect();
@@ -100,6 +103,15 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     };
     eprintln!("  {found:?}");
     Ok(found)
+}
+
+/// Prints the numbers of the splits with the longest pauses. A number that recurs between runs is not noise.
+fn report_slowest(writes: &[Write], splits: &[(Instant, Instant)]) {
+    let mut pauses: Vec<(u64, f64)> = (1..).zip(splits.iter().map(|split| longest(writes, *split, true))).collect();
+    pauses.sort_unstable_by(|(_, one), (_, other)| other.total_cmp(one));
+    for (number, pause_ms) in pauses.into_iter().take(SLOWEST_REPORTED) {
+        eprintln!("  split {number} paused writes for {pause_ms:.1} ms");
+    }
 }
 
 /// Returns the latency in milliseconds of the slowest write in flight during a period.

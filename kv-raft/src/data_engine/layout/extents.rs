@@ -25,11 +25,12 @@ use crate::data_engine::error::DataError;
 use crate::data_engine::options::Table;
 use crate::data_engine::store::Store;
 
-/// Ids reserved at once: one flush per this many replicas created or snapshots received.
-const RESERVED_AT_ONCE: u64 = 64;
+/// Ids reserved at once: far more than a node uses between two flushes. A split that finds no spare id blocks its shard
+/// for a whole flush. A restart skips the unused ids.
+const RESERVED_AT_ONCE: u64 = 1 << 16;
 
 /// With fewer spare ids, the next flush reserves more, so that a split never waits for a flush.
-const SPARE_MIN: u64 = 16;
+const SPARE_MIN: u64 = RESERVED_AT_ONCE / 2;
 
 /// The maximum number of point deletes in one write batch. The total can be many millions.
 const DELETED_AT_ONCE: usize = 4096;

@@ -252,3 +252,18 @@ async fn a_half_is_as_large_as_its_own_keys_also_where_those_of_the_other_one_ex
     let [left, right] = [SHARD, CHILD].map(|shard| engine.estimated_bytes(shard));
     assert!(left > 400_000 && right < left / 10, "{left} and {right} bytes");
 }
+
+#[tokio::test]
+async fn a_series_of_splits_waits_for_no_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut parent) = replica(dir.path(), Duration::ZERO);
+    apply(&mut parent, &[membership(1, &[1, 2, 3]), batch(2, Timestamp::from_millis(1), &[put(b"a", b"v")])]).await;
+    for range_epoch in 0..100 {
+        let key = format!("k{}", 999 - range_epoch).into_bytes();
+        let split = Split { key, child: 100 + range_epoch, range_epoch, leader: 1 };
+        apply(&mut parent, &[order(3 + range_epoch, &AdminCommand::Split(split))]).await;
+    }
+    assert_eq!(engine.replicas().len(), 101);
+    let files = engine.store().db().live_files().unwrap();
+    assert!(files.iter().all(|file| file.column_family_name != Table::Latest.name()), "the row was flushed");
+}
