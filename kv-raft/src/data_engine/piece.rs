@@ -51,6 +51,11 @@ struct Reader {
 }
 
 impl DataEngine {
+    /// Describes the limits of a piece for an error message.
+    pub(crate) fn piece_limits() -> String {
+        format!("{} MiB of current data and {} MiB of old versions", LATEST_BYTES >> 20, HISTORY_BYTES >> 20)
+    }
+
     /// Reads the next piece of a frozen replica, for a target shard at `range_epoch`. Keys that share their first
     /// `together` bytes stay in one piece. Returns `None` if they do not fit. Blocking.
     pub(crate) fn piece(

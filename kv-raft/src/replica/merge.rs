@@ -13,13 +13,17 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use super::split::TRIES;
 use super::{MembershipError, Replica};
 use crate::admin_command::AdminCommand;
-use crate::data_engine::DataError;
+use crate::data_engine::{DataEngine, DataError};
 use crate::failpoint;
 
 /// The largest piece that fits in a message to the target's leader and on to its followers.
 const PIECE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
 
 impl Replica {
+    /// The start of the refusal by [`Replica::cede`] that a retry does not cure. The controller looks for this text in
+    /// stored actions, including those of older builds.
+    pub const MERGE_STEP_TOO_LARGE: &'static str = "the rows that must move together are too large for one merge step";
+
     /// Returns whether the shard has stopped serving because a merge is moving its keys.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
@@ -38,8 +42,13 @@ impl Replica {
                     return Ok(piece);
                 }
                 self.commit_admin(&AdminCommand::Thaw { range_epoch: now, start: range.start().to_vec() }).await?;
-                let why = "the rows that must move together are too large for one merge step";
-                return Err(MembershipError::Refused(why.to_owned()));
+                let unit = if together > 0 { "hash slot, which includes a whole Redis value," } else { "key" };
+                return Err(MembershipError::Refused(format!(
+                    "{}: one {unit} may have {}. Shrink or delete the large keys, or shorten the keyspace's \
+                     retention, and merge again; both shards keep serving",
+                    Self::MERGE_STEP_TOO_LARGE,
+                    DataEngine::piece_limits()
+                )));
             }
             if now != range_epoch {
                 // The caller reads the shard's state again to learn the outcome.
