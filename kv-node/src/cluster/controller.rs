@@ -17,6 +17,7 @@ pub mod outlook;
 mod balance;
 mod repair;
 mod resize;
+mod split_size;
 mod recovered;
 pub mod actions;
 mod load;
@@ -31,6 +32,9 @@ mod transfers;
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod size_tests;
 
 #[cfg(test)]
 mod scripts;

@@ -211,7 +211,8 @@ impl Replica {
             let mut last = self.checks.last.lock();
             let applied = self.context.data.replica_state(self.shard).ok().and_then(|held| held.progress().applied);
             let unchanged = last.index.is_some_and(|index| applied.is_some_and(|applied| applied.index <= index));
-            let due = last.at.elapsed() >= if unchanged { IDLE_CHECK_INTERVAL.max(interval + spread) } else { interval + spread };
+            let due = last.at.elapsed()
+                >= if unchanged { IDLE_CHECK_INTERVAL.max(interval + spread) } else { interval + spread };
             if due {
                 last.at = Instant::now();
             }

@@ -423,7 +423,9 @@ impl<'a> ClusterState<'a> {
     }
 
     /// Starts replica move actions.
-    fn move_replicas(&self, shifts: Vec<PlannedMove<'_>>) -> Balance {
+    fn move_replicas(&self, mut shifts: Vec<PlannedMove<'_>>) -> Balance {
+        let allowed = self.copies_allowed(shifts.iter().map(|shift| shift.shard.shard_id));
+        shifts.truncate(allowed);
         let Some(mut cluster) = self.records.cluster.clone() else { return Balance::default() };
         let mut change = Change::default();
         let mut descriptions = Vec::new();

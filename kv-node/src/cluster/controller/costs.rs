@@ -27,6 +27,8 @@ pub(super) struct Load {
 pub(super) struct Costs {
     pub(super) loads: BTreeMap<u64, Load>,
     pub(super) sizes: BTreeMap<u64, u64>,
+    /// The disk size of every node, if it is not [`DISK`].
+    pub(super) disk: Option<u64>,
     pub(super) seconds: u64,
     pub(super) transfers: Transfers,
     replicas: BTreeMap<(u64, u64), Cores>,
@@ -97,8 +99,9 @@ impl Costs {
         let held: u64 = held.map(|shard| self.bytes(shard.shard_id)).sum();
         let cores_used = self.nodes.get(&node).copied().unwrap_or(0.0);
         let uptime_seconds = self.started.get(&node).map_or(u64::MAX, |started| self.seconds - started);
-        let disk_free = DISK.saturating_sub(held);
-        Machine { cores: CORES, cores_used, disk_total: DISK, disk_free, uptime_seconds }
+        let disk_total = self.disk.unwrap_or(DISK);
+        let disk_free = disk_total.saturating_sub(held);
+        Machine { cores: CORES, cores_used, disk_total, disk_free, uptime_seconds }
     }
 }
 

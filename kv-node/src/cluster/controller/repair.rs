@@ -26,7 +26,20 @@ use crate::catalog::zones::others;
 /// Maximum number of concurrent actions: each may copy a whole shard.
 pub(super) const ACTIONS_MAX: usize = 4;
 
+/// The most data that the balancer may queue for copying ahead of a repair: 9 minutes at the default snapshot rate.
+const QUEUED_BYTES_MAX: u64 = 32 << 30;
+
 impl ClusterState<'_> {
+    /// Returns how many of these shards the balancer may start to copy. A repair waits while [`ACTIONS_MAX`] actions
+    /// run, so only short copies may reach that number.
+    pub(super) fn copies_allowed(&self, shards: impl Iterator<Item = u64>) -> usize {
+        let totals = shards.scan(0_u64, |total, shard| {
+            *total = total.saturating_add(self.observed.bytes.get(&shard).copied().unwrap_or(0));
+            Some(*total)
+        });
+        totals.take_while(|total| *total <= QUEUED_BYTES_MAX).count().max(ACTIONS_MAX - 1)
+    }
+
     /// Starts repair actions. They share one catalog change, since each allocates an id from the same counter.
     pub(super) fn begin(&self) -> Option<Step> {
         let mut cluster = self.records.cluster.clone()?;
@@ -74,7 +87,7 @@ impl ClusterState<'_> {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
                 if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
-            if let Some(to) = elsewhere(shard, from, BTreeSet::new(), loads) {
+            if let Some(to) = self.new_host(shard, from, loads) {
                 return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
             }
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
@@ -105,6 +118,13 @@ impl ClusterState<'_> {
         }
         let reason = format!("it has {had} of {wanted} voters");
         Some(Action { reason, ..voters(shard, &nodes, action_id, &caller) })
+    }
+
+    /// Chooses the node for a replica that must leave `from`, if possible one whose disk can hold the replica.
+    fn new_host(&self, shard: &Shard, from: u64, loads: &mut PlacementCounts) -> Option<u64> {
+        let bytes = self.observed.bytes.get(&shard.shard_id).copied().unwrap_or(0);
+        let too_small = self.observed.room.iter().filter(|(_, room)| **room < bytes).map(|(node, _)| *node);
+        elsewhere(shard, from, too_small.collect(), loads).or_else(|| elsewhere(shard, from, BTreeSet::new(), loads))
     }
 
     /// Returns the nodes that have been unreachable for too long. Returns none while at least half of the nodes with
@@ -140,7 +160,7 @@ impl ClusterState<'_> {
         action_id: u64,
         caller: &Caller<'_>,
     ) -> Option<Action> {
-        if let Some(to) = elsewhere(shard, wrong.node_id, BTreeSet::new(), loads) {
+        if let Some(to) = self.new_host(shard, wrong.node_id, loads) {
             return Some(movement(shard, wrong.node_id, to, action_id, caller));
         }
         let others = shard

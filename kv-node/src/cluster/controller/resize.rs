@@ -5,17 +5,20 @@
 //! - a keyspace with automatic splits turned off is left alone;
 //! - only automatic splits are undone by automatic merges, and not if the result would soon be split again.
 //!
-//! Not here: executing splits and merges (`split`, `merge`), load-based splits (`balance`).
+//! Not here: executing splits and merges (`split`, `merge`), load-based splits (`balance`), the default split size
+//! (`split_size`).
 
 use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::SPLITS;
 use kv_proto::limits::SPLIT_BYTES;
-use kv_proto::pb::admin::v1::{MergeShardsRequest, Shard, SplitMode};
+use kv_proto::pb::admin::v1::{MergeShardsRequest, NodeState, Shard, SplitMode};
+use kv_raft::replica::Replica;
 
 use super::cluster_state::ClusterState;
 use super::observed::Observed;
+use super::split_size::SplitSizes;
 use super::step::{AutoSplit, Step};
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::edits::merges;
@@ -23,7 +26,8 @@ use crate::catalog::edits::merges;
 /// The unit of sizes in messages.
 const MEBIBYTE: u64 = 1 << 20;
 
-/// Adjacent shards are merged if their total size is at most the split threshold divided by this.
+/// Adjacent shards are merged if their total size is at most the split threshold divided by this. Of the
+/// default thresholds the lowest counts, so that no change in the number of shards or nodes splits the result again.
 const MERGE_SIZE_DIVISOR: u64 = 4;
 
 /// The most data that an automatic merge may copy.
@@ -31,6 +35,10 @@ const COPIED_BYTES: u64 = 64 * MEBIBYTE;
 
 /// Maximum ten-minute CPU use of both shards together, so that a load-based split is not undone.
 const IDLE_CORES: f64 = 0.1;
+
+/// The delay before another automatic merge of a shard whose rows did not fit in a merge step. Each attempt briefly
+/// freezes the shard, and fails until a client shrinks those rows.
+const OVERSIZED_BACKOFF_MS: u64 = 24 * 3600 * 1000;
 
 impl ClusterState<'_> {
     /// Whether the shard may be split or merged automatically.
@@ -44,10 +52,31 @@ impl ClusterState<'_> {
             && !self.observed.unsplittable.contains(&shard.shard_id)
     }
 
-    /// Returns the size above which the shard is split.
-    fn split_threshold(&self, shard: &Shard) -> Option<u64> {
+    /// Returns the size above which the shard is split: its keyspace's explicit size, or else `default_bytes`.
+    fn split_threshold(&self, shard: &Shard, default_bytes: u64) -> Option<u64> {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id)?;
-        Some(if keyspace.split_bytes == 0 { SPLIT_BYTES } else { keyspace.split_bytes })
+        Some(if keyspace.split_bytes == 0 { default_bytes } else { keyspace.split_bytes })
+    }
+
+    /// Returns the default split size of each keyspace. Unreachable nodes count, since they are expected back.
+    fn default_split_sizes(&self) -> BTreeMap<u32, u64> {
+        let active = || self.records.nodes.values().filter(|node| node.state() == NodeState::Active);
+        let machines = active().filter_map(|node| self.observed.machines.get(&node.node_id));
+        let sizes = SplitSizes::new(active().count() as u64, machines.map(|machine| machine.disk_total));
+        let mut counts = BTreeMap::new();
+        for shard in self.records.shards.values() {
+            *counts.entry(shard.keyspace_id).or_insert(0_u64) += 1;
+        }
+        counts.into_iter().map(|(keyspace, shards)| (keyspace, sizes.bytes(shards))).collect()
+    }
+
+    /// Whether a recent merge failed because rows of this shard did not fit in a merge step.
+    fn has_oversized_rows(&self, source: &Shard) -> bool {
+        self.records.actions.values().any(|action| {
+            action.merged_shard_id == source.shard_id
+                && self.observed.now_ms.abs_diff(action.ended_ms) < OVERSIZED_BACKOFF_MS
+                && action.progress.contains(Replica::MERGE_STEP_TOO_LARGE)
+        })
     }
 
     /// Starts merging the smallest eligible pair of adjacent shards.
@@ -71,14 +100,16 @@ impl ClusterState<'_> {
             let [left, right] = [target, *source].map(|shard| self.observed.bytes.get(&shard.shard_id).copied());
             let bytes = left? + right?;
             let copied = right?;
-            let is_small = bytes <= self.split_threshold(target)? / MERGE_SIZE_DIVISOR && copied <= COPIED_BYTES;
+            let is_small =
+                bytes <= self.split_threshold(target, SPLIT_BYTES)? / MERGE_SIZE_DIVISOR && copied <= COPIED_BYTES;
             (is_small && cores(target) + cores(source) <= IDLE_CORES).then_some((bytes, target))
         };
         // A merge carries only the newest changes over, and a watcher of such a keyspace may be further behind.
         let has_past = |shard: &Shard| {
             self.records.keyspaces.get(&shard.keyspace_id).is_some_and(|keyspace| keyspace.retention_seconds > 0)
         };
-        let pairs = quiet.iter().filter(|source| source.joinable && !has_past(source)).filter_map(joined);
+        let sources = quiet.iter().filter(|source| source.joinable && !has_past(source));
+        let pairs = sources.filter(|source| !self.has_oversized_rows(source)).filter_map(joined);
         let (bytes, target) = pairs.min_by_key(|(bytes, _)| *bytes)?;
         let request = MergeShardsRequest { shard_id: target.shard_id, epoch: target.epoch };
         let why = format!("it and the next shard hold {} MiB together", bytes.div_ceil(MEBIBYTE));
@@ -92,8 +123,9 @@ impl ClusterState<'_> {
 
     /// Starts splitting the largest shard that exceeds its split threshold.
     pub(super) fn split_largest(&self) -> Option<Step> {
+        let defaults = self.default_split_sizes();
         let excess = |shard: &Shard| {
-            let most = self.split_threshold(shard)?;
+            let most = self.split_threshold(shard, *defaults.get(&shard.keyspace_id)?)?;
             let bytes = *self.observed.bytes.get(&shard.shard_id)?;
             (bytes > most && self.may_resize(shard)).then_some((bytes, most))
         };

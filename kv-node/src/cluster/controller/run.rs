@@ -71,6 +71,10 @@ const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 /// Interval between refreshes of the shard sizes.
 const SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The same while a shard has no size, as after a split. It is below [`CALM_AFTER`], because the balancer would take
+/// such a shard for empty.
+const MISSING_SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How long a shard is not split after no split key was found.
 const SPLIT_BACKOFF: Duration = Duration::from_secs(600);
 
@@ -280,7 +284,12 @@ impl Controller {
         let members = records.nodes.values().filter(|node| view::is_member(node)).map(|node| node.node_id);
         // Sizes are costly to measure and change slowly, but must be fresh before an unreachable node's replicas are
         // replaced.
-        let known = self.sizes.take().filter(|(asked, _)| asked.elapsed() < SIZE_REFRESH_INTERVAL);
+        let known = self.sizes.take().filter(|(asked, sizes)| {
+            let has_size =
+                |shard: &Shard| sizes.get(&shard.shard_id).is_some_and(|(epoch, _)| *epoch >= shard.range_epoch);
+            let is_complete = records.shards.values().all(has_size);
+            asked.elapsed() < if is_complete { SIZE_REFRESH_INTERVAL } else { MISSING_SIZE_REFRESH_INTERVAL }
+        });
         let without_sizes = known.is_some() && records.nodes.values().all(|node| node.silence.is_none());
         let asked = GetNodeStatusRequest { without_sizes, ..Default::default() };
         let peers = &self.peers;

@@ -1,0 +1,124 @@
+//! Planner tests with shards and disks of realistic sizes.
+//!
+//! Not here: the split size itself (`split_size`), golden scripts (`tests`).
+
+use kv_proto::levels::NEWEST;
+use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, NodeState};
+use kv_raft::replica::Replica;
+
+use super::merge;
+use super::plan::plan;
+use super::step::Step;
+use super::world::World;
+use crate::catalog::edits::{keyspaces, voter_nodes};
+use crate::catalog::records::runs;
+
+const GIB: u64 = 1 << 30;
+const HOUR_SECONDS: u64 = 3600;
+
+/// Returns three nodes with large disks and one keyspace, whose shards are numbered from 2.
+fn cluster(shards: u32, shard_bytes: u64) -> World {
+    let mut world = World::default();
+    world.costs.disk = Some(4096 * GIB);
+    world.nodes(3).unwrap();
+    let cluster = world.records.cluster.as_mut().unwrap();
+    (cluster.feature_level, cluster.next_feature_level) = (NEWEST, NEWEST);
+    let kind = KeyspaceKind::Hash.into();
+    let request = CreateKeyspaceRequest { name: "users".into(), kind, replicas: 3, shards, ..Default::default() };
+    let created = keyspaces::create(&world.records, &request, |_| true, 5);
+    world.edit(created).unwrap();
+    world.settle().unwrap();
+    world.costs.sizes = (2..2 + u64::from(shards)).map(|shard| (shard, shard_bytes)).collect();
+    world
+}
+
+/// Like [`cluster`], but balanced, and with shards that were split automatically three hours ago.
+fn mergeable(shards: u32, shard_bytes: u64) -> World {
+    let mut world = cluster(shards, shard_bytes);
+    world.calm = true;
+    world.settle().unwrap();
+    world.records.shards.values_mut().for_each(|shard| shard.joinable = true);
+    world.pass(3 * HOUR_SECONDS);
+    world
+}
+
+fn plans_split(world: &mut World) -> bool {
+    let observed = world.observe();
+    plan(&world.records, &observed).iter().any(|step| matches!(step, Step::AutoSplit(_)))
+}
+
+fn running(world: &World) -> Vec<Action> {
+    world.records.actions.values().filter(|action| runs(action)).cloned().collect()
+}
+
+#[test]
+fn a_terabyte_stays_in_32_shards_until_nodes_are_added() {
+    let mut world = cluster(32, 32 * GIB);
+    assert!(!plans_split(&mut world));
+    world.nodes(6).unwrap();
+    assert!(plans_split(&mut world));
+}
+
+#[test]
+fn an_explicit_split_size_is_used_as_it_is() {
+    for (shard_bytes, split_bytes, splits) in [(3 * GIB, 2 * GIB, true), (300 * GIB, 400 * GIB, false)] {
+        let mut world = cluster(12, shard_bytes);
+        assert_eq!(plans_split(&mut world), !splits);
+        world.records.keyspaces.values_mut().for_each(|keyspace| keyspace.split_bytes = split_bytes);
+        assert_eq!(plans_split(&mut world), splits);
+    }
+}
+
+#[test]
+fn a_larger_split_size_causes_no_merges() {
+    let mut world = mergeable(32, GIB);
+    world.costs.sizes.insert(3, 1);
+    assert_eq!(world.round(), "");
+    world.costs.sizes.insert(2, GIB / 4);
+    assert!(world.round().contains("merges shards 2 and 3"));
+}
+
+#[test]
+fn only_a_merge_with_an_oversized_step_waits_a_day() {
+    for (why, waits) in [(Replica::MERGE_STEP_TOO_LARGE, true), ("timed out", false)] {
+        let mut world = mergeable(2, 1);
+        assert!(world.round().contains("merges shards 2 and 3"));
+        let refused = merge::refused(&running(&world)[0], why, world.observe().now_ms);
+        let base = world.records.clone();
+        world.execute(&base, vec![refused]);
+        if waits {
+            world.pass(23 * HOUR_SECONDS);
+            assert_eq!(world.round(), "");
+        }
+        world.pass(2 * HOUR_SECONDS);
+        assert!(world.round().contains("merges shards 2 and 3"));
+    }
+}
+
+#[test]
+fn balancing_large_shards_leaves_capacity_for_a_repair() {
+    let moves = |shard_bytes| {
+        let mut world = cluster(60, shard_bytes);
+        world.nodes(4).unwrap();
+        world.settle().unwrap();
+        world.calm = true;
+        world.round();
+        running(&world).len()
+    };
+    assert_eq!([GIB, 20 * GIB].map(moves), [16, 3]);
+}
+
+#[test]
+fn a_drain_avoids_a_disk_that_cannot_hold_the_replica() {
+    for tight in [4, 5] {
+        let mut world = cluster(3, 2 * GIB);
+        world.nodes(5).unwrap();
+        world.room.insert(tight, GIB);
+        world.set_node(3, NodeState::Draining).unwrap();
+        world.settle().unwrap();
+        for shard in world.records.shards.values().skip(1) {
+            let nodes = voter_nodes(shard);
+            assert!(!nodes.contains(&3) && !nodes.contains(&tight), "{nodes:?}");
+        }
+    }
+}
