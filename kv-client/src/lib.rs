@@ -46,6 +46,7 @@ mod requests;
 mod execute;
 mod choice;
 mod scope;
+mod hot_keys;
 mod retry;
 mod local_retry;
 mod route_cache;

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::core::Core;
+use crate::hot_keys::HotKeys;
 use crate::route_cache::RouteCache;
 
 /// The keyspace every cluster has.
@@ -16,6 +17,7 @@ pub(crate) struct Scope {
     pub(crate) core: Arc<Core>,
     pub(crate) name: Arc<str>,
     pub(crate) routes: RouteCache,
+    pub(crate) hot_keys: HotKeys,
     /// The id of the cross-cluster replication link that writes belong to, or 0 for ordinary writes.
     pub(crate) link: u64,
 }
@@ -23,7 +25,7 @@ pub(crate) struct Scope {
 impl Scope {
     pub(crate) fn new(core: Arc<Core>, name: Arc<str>, link: u64) -> Arc<Self> {
         let routes = RouteCache::new(core.clone(), name.clone());
-        Arc::new(Self { core, name, routes, link })
+        Arc::new(Self { core, name, routes, hot_keys: HotKeys::default(), link })
     }
 
     /// Returns the name for a request header: empty for the default keyspace, which keeps common requests short.

@@ -96,3 +96,37 @@ async fn keys_of_several_shards_are_written_by_one_request() {
     assert_eq!(client.get("k19").await.unwrap().unwrap().value, "v");
     assert_eq!(cluster.sent().iter().filter(|sent| sent.kind == "batch").count(), 1);
 }
+
+/// Updates the key `hot`, which a put changes during the first run if `conflicts`. Returns the numbers of runs, of
+/// commit requests and of gets.
+async fn update(cluster: &Fake, client: &Client, conflicts: bool) -> (u32, usize, usize) {
+    let sent = |kind: &str| cluster.sent().iter().filter(|sent| sent.kind == kind).count();
+    let commits = sent("batch");
+    let gets = sent("get");
+    let runs = &AtomicU32::new(0);
+    let transaction = client.transaction(move |t: Transaction| async move {
+        t.get("hot").await?;
+        if runs.fetch_add(1, Ordering::Relaxed) == 0 && conflicts {
+            client.put("hot", "other").await?;
+        }
+        t.put("hot", "own");
+        Ok::<_, Error>(())
+    });
+    transaction.versioned().await.expect("the transaction commits");
+    (runs.load(Ordering::Relaxed), sent("batch") - commits, sent("get") - gets)
+}
+
+#[tokio::test]
+async fn after_consecutive_conflicts_on_a_key_a_transaction_queues_before_it_commits() {
+    let cluster = Fake::hashed(3, 1);
+    let client = cluster.client().await;
+    client.put("hot", "first").await.unwrap();
+    for conflicts in [true, true, false, true, true, true] {
+        let expected = if conflicts { (2, 2, 2) } else { (1, 1, 1) };
+        assert_eq!(update(&cluster, &client, conflicts).await, expected);
+    }
+    assert_eq!(update(&cluster, &client, true).await, (2, 1, 2), "the outdated run sends no commit");
+    assert_eq!(update(&cluster, &client, false).await, (1, 1, 2), "a valid run is not repeated");
+    assert_eq!(update(&cluster, &client, false).await, (1, 1, 1), "the key is no longer hot");
+    assert_eq!(client.get("hot").await.unwrap().unwrap().value, "own");
+}

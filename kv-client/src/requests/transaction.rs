@@ -8,6 +8,7 @@
 //!
 //! Not here: writes whose conditions are known in advance (`batch`).
 
+mod rerun;
 mod scan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +17,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::BoxFuture;
 use kv_proto::errors::Outcome;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
-use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation as Write;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
@@ -32,21 +32,14 @@ use super::batch::{self, BatchResult, Spans};
 use super::batch_get::{self, BatchGet, Read};
 use super::expiry::{after, at};
 use super::get::Get;
-use super::snapshot::TakeSnapshot;
 use crate::data::{Consistency, Data, Entry};
 use crate::error::{Error, Result};
-use crate::execute::{Deadline, Kind, Operation, Target};
+use crate::execute::Deadline;
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
 /// The longest backoff before a rerun. The backoff grows exponentially from a hundredth of this.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-
-/// The timeout of optional steps before a rerun: taking a snapshot, or waiting in the retry queue.
-const RERUN_PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The maximum number of keys that a rerun reserves. A larger transaction reruns without reservations.
-const RESERVED_KEYS_MAX: usize = 32;
 
 /// The handle through which a transaction reads and writes. Clones refer to the same transaction.
 ///
@@ -117,59 +110,6 @@ fn consistency(at: Option<Timestamp>) -> Consistency {
 impl Transaction {
     fn new(scope: &Arc<Scope>, deadline: Deadline) -> Self {
         Self { scope: scope.clone(), deadline, reserve: 0, at: None, state: Arc::default() }
-    }
-
-    /// Prepares the next run. A read-only transaction gets a snapshot. A writing one waits in the retry queue, then
-    /// reserves and prefetches this run's keys.
-    async fn again(&self) -> Result<Self> {
-        let next = Self::new(&self.scope, self.deadline);
-        let ((keys, ranges), writes) = {
-            let state = self.state.lock();
-            (state.needed(), !state.writes.is_empty())
-        };
-        if !writes {
-            let left = self.deadline.remaining();
-            // Without a snapshot, rerun optimistically.
-            let snapshot = TakeSnapshot::new(&self.scope).keep(left).timeout(left.min(RERUN_PREPARATION_TIMEOUT)).await;
-            return Ok(Self { at: snapshot.ok().map(|snapshot| snapshot.timestamp()), ..next });
-        }
-        if keys.len() + ranges.len() > RESERVED_KEYS_MAX {
-            return Ok(next);
-        }
-        let next = Self { reserve: rand::random::<u64>() | 1, ..next };
-        // The queue is advisory, so continue if the wait fails.
-        let _ = next.turn(keys.union(&ranges).cloned().collect()).await;
-        let read = |key: Bytes| {
-            let get = Get::new(&self.scope, Data(key.clone())).timeout(self.deadline.remaining());
-            let get = get.reserve(next.reserve).into_future();
-            async move { Ok::<_, Error>((key, get.await?)) }
-        };
-        let found = try_join_all(keys.into_iter().map(read)).await?;
-        next.state.lock().ahead.extend(found);
-        Ok(next)
-    }
-
-    /// Waits in the retry queue for these keys. An empty list leaves the queue.
-    async fn turn(&self, keys: Vec<Bytes>) -> Result<()> {
-        let message = |header| {
-            let header = Some(pb::RequestHeader { reserve: self.reserve, ..header });
-            Request::TakeTurn(pb::TakeTurnRequest { header, keys: keys.clone() })
-        };
-        // All clients must use the same node's queue.
-        let place = Bytes::new();
-        let target = Target::Key(&place);
-        let kind = Kind::reading(Consistency::Linearizable);
-        let deadline = Deadline::after(self.deadline.remaining().min(RERUN_PREPARATION_TIMEOUT));
-        self.scope.execute(Operation { target, kind, deadline, message: &message }).await.map(drop)
-    }
-
-    /// Leaves the retry queue in the background.
-    fn end_turn(self) {
-        if self.reserve != 0 {
-            let pool = self.scope.core.pool.clone();
-            // If the request fails, the queue entry expires.
-            pool.spawn(async move { drop(self.turn(Vec::new()).await) });
-        }
     }
 
     /// Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0.
@@ -394,11 +334,19 @@ impl<F> RunTransaction<F> {
             };
             match ran {
                 Ok(done) => {
+                    if let Some(next) = transaction.queue_if_hot().await {
+                        if transaction.is_outdated_by(&next) {
+                            transaction = next;
+                            continue;
+                        }
+                        transaction.reserve = next.reserve;
+                    }
                     let committed = transaction.commit().await;
                     if !matches!(committed, Ok(None)) {
                         transaction.clone().end_turn();
                     }
                     if let Some(version) = committed? {
+                        transaction.record_commit();
                         return Ok((done, version));
                     }
                 }
