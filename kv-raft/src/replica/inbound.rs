@@ -73,6 +73,9 @@ impl Inbound for Replica {
             self.wake();
             let snapshot = Snapshot { meta, snapshot: data };
             let installed = self.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
+            // openraft skips a snapshot of entries that it knows to be committed, and responds even if they are not yet
+            // on this disk. The leader counts the response as a durable match.
+            self.context.log.flush(self.shard).await.map_err(|e| e.to_string())?;
             Ok(installed.vote)
         }
         .boxed()

@@ -14,8 +14,9 @@ use kv_proto::levels::{FIRST, NEWEST};
 use kv_proto::pb::raft::v1::{FrameKind, Hello};
 use kv_proto::timestamp::Timestamp;
 use kv_tier::HANG_TIMEOUT;
-use openraft::raft::VoteRequest;
-use openraft::storage::RaftLogStorage as _;
+use openraft::EntryPayload;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::storage::{RaftLogStorage as _, Snapshot};
 use prometheus_client::registry::Registry as MetricsRegistry;
 
 use super::{ContextParts, ProposeError, RaftContext, ReadError, ReadMode, Replica, ReplicaSpec, StartError};
@@ -24,12 +25,13 @@ use crate::command::{Command, EncodedCommand, Operation};
 use crate::data_engine::{DataEngine, DataOptions};
 use crate::log_store::{LogEngine, LogMetrics, LogOptions};
 use crate::metrics::RaftMetrics;
+use crate::state_machine::SnapshotData;
 use crate::timing::Timing;
 use crate::transport::{
     Directory, Inbound as _, KnownStarts, Origin, Registry, Transport, TransportConfig, decode_agreement,
     decode_vote_response, encode_vote_alone, encode_vote_request,
 };
-use crate::types::{LeaderId, LogId, Role, Vote};
+use crate::types::{Entry, LeaderId, LogId, Role, SnapshotMeta, Vote};
 
 const CLOCK_OFFSET_MAX: Duration = Duration::from_millis(500);
 
@@ -125,6 +127,41 @@ async fn a_process_that_just_began_grants_no_votes_until_an_earlier_lease_must_h
     }
     assert!(began.elapsed() >= timing.election_max);
     end(third, replica).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_durable() {
+    let folder = tempfile::tempdir().unwrap();
+    let engines = engines(folder.path());
+    let context = context(&engines, &Timing::default());
+    let replica = Replica::start(&context, spec(1, 0)).await.unwrap();
+    let vote = Vote::new_committed(5, 2);
+    let log_id = |index| LogId::new(vote.leader_id, index);
+    let append = |index: u64| {
+        replica.raft.append_entries(AppendEntriesRequest {
+            vote,
+            prev_log_id: index.checked_sub(1).map(log_id),
+            entries: vec![Entry { log_id: log_id(index), payload: EntryPayload::Blank }],
+            leader_commit: Some(log_id(index)),
+        })
+    };
+    assert!(append(0).await.unwrap().is_success());
+
+    let stalled_disk = engines.0.fault().hold();
+    assert!(append(1).now_or_never().is_none());
+    let wait = replica.raft.wait(Some(HANG_TIMEOUT));
+    wait.metrics(|metrics| metrics.local_committed == Some(log_id(1)), "committed").await.unwrap();
+    let meta = SnapshotMeta { last_log_id: Some(log_id(1)), ..SnapshotMeta::default() };
+    let mut installed = Arc::clone(&replica).install_snapshot(vote, meta.clone(), SnapshotData::Durable);
+    assert!((&mut installed).now_or_never().is_none());
+    // openraft responds in order, so its response to a second snapshot shows that it has responded to the first.
+    let second = replica.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: SnapshotData::Durable });
+    tokio::time::timeout(HANG_TIMEOUT, second).await.expect("openraft does not wait for the disk").unwrap();
+    assert!((&mut installed).now_or_never().is_none(), "entry 1 is not durable");
+
+    drop(stalled_disk);
+    assert_eq!(installed.await, Ok(vote));
+    end(context, Arc::clone(&replica)).await;
 }
 
 /// Whether it says that its vote is for this replica in this term.
