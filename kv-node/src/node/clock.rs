@@ -8,6 +8,7 @@ use std::time::Duration;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::{Clock, TimeBasis};
+use kv_raft::replica::Replica;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +20,9 @@ use crate::observe::readiness::Check;
 /// Between comparisons, and so about how long it takes to follow a step that the peers confirm.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The interval between scans of all replicas for the newest commit. In between, only awake replicas can raise it.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Runs until cancelled.
 pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let transport = shared.host.context().transport();
@@ -27,13 +31,21 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut verdict = ClockVerdict::Open;
     let mut answering = 0;
     let mut answering_since = Instant::now();
+    let mut data_commit = Timestamp(0);
+    let mut scanned_at = Instant::now();
     loop {
         let peers = transport.clock_samples(CLOCK_AGE_MAX);
         if std::mem::replace(&mut answering, peers.len()) != peers.len() {
             answering_since = Instant::now();
         }
         let catalog_commit = Timestamp(shared.view.load().version());
-        let data_commit = newest_data_commit(&shared);
+        let is_healthy = verdict == ClockVerdict::Trusted && !shared.host.has_shard_ahead();
+        if is_healthy && scanned_at.elapsed() < FULL_SCAN_INTERVAL {
+            data_commit = data_commit.max(newest_data_commit(&shared.host.context().awake()));
+        } else {
+            data_commit = newest_data_commit(&shared.host.replicas());
+            scanned_at = Instant::now();
+        }
         let comparison = Comparison {
             own: shared.clock.sample(),
             peers: &peers,
@@ -69,9 +81,8 @@ fn members(shared: &NodeShared) -> usize {
     shared.view.load().members().filter(|node| !given_up.contains(&NodeId(node.node_id))).count()
 }
 
-/// The newest commit of the data shards on this node; 0 if there is none.
-fn newest_data_commit(shared: &NodeShared) -> Timestamp {
-    let replicas = shared.host.replicas();
+/// The newest commit of the data shards among `replicas`; 0 if there is none.
+fn newest_data_commit(replicas: &[Arc<Replica>]) -> Timestamp {
     let newest = replicas.iter().filter(|replica| replica.shard() != SYSTEM_SHARD).map(|replica| replica.last_commit());
     newest.max().unwrap_or(Timestamp(0))
 }

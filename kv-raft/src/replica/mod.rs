@@ -129,6 +129,8 @@ pub struct Replica {
     /// The last log indexes of outgoing snapshots, whose receivers need the entries after them.
     needed: PinSet<u64>,
     leader: watch::Sender<Option<LeaderInfo>>,
+    /// Whether `leader` names this replica. It changes under the lock of `leader`, and is read without it.
+    leads: AtomicBool,
     sleep: Hibernation,
     silence: QuorumMonitor,
     candidacy: Candidacy,
@@ -209,6 +211,7 @@ impl Replica {
             outbound,
             needed,
             leader: watch::Sender::new(None),
+            leads: AtomicBool::new(false),
             sleep: Hibernation::new(shared.now_ms()),
             silence: QuorumMonitor::default(),
             candidacy: Candidacy::new(votes_from),
@@ -294,7 +297,7 @@ impl Replica {
     /// Whether this replica leads, as far as it knows.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.leader().is_some_and(|leader| leader.replica == self.replica)
+        self.leads.load(Ordering::SeqCst)
     }
 
     /// Sets whether this replica may lead. If not, it transfers leadership away and does not campaign.
@@ -394,7 +397,11 @@ impl Replica {
             self.handover.lease_given_up.store(false, Ordering::SeqCst);
             self.begins_to_ask();
         }
-        let before = self.leader.send_replace(leader);
+        let mut before = None;
+        self.leader.send_modify(|current| {
+            before = std::mem::replace(current, leader);
+            self.leads.store(leads(leader), Ordering::SeqCst);
+        });
         if before == leader {
             return;
         }

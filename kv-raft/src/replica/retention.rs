@@ -40,12 +40,12 @@ impl Replica {
 
     /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.
     pub(super) fn consider_retention(&self, now: Timestamp) {
-        let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
-        let Ok(replica_state) = self.context.data.replica_state(self.shard) else { return };
-        let before_ms = millis(replica_state.retention());
         if !self.is_leader() {
             return;
         }
+        let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
+        let Ok(replica_state) = self.context.data.replica_state(self.shard) else { return };
+        let before_ms = millis(replica_state.retention());
         let is_newer = epoch > replica_state.retention_epoch() && self.context.data.level() >= LEASES;
         let admin =
             (before_ms != retention_ms && is_newer).then_some(AdminCommand::Retain { before_ms, retention_ms, epoch });
