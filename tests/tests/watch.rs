@@ -6,8 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::{Client, Commit, Event, WatchStream};
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{StartWatch, WatchRequest};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use kv_tests::{gate, wait};
@@ -158,6 +162,39 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
         }
     })
     .await?;
+    cluster.finish().await
+}
+
+/// The changes far exceed the stream's flow-control window, so all watches fall behind and take turns to catch up.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
+    const WATCHES: u64 = 20;
+    const PUTS: u8 = 100;
+    let cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let client = cluster.client().await?;
+    let endpoint = cluster.endpoints().pop().context("the cluster has nodes")?;
+    let mut service = KvServiceClient::connect(format!("http://{endpoint}")).await?;
+    let start = |watch_id| WatchRequest { watch_id, request: Some(Request::Start(StartWatch::default())) };
+    let requests: Vec<_> = (1..=WATCHES).map(start).collect();
+    let mut responses = service.watch(stream::iter(requests).chain(stream::pending())).await?.into_inner();
+    let mut received = BTreeMap::new();
+    while (1..=WATCHES).any(|id| !received.contains_key(&id)) {
+        let message = timeout(limit(SOON), responses.message()).await??.context("the stream ended")?;
+        received.insert(message.watch_id, 0);
+    }
+    for number in 0..PUTS {
+        client.put("key", vec![number; 8 << 10]).await?;
+    }
+    while received.values().any(|count| *count < PUTS) {
+        let message = timeout(limit(SOON), responses.message()).await??.context("the stream ended")?;
+        let Some(Response::Changes(batch)) = &message.response else { bail!("unexpected {message:?}") };
+        let count = received.entry(message.watch_id).or_default();
+        for entry in batch.changes.iter().filter_map(|change| change.entry.as_ref()) {
+            ensure!(entry.value.first().copied() == Some(*count), "watch {} lacks put {count}", message.watch_id);
+            *count += 1;
+        }
+    }
+    drop(responses);
     cluster.finish().await
 }
 
