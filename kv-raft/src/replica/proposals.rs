@@ -29,6 +29,7 @@ use super::batching_delay::BatchingDelay;
 use super::completions::{Caller, Callers, ProposeResult, ProposeResults};
 use super::{ProposeError, Replica};
 use crate::command::{EncodedCommand, Reply};
+use crate::commit_groups::CommitGroups;
 use crate::metrics::Stage;
 
 /// The maximum entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining, except
@@ -180,6 +181,12 @@ impl Proposals {
     pub(super) fn is_idle(&self) -> bool {
         let queue = self.queue.lock();
         queue.in_flight == 0 && queue.waiting.is_empty()
+    }
+
+    /// Returns whether there is an entry to propose that gains from a commit group. A large one would only delay it.
+    fn is_next_entry_small(&self) -> bool {
+        let queue = self.queue.lock();
+        !queue.paused && !queue.waiting.is_empty() && queue.bytes < LARGE_BYTES
     }
 
     /// Fails all queued commands.
@@ -344,6 +351,7 @@ impl Replica {
         let caller = || answers.caller(number, deadline);
         let (is_first, start, waiting) = self.enter(command, since, caller, true)?;
         self.proposals.batching_delay.came(waiting);
+        self.commit_groups().command_queued();
         if start && let Some(replica) = self.arc() {
             self.tasks.spawn(replica.proposer());
         } else if is_first {
@@ -375,6 +383,10 @@ impl Replica {
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
+    fn commit_groups(&self) -> &CommitGroups {
+        &self.context.transport.inner().commit_groups
+    }
+
     fn count_overload(&self, error: ProposeError) -> ProposeError {
         if matches!(error, ProposeError::Overloaded { .. }) {
             self.context.metrics.overloaded.inc();
@@ -402,7 +414,11 @@ impl Replica {
 
     /// Proposes entries until the queue is empty.
     async fn propose_waiting(self: Arc<Self>) {
+        let groups = self.commit_groups();
         loop {
+            if self.proposals.is_next_entry_small() {
+                groups.turn().await;
+            }
             self.proposals.fail_late(Deadline::now());
             let (next, another) = {
                 let mut queue = self.proposals.queue.lock();
@@ -428,11 +444,14 @@ impl Replica {
                 callers.push(waiting.caller);
             }
             let mut callers = Callers::new(callers);
+            let grouped = (bytes < LARGE_BYTES).then(|| groups.join(count));
             let proposed = self.propose_watched(&commands, &mut callers).await;
+            let is_delayed_by_group = grouped.is_some() && groups.is_closed();
+            drop(grouped);
             self.proposals.queue.lock().in_flight_bytes -= bytes;
             let is_applied = proposed.is_ok();
             callers.answer(proposed);
-            if is_applied {
+            if is_applied && !is_delayed_by_group {
                 self.proposals.gather(count, self.reads.readers()).await;
             }
         }

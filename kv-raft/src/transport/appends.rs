@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::STREAM_WINDOW_BYTES;
 use super::deferral::Deferral;
 use crate::codec;
+use crate::commit_groups::CommitGroups;
 use crate::types::{LogId, ShardRaft};
 
 /// The maximum requests in flight per follower: enough to hide a round trip and an fsync. The follower holds them in
@@ -40,6 +41,9 @@ const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 /// How long entries and commit updates for a deferred follower wait. That combines about ten of a single client's
 /// writes, and twice as many would save little more.
 const DEFERRED_DELAY: Duration = Duration::from_millis(10);
+
+/// Both delays while the node proposes in commit groups. A shard's next entry then comes with a later group.
+const GROUPED_DELAY: Duration = Duration::from_millis(25);
 
 /// The maximum commands in a request that may be delayed. A larger one serves several clients, is worth a message, and
 /// should be committed by the fastest follower.
@@ -70,12 +74,18 @@ pub(super) struct DelayLimits {
     hurry: Arc<Notify>,
     notice: Duration,
     deferred: Duration,
+    groups: Arc<CommitGroups>,
 }
 
 impl DelayLimits {
     /// Uses the default delays, which `hurry` can cut short.
-    pub(super) fn until(hurry: Arc<Notify>) -> Self {
-        Self { hurry, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY }
+    pub(super) fn until(hurry: Arc<Notify>, groups: Arc<CommitGroups>) -> Self {
+        Self { hurry, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY, groups }
+    }
+
+    /// Returns the end of a delay that starts now.
+    fn end_of(&self, delay: Duration) -> Instant {
+        Instant::now() + if self.groups.is_closed() { delay.max(GROUPED_DELAY) } else { delay }
     }
 }
 
@@ -194,10 +204,10 @@ where
         self.send_delayed(false);
         let until = if request.entries.is_empty() {
             self.begun
-                .then(|| commit_update.map_or_else(|| Instant::now() + self.delays.notice, |delayed| delayed.until))
+                .then(|| commit_update.map_or_else(|| self.delays.end_of(self.delays.notice), |delayed| delayed.until))
         } else {
             self.begun = true;
-            (lone && self.deferral.is_deferred()).then(|| Instant::now() + self.delays.deferred)
+            (lone && self.deferral.is_deferred()).then(|| self.delays.end_of(self.delays.deferred))
         };
         match until {
             Some(until) => self.delayed = Some(DelayedRequest { request, bytes, until }),

@@ -72,6 +72,7 @@ use self::peers::Peers;
 use self::snapshot::Transfers;
 use self::starts::Starts;
 use crate::clock::{Clock, ClockSample};
+use crate::commit_groups::CommitGroups;
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 use crate::timing::Timing;
@@ -144,6 +145,8 @@ pub(crate) struct Inner {
     outcast: Failure,
     links: Mutex<HashMap<NodeId, Arc<Link>>>,
     snapshots: Transfers,
+    /// Leaders propose in these groups, and their append streams adapt their delays to them.
+    pub(crate) commit_groups: Arc<CommitGroups>,
     /// Whether this node's disk is nearly full. Heartbeats report it to peers.
     full: AtomicBool,
     /// The cluster's feature level, as far as this node knows.
@@ -175,6 +178,7 @@ impl Transport {
             keep_now: Notify::new(),
             outcast: Failure::default(),
             links: Mutex::default(),
+            commit_groups: Arc::default(),
             full: AtomicBool::new(false),
             level: AtomicU32::new(FIRST),
             tasks: TaskTracker::new(),

@@ -249,7 +249,11 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         Box::pin(async move {
             let this = &*self;
             let send = move |request: &Request| this.append(request, within);
-            let appends = Appends::new(input, send, DelayLimits::until(Arc::clone(&this.hurry)));
+            let appends = Appends::new(
+                input,
+                send,
+                DelayLimits::until(Arc::clone(&this.hurry), Arc::clone(&this.inner.commit_groups)),
+            );
             Ok(Box::pin(futures::stream::unfold(appends, Appends::next)) as BoxStream<'s, Appended>)
         })
     }
