@@ -8,8 +8,10 @@
 //! Heartbeats between nodes then replace the shard's own. If the leader's node fails or restarts, the followers wake
 //! and hold an election. If a follower's node returns or restarts, the leader wakes.
 //!
+//! A hibernated shard serves linearizable reads, because their confirmation needs no heartbeats (see `confirm`).
+//!
 //! Invariants: safety never depends on hibernation, because a hibernated replica only refrains from campaigning, and
-//! any request or Raft message wakes it. A request or node that arrives during the agreement is never missed, because
+//! any write or Raft message wakes it. A request or node that arrives during the agreement is never missed, because
 //! each side sets its own flag before it reads the other's.
 //!
 //! Not here: node liveness (`transport::peers`); the timer that triggers hibernation (`maintenance`).
@@ -32,6 +34,10 @@ use super::quorum::has_majority;
 use crate::transport::{self, Alive, CallError, Hibernate};
 use crate::types::Role;
 
+/// This many read rounds between two polls keep a shard awake. Its heartbeats then cost little in comparison, and its
+/// next write needs no extra round trip.
+const BUSY_READ_ROUNDS: u64 = 50;
+
 /// A hibernated replica's role, with the process incarnations of the nodes that it monitors.
 #[derive(Clone, Debug)]
 enum HibernatedRole {
@@ -52,6 +58,8 @@ pub(super) struct Hibernation {
     asleep: Mutex<Option<HibernatedRole>>,
     /// Whether the leader is negotiating hibernation.
     dozing: AtomicBool,
+    /// The read rounds since hibernation was last considered.
+    read_rounds: AtomicU64,
 }
 
 impl Hibernation {
@@ -62,7 +70,12 @@ impl Hibernation {
             hibernated: Arc::default(),
             asleep: Mutex::new(None),
             dozing: AtomicBool::new(false),
+            read_rounds: AtomicU64::new(0),
         }
+    }
+
+    pub(super) fn count_read_round(&self) {
+        self.read_rounds.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the shared hibernation flag, for tasks that scan many replicas.
@@ -153,6 +166,9 @@ impl Replica {
 
     /// Starts hibernating the shard if this replica leads it and it has been idle for `after`.
     pub(super) fn consider_hibernation(&self, after: Duration) {
+        if self.sleep.read_rounds.swap(0, Ordering::Relaxed) >= BUSY_READ_ROUNDS {
+            self.touch();
+        }
         if self.is_hibernated() || !self.is_leader() || !self.is_idle_for(after) || self.quiet().is_none() {
             return;
         }

@@ -139,7 +139,6 @@ impl Replica {
         let view = match mode {
             ReadMode::Linearizable => {
                 self.check_reads_here()?;
-                self.touch_and_wake();
                 let index = self.read_index().await?;
                 self.view_at(index).await
             }
@@ -157,7 +156,6 @@ impl Replica {
             ReadMode::Snapshot { at } if !self.is_leader() => Box::pin(self.snapshot_here(at)).await,
             ReadMode::Snapshot { at } => {
                 self.check_reads_here()?;
-                self.touch_and_wake();
                 Box::pin(self.snapshot_view(at)).await
             }
         }?;
@@ -195,7 +193,6 @@ impl Replica {
     async fn recent_index(&self, bound: Duration, begun: Instant) -> Result<u64, ReadError> {
         self.check_runs()?;
         if self.is_leader() {
-            self.touch_and_wake();
             return self.read_index().await;
         }
         match self.reads.within(bound, begun) {
@@ -220,7 +217,6 @@ impl Replica {
     /// Handles a follower's request for [`Replica::read_index`].
     pub(super) async fn serve_read_index(&self, follower: ReplicaId) -> Result<Bytes, String> {
         self.check_reads_here().map_err(|e| e.to_string())?;
-        self.touch_and_wake();
         let index = self.read_index().await.map_err(|e| e.to_string())?;
         self.outbound.hurry(follower);
         Ok(transport::encode_index(index))
@@ -269,12 +265,14 @@ impl Replica {
         }
     }
 
-    /// Asks a majority whether this replica still leads.
+    /// Asks a majority whether this replica still leads. Only the fallback to openraft wakes a hibernated shard.
     async fn ask_quorum(&self) -> Result<u64, ReadError> {
+        self.sleep.count_read_round();
         match self.stopping.run_until_cancelled(self.confirmed_index()).await.flatten() {
             Some(index) => Ok(index),
             None => {
                 self.context.metrics.consensus_read_rounds.inc();
+                self.touch_and_wake();
                 self.quorum_round().await
             }
         }
