@@ -21,10 +21,10 @@ const ENTRIES_MIN: usize = 2;
 const COMMANDS_MIN: usize = 16;
 
 /// The longest time for which a group stays closed. tokio's timers add up to a millisecond.
-const HOLD_MAX: Duration = Duration::from_millis(10);
+const HOLD_MAX: Duration = Duration::from_millis(20);
 
 /// How long the next group waits for the clients of a finished one.
-const RETURN_TIMEOUT: Duration = Duration::from_millis(1);
+const RETURN_TIMEOUT: Duration = Duration::from_millis(3);
 
 /// The commit groups of one node.
 #[derive(Default)]
