@@ -200,11 +200,19 @@ impl Replica {
         evaluate_reports(index, &voters, &members, if tally.index == index { &tally.digests } else { &none })
     }
 
-    /// Proposes a check if one is due.
-    pub(super) fn consider_check(&self, interval: Duration) {
+    /// Proposes a check if one is due. `paced` is the result of [`paced_interval`].
+    pub(super) fn consider_check(&self, configured: Duration, paced: Duration) {
         if !self.is_leader() || self.is_quarantined() || self.stopping.is_cancelled() {
             return;
         }
+        // The first check of a process comes at a point of the paced interval that varies with the term. Otherwise a
+        // node that restarts within every interval would never check.
+        let interval = if self.checks.last_index() == 0 {
+            let seed = self.shard.0.wrapping_add(self.leader().map_or(0, |leader| leader.term));
+            configured.max(paced / 256 * u32::try_from(seed.wrapping_mul(101) % 256).unwrap_or(0))
+        } else {
+            paced
+        };
         // Stagger the checks of different shards.
         let spread = interval.mul_f64(f64::from(u8::try_from(self.shard.0 * 37 % 256).unwrap_or(0)) / 1024.0);
         let due = {

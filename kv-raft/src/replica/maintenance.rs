@@ -109,7 +109,7 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
             *bytes = replicas.iter().map(|replica| shared.data.estimated_bytes(replica.shard)).sum();
         }
         let paced = paced_interval(check, *bytes, shared.check_rate());
-        replicas.iter().for_each(|replica| replica.consider_check(paced));
+        replicas.iter().for_each(|replica| replica.consider_check(check, paced));
     };
     repeat(&shared, period, poll).await;
 }

@@ -123,9 +123,9 @@ async fn poll(shared: &Shared, room: u64) {
 }
 
 /// Returns the budget for extra retention. It grows to the size of the largest shard that is catching up, because the
-/// log must cover the writes during that shard's snapshot. A budget that was configured below the default is strict.
+/// log must cover the writes during that shard's snapshot. A budget other than the default is strict.
 fn budget(configured: u64, largest_shard: u64) -> u64 {
-    if configured < Timing::default().log_bytes_held { configured } else { configured.max(largest_shard) }
+    if configured == Timing::default().log_bytes_held { configured.max(largest_shard) } else { configured }
 }
 
 /// Returns each shard's largest need that fits the budget, which also covers its smaller needs. The cheapest come
@@ -209,7 +209,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_grows_with_a_large_shard_unless_it_was_lowered() {
+    fn the_budget_grows_with_a_large_shard_unless_it_was_changed() {
+        assert_eq!(budget(16 << 30, 100 << 30), 16 << 30);
         let default = Timing::default().log_bytes_held;
         assert_eq!(budget(default, 2 << 30), default);
         assert_eq!(budget(default, 100 << 30), 100 << 30);

@@ -61,8 +61,11 @@ impl ClusterState<'_> {
     /// Returns the default split size of each keyspace. Unreachable nodes count, since they are expected back.
     fn default_split_sizes(&self) -> BTreeMap<u32, u64> {
         let active = || self.records.nodes.values().filter(|node| node.state() == NodeState::Active);
-        let machines = active().filter_map(|node| self.observed.machines.get(&node.node_id));
-        let sizes = SplitSizes::new(active().count() as u64, machines.map(|machine| machine.disk_total));
+        let machines = active().map(|node| self.observed.machines.get(&node.node_id));
+        let sizes = SplitSizes::new(
+            active().count() as u64,
+            machines.map(|machine| machine.map_or(0, |known| known.disk_total)),
+        );
         let mut counts = BTreeMap::new();
         for shard in self.records.shards.values() {
             *counts.entry(shard.keyspace_id).or_insert(0_u64) += 1;

@@ -71,7 +71,7 @@ const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 /// Interval between refreshes of the shard sizes.
 const SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The same while a shard has no size, as after a split. It is below [`CALM_AFTER`], because the balancer would take
+/// The same while a shard has no size after a split. It is below [`CALM_AFTER`], because the balancer would take
 /// such a shard for empty.
 const MISSING_SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -287,7 +287,10 @@ impl Controller {
         let known = self.sizes.take().filter(|(asked, sizes)| {
             let has_size =
                 |shard: &Shard| sizes.get(&shard.shard_id).is_some_and(|(epoch, _)| *epoch >= shard.range_epoch);
-            let is_complete = records.shards.values().all(has_size);
+            let is_recent = |shard: &Shard| {
+                Duration::from_millis(now_ms().abs_diff(shard.range_changed_ms)) < SIZE_REFRESH_INTERVAL
+            };
+            let is_complete = records.shards.values().all(|shard| has_size(shard) || !is_recent(shard));
             asked.elapsed() < if is_complete { SIZE_REFRESH_INTERVAL } else { MISSING_SIZE_REFRESH_INTERVAL }
         });
         let without_sizes = known.is_some() && records.nodes.values().all(|node| node.silence.is_none());

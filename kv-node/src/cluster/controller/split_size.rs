@@ -28,9 +28,10 @@ pub(super) struct SplitSizes {
 
 impl SplitSizes {
     /// Takes the number of nodes and their disk sizes, where 0 is unknown. The median disk counts, because one small
-    /// node must not cause splits that no merge undoes.
+    /// node must not cause splits that no merge undoes. For the same reason, an unknown disk counts as large.
     pub(super) fn new(nodes: u64, disk_bytes: impl IntoIterator<Item = u64>) -> Self {
-        let mut disks: Vec<u64> = disk_bytes.into_iter().filter(|bytes| *bytes > 0).collect();
+        let mut disks: Vec<u64> =
+            disk_bytes.into_iter().map(|bytes| if bytes == 0 { u64::MAX } else { bytes }).collect();
         disks.sort_unstable();
         let share = disks.get(disks.len() / 2).map_or(u64::MAX, |median| median / DISK_SHARE);
         Self { nodes: nodes.max(1), bytes_max: share.clamp(SPLIT_BYTES, SPLIT_BYTES_MAX) }
@@ -80,7 +81,8 @@ mod tests {
     fn the_median_disk_limits_the_size() {
         let largest = |disks: [u64; 3]| SplitSizes::new(3, disks.map(|disk| disk * GIB)).bytes(1000) / GIB;
         assert_eq!(largest([400, 10, 4000]), 20);
-        assert_eq!(largest([0, 0, 400]), 20);
+        assert_eq!(largest([0, 10, 400]), 20);
+        assert_eq!(largest([0, 0, 10]), 100, "an outage must not lower the size");
         assert_eq!(largest([10; 3]), 2);
         assert_eq!(largest([8000; 3]), 100);
     }
