@@ -19,7 +19,8 @@ use crate::execute::{Deadline, Kind, Operation, Target};
 use crate::requests::get::Get;
 use crate::requests::snapshot::TakeSnapshot;
 
-/// The timeout of optional steps before a rerun: taking a snapshot, or waiting in the retry queue.
+/// The timeout of optional steps before a rerun: taking a snapshot, waiting in the retry queue, or prefetching hot
+/// keys.
 const RERUN_PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of keys that a rerun reserves. A larger transaction reruns without reservations.
@@ -29,6 +30,10 @@ impl Transaction {
     /// Prepares the next run. A read-only transaction gets a snapshot. A writing one waits in the retry queue, then
     /// reserves and prefetches this run's keys.
     pub(super) async fn again(&self) -> Result<Self> {
+        self.prepare_rerun(Duration::MAX).await
+    }
+
+    async fn prepare_rerun(&self, prefetch_timeout: Duration) -> Result<Self> {
         let next = Self::new(&self.scope, self.deadline);
         let ((keys, ranges), writes) = {
             let state = self.state.lock();
@@ -47,11 +52,11 @@ impl Transaction {
         // The queue is advisory, so continue if the wait fails.
         let _ = next.turn(keys.union(&ranges).cloned().collect()).await;
         let read = |key: Bytes| {
-            let get = Get::new(&self.scope, Data(key.clone())).timeout(self.deadline.remaining());
+            let get = Get::new(&self.scope, Data(key.clone())).timeout(self.deadline.remaining().min(prefetch_timeout));
             let get = get.reserve(next.reserve).into_future();
             async move { Ok::<_, Error>((key, get.await?)) }
         };
-        let found = try_join_all(keys.into_iter().map(read)).await?;
+        let found = try_join_all(keys.into_iter().map(read)).await.inspect_err(|_| next.clone().end_turn())?;
         self.record_conflicts(&found);
         next.state.lock().ahead.extend(found);
         Ok(next)
@@ -89,7 +94,7 @@ impl Transaction {
             let state = self.state.lock();
             state.writes.keys().any(|key| state.reads.contains_key(key) && self.scope.hot_keys.contains(key))
         };
-        if is_hot { self.again().await.ok() } else { None }
+        if is_hot { self.prepare_rerun(RERUN_PREPARATION_TIMEOUT).await.ok() } else { None }
     }
 
     /// Returns whether `next` has prefetched an entry that differs from this run's read.
@@ -104,9 +109,10 @@ impl Transaction {
         let state = self.state.lock();
         for (key, current) in entries {
             match state.reads.get(key) {
-                Some(read) if read == current => self.scope.hot_keys.reset(key),
-                Some(_) => self.scope.hot_keys.record_conflict(key),
-                None => {}
+                Some(read) if read != current => self.scope.hot_keys.record_conflict(key),
+                // A reserved key stays unchanged even if it is contended.
+                Some(_) if self.reserve == 0 => self.scope.hot_keys.reset(key),
+                Some(_) | None => {}
             }
         }
     }
