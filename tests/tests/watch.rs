@@ -165,7 +165,7 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
     cluster.finish().await
 }
 
-/// The changes far exceed the stream's flow-control window, so all watches fall behind and take turns to catch up.
+/// The changes far exceed the stream's flow-control window, so all watches fall behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
     const WATCHES: u64 = 20;

@@ -125,8 +125,6 @@ impl Kind for ParticipateRequest {
     /// only this step.
     fn batch_delay(&self) -> Duration {
         match self.step() {
-            // The keys are contended, and a request that waits in another shard cannot end the primary shard's delay.
-            TransactionStep::Finish if self.header.as_ref().is_some_and(|header| header.reserve != 0) => Duration::ZERO,
             TransactionStep::Finish => FINISH_BATCH_DELAY,
             TransactionStep::Forget => FORGET_BATCH_DELAY,
             TransactionStep::Prepare

@@ -77,14 +77,10 @@ async fn follow_local(
     watcher: &Watcher,
 ) -> Result<ResumePoints, ServiceError> {
     let mut reported = position;
-    let mut was_detached = false;
     loop {
-        let mut page_permit = if was_detached { watcher.catch_up_pages.acquire().await.ok() } else { None };
         // Catch up with the feed before subscribing.
         let found = match feed.after(position, &range) {
             Err(Gap::Since(_)) => {
-                // A slow disk must not delay the watches that catch up from memory.
-                drop(page_permit.take());
                 // Share the limit on concurrent disk reads, because a watch that is far behind reads a lot.
                 let _permit = watcher.feeds.shared.disk_reads.acquire().await;
                 feed.history_after(position, &range).await
@@ -95,7 +91,6 @@ async fn follow_local(
             Ok(found) if found.range.covers(&range) => found,
             // The keys have moved, or another node may still have the changes that this one lacks.
             Ok(_) | Err(Gap::Ended | Gap::Since(_)) => {
-                drop(page_permit);
                 if position > reported {
                     watcher.send_batch(&range, ChangeBatch { changes: Vec::new(), reached: position }, None).await?;
                 }
@@ -108,7 +103,6 @@ async fn follow_local(
         let has_changes = watcher
             .send_matching(&range, ChangeBatch { changes: found.changes, reached: found.reached }, history)
             .await?;
-        drop(page_permit);
         position = found.reached;
         if has_changes {
             reported = position;
@@ -136,7 +130,6 @@ async fn follow_local(
                 }
                 Err(left_at) => {
                     position = position.max(left_at);
-                    was_detached = true;
                     break;
                 }
             }

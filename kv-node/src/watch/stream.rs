@@ -22,7 +22,7 @@ use kv_proto::slot::{SLOTS, Slots};
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
@@ -40,10 +40,6 @@ const WATCHES_MAX: usize = 16_384;
 
 /// Capacity of the queue to the client: one message is sent while the next is built.
 pub const UNSENT: usize = 2;
-
-/// Maximum number of pages that the lagging watches of a stream copy from change buffers before they can send them.
-/// Without a limit, a client that stops reading costs one page per watch.
-const CATCH_UP_PAGES_MAX: usize = 4;
 
 /// The active watches of a stream, by id. Removing an entry cancels its watch.
 type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
@@ -98,7 +94,6 @@ pub async fn run(
 ) {
     let mut requests = std::pin::pin!(requests);
     let running = ActiveWatches::default();
-    let catch_up_pages = Arc::new(Semaphore::new(CATCH_UP_PAGES_MAX));
     loop {
         let next = tokio::select! {
             next = requests.next() => next,
@@ -108,7 +103,7 @@ pub async fn run(
         let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
         let begun = match request {
             Some(Request::Start(start)) => {
-                contain(Scope::Request, || begin(&feeds, &caller, (watch_id, start), &out, &running, &catch_up_pages))
+                contain(Scope::Request, || begin(&feeds, &caller, (watch_id, start), &out, &running))
                     .unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
             }
             Some(Request::Stop(_)) => {
@@ -135,7 +130,6 @@ fn begin(
     (id, start): (u64, StartWatch),
     out: &mpsc::Sender<WatchResponse>,
     running: &ActiveWatches,
-    catch_up_pages: &Arc<Semaphore>,
 ) -> Result<(), Explained> {
     let shared = &feeds.shared;
     let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes } = start;
@@ -205,7 +199,6 @@ fn begin(
         slots,
         options,
         send_lock: Default::default(),
-        catch_up_pages: Arc::clone(catch_up_pages),
         out: out.clone(),
     };
     watcher.check()?;

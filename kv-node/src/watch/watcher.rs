@@ -30,7 +30,7 @@ use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::Change;
 use kv_raft::replica::ReadMode;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -93,8 +93,6 @@ pub(super) struct Watcher {
     pub(super) options: WatchOptions,
     /// Keeps the messages of one batch consecutive.
     pub(super) send_lock: Mutex<()>,
-    /// Limits the pages of buffered changes that the lagging watches of one stream hold.
-    pub(super) catch_up_pages: Arc<Semaphore>,
     pub(super) out: mpsc::Sender<WatchResponse>,
 }
 

@@ -168,8 +168,7 @@ impl Server {
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
-        let mut transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
-        transaction.reserve = header.reserve;
+        let transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
         // A retried transaction keeps its age, and thus its wound-wait priority.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
@@ -196,6 +195,7 @@ impl Server {
             };
             let mut request = Request::Participate(request);
             let own = requests::header_mut(&mut request);
+            own.reserve = header.reserve;
             own.seen_timestamp = header.seen_timestamp;
             own.link = header.link;
             own.trace.clone_from(&header.trace);

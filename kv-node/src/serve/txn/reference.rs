@@ -12,32 +12,25 @@ pub(super) struct TransactionRef {
     pub(super) session: Session,
     /// The shard of each part, with the primary shard first. The parts of one shard are adjacent.
     pub(super) participants: Vec<ShardId>,
-    /// The id under which the client reserved keys after a conflict, or 0.
-    pub(super) reserve: u64,
     is_staged: bool,
 }
 
 impl TransactionRef {
     /// Names a transaction that has one part in each of these shards.
     pub(super) fn new(session: Session, participants: Vec<ShardId>) -> Self {
-        Self { session, participants, reserve: 0, is_staged: false }
+        Self { session, participants, is_staged: false }
     }
 
     /// Names the staged transaction that uses this client id.
     pub(super) fn staged(client: ClientId, participants: Vec<ShardId>) -> Self {
-        Self {
-            session: session_of(TransactionId { client, sequence: PRIMARY_PART }),
-            participants,
-            reserve: 0,
-            is_staged: true,
-        }
+        Self { session: session_of(TransactionId { client, sequence: PRIMARY_PART }), participants, is_staged: true }
     }
 
     /// Builds the request for one step of each part.
     pub(super) fn steps(&self, step: TransactionStep) -> impl Iterator<Item = ParticipateRequest> {
         self.participants.iter().zip(0..).map(move |(shard, part)| {
             let sequence = self.session.sequence + if self.is_staged { part } else { 0 };
-            step_request(Session { sequence, ..self.session.clone() }, *shard, step, self.reserve)
+            step_request(Session { sequence, ..self.session.clone() }, *shard, step)
         })
     }
 
@@ -48,7 +41,7 @@ impl TransactionRef {
 
     /// Builds the request for one step at one participant. For a staged transaction, it names the first part.
     pub(super) fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
-        step_request(self.session.clone(), shard, step, self.reserve)
+        step_request(self.session.clone(), shard, step)
     }
 }
 
@@ -67,8 +60,8 @@ pub(super) fn shard_of(step: &ParticipateRequest) -> ShardId {
     ShardId(step.header.as_ref().map_or(0, |header| header.shard_id))
 }
 
-fn step_request(session: Session, shard: ShardId, step: TransactionStep, reserve: u64) -> ParticipateRequest {
-    let header = RequestHeader { shard_id: shard.0, session: Some(session), reserve, ..Default::default() };
+fn step_request(session: Session, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
+    let header = RequestHeader { shard_id: shard.0, session: Some(session), ..Default::default() };
     ParticipateRequest { header: Some(header), step: step.into(), ..Default::default() }
 }
 
