@@ -67,7 +67,9 @@ impl Replica {
         let Ok(Some((expired, ended))) = found.await else { return Err(ProposeError::Stopped) };
         let mut remaining = expired.iter().peekable();
         while let Some((oldest, _)) = remaining.peek() {
-            let count = command_keys(self.stamp()?.millis().saturating_sub(oldest.millis()));
+            let lag_ms = self.stamp()?.millis().saturating_sub(oldest.millis());
+            // Subscribers are notified after the last command, so small commands would delay them.
+            let count = if is_heard { COMMAND_KEYS_MAX } else { command_keys(lag_ms) };
             let operations: Vec<_> =
                 remaining.by_ref().take(count).map(|(at, key)| Operation::Collect { key, expired: *at }).collect();
             self.collect(&operations, count).await?;
