@@ -33,7 +33,7 @@ def after_a_write(commands: Commands) -> Commands:
 
 @long_tier("requests of hundreds of megabytes")
 class Limits(unittest.TestCase):
-    """Each test has a new cluster with the default memory budget."""
+    """Each test has a new cluster with a memory budget of 512 MiB."""
 
     def setUp(self) -> None:
         self.nodes = self.enterContext(cluster())

@@ -186,11 +186,14 @@ settings! {
     memory_budget: u64 = 0, size "SIZE", OnRestart,
         "Total memory that the process may use; 0: half of the machine's memory or of a lower cgroup limit";
     log_cache: u64 = 0, size "SIZE", OnRestart,
-        "Memory for caching the Raft logs of all shards; 0: up to an eighth of memory_budget";
+        "Memory for caching the Raft logs of all shards; 0: an eighth of memory_budget, \
+         at most 1GiB if that is automatic";
     data_cache: u64 = 0, size "SIZE", OnRestart,
-        "Memory for the block and row caches; 0: at least a quarter of memory_budget";
+        "Memory for the block and row caches; 0: a quarter of memory_budget, more if that is automatic and \
+         above 8GiB";
     data_write_buffer: u64 = 0, size "SIZE", OnRestart,
-        "Memory for data that is not flushed yet; 0: up to an eighth of memory_budget";
+        "Memory for data that is not flushed yet; 0: an eighth of memory_budget, \
+         at most 1GiB if that is automatic";
     flush_interval: Duration = Duration::from_secs(30), duration "DURATION", OnRestart,
         "Interval between flushes of applied data, after which the Raft log can be truncated";
     log_entries_kept: u64 = 10_000, plain "NUMBER", OnRestart,
@@ -199,11 +202,12 @@ settings! {
         "Raft log bytes retained per shard, unless log_entries_kept is reached first";
     log_bytes_held: u64 = 8 << 30, size "SIZE", OnRestart,
         "Additional Raft log bytes retained over all shards for replicas that are catching up; at most an eighth of \
-         the disk";
+         the disk; the default grows to the size of the shard";
     snapshot_bytes_per_second: u64 = 128 << 20, size "SIZE", Live,
         "Rate limit for sending Raft snapshots, per node; 0: no limit";
     check_interval: Duration = Duration::from_secs(600), duration "DURATION", OnRestart,
-        "Interval between consistency checks, which compare the replicas of a changed shard; 0: only on demand";
+        "Minimum interval between consistency checks, which compare the replicas of a changed shard; \
+         0: only on demand";
     check_bytes_per_second: u64 = 32 << 20, size "SIZE", Live,
         "Rate limit for the reads of consistency checks; 0: no limit";
     disk_free_min: u64 = 256 << 20, size "SIZE", OnRestart,
@@ -224,8 +228,8 @@ settings! {
     requests_max: u32 = 65_536, plain "NUMBER", Live,
         "Maximum number of concurrent requests per node";
     request_bytes_max: u64 = 0, size "SIZE", OnRestart,
-        "Maximum total size of concurrent requests, and separately of unread responses; 0: up to an eighth of \
-         memory_budget";
+        "Maximum total size of concurrent requests, and separately of unread responses; 0: an eighth of \
+         memory_budget, at most 1GiB if that is automatic";
     stream_calls_max: u32 = 4096, plain "NUMBER", OnRestart,
         "Maximum number of calls in flight on one pipelined stream";
     stream_bytes_max: u64 = 16 << 20, size "SIZE", OnRestart,

@@ -202,9 +202,9 @@ fn a_capital_m_in_a_duration_means_months_and_causes_a_warning() {
 #[test]
 fn enumerated_values_ignore_letter_case() {
     let expected = load_from(&["--data-dir", "/Data", "--log-format", "json", "--bootstrap"], &[]).unwrap();
-    let file = file("data_dir = '/Data'\nlog_format = 'JSON'\nbootstrap = 'True'\nmemory_budget = '0mib'\n");
-    assert_eq!(units::size::parse("512mib"), Ok(512 << 20));
-    assert_eq!(load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap(), expected);
+    let file = file("data_dir = '/Data'\nlog_format = 'JSON'\nbootstrap = 'True'\nmemory_budget = '512mib'\n");
+    let with_budget = Config { memory_budget: 512 << 20, ..expected.clone() };
+    assert_eq!(load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap(), with_budget);
     let variables = [("KV_DATA_DIR", "/Data"), ("KV_LOG_FORMAT", "Json"), ("KV_BOOTSTRAP", "TRUE")];
     assert_eq!(load_from(&[], &variables).unwrap(), expected);
     let flags = ["--data-dir", "/Data", "--log-format", "JSON", "--bootstrap=True", "--open-to-the-network=FALSE"];
