@@ -44,8 +44,9 @@ impl Replica {
                 self.commit_admin(&AdminCommand::Thaw { range_epoch: now, start: range.start().to_vec() }).await?;
                 let unit = if together > 0 { "hash slot, which includes a whole Redis value," } else { "key" };
                 return Err(MembershipError::Refused(format!(
-                    "{}: one {unit} may have {}. Shrink or delete the large keys, or shorten the keyspace's \
-                     retention, and merge again; both shards keep serving",
+                    "{}: one {unit} may have {}. Both shards keep serving. To merge them, delete the large keys at \
+                     the start of this shard and wait a minute, or shorten the keyspace's retention and then write \
+                     to this shard",
                     Self::MERGE_STEP_TOO_LARGE,
                     DataEngine::piece_limits()
                 )));
