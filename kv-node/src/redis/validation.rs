@@ -9,8 +9,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::try_join_all;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_raft::data_engine::ReadKeys;
 use kv_raft::replica::ReadMode;
 use tokio::time::timeout;
 
@@ -30,14 +32,12 @@ pub(super) async fn validate_locally(
     }
     let current = ReadMode::Stale { max_staleness: Some(Duration::ZERO) };
     let catch_ups: Vec<_> = replicas.iter().map(|local| local.replica.read(current)).collect();
-    let views = timeout(READ_TIMEOUT, try_join_all(catch_ups)).await.ok()?.ok()?;
+    timeout(READ_TIMEOUT, try_join_all(catch_ups)).await.ok()?.ok()?;
     for (key, version) in conditions {
         let key = database.space.encode(key);
-        let (before, view) = replicas.iter().zip(&views).find(|(before, _)| before.view.range().contains(&key))?;
-        // Check the lock first: a transaction that has released it has been applied.
-        if before.replica.is_write_locked(&key) {
-            return None;
-        }
+        let before = replicas.iter().find(|before| before.view.range().contains(&key))?;
+        // Give up on a locked key. The view must be newer than that check, because a snapshot may release the lock.
+        let view = before.replica.settled(ReadKeys::Keys(&[&key]), None).now_or_never()?.ok()?;
         if view.get_cached(&key).ok()??.map(|row| row.commit.0) != *version {
             return Some(false);
         }
