@@ -34,9 +34,10 @@ use super::quorum::has_majority;
 use crate::transport::{self, Alive, CallError, Hibernate};
 use crate::types::Role;
 
-/// This many read rounds between two polls keep a shard awake. Its heartbeats then cost little in comparison, and its
+/// This many read rounds within this time keep a shard awake. Its heartbeats then cost little in comparison, and its
 /// next write needs no extra round trip.
 const BUSY_READ_ROUNDS: u64 = 50;
+const BUSY_READ_WINDOW_MS: u64 = 500;
 
 /// A hibernated replica's role, with the process incarnations of the nodes that it monitors.
 #[derive(Clone, Debug)]
@@ -58,8 +59,9 @@ pub(super) struct Hibernation {
     asleep: Mutex<Option<HibernatedRole>>,
     /// Whether the leader is negotiating hibernation.
     dozing: AtomicBool,
-    /// The read rounds since hibernation was last considered.
     read_rounds: AtomicU64,
+    /// When `read_rounds` last reached a multiple of [`BUSY_READ_ROUNDS`].
+    read_window_start: AtomicU64,
 }
 
 impl Hibernation {
@@ -71,11 +73,8 @@ impl Hibernation {
             asleep: Mutex::new(None),
             dozing: AtomicBool::new(false),
             read_rounds: AtomicU64::new(0),
+            read_window_start: AtomicU64::new(now_ms),
         }
-    }
-
-    pub(super) fn count_read_round(&self) {
-        self.read_rounds.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the shared hibernation flag, for tasks that scan many replicas.
@@ -109,6 +108,17 @@ impl Replica {
     pub(super) fn touch_and_wake(&self) {
         self.touch();
         self.wake();
+    }
+
+    /// Counts a read round, and wakes the replica if they are frequent.
+    pub(super) fn count_read_round(&self) {
+        let rounds = self.sleep.read_rounds.fetch_add(1, Ordering::Relaxed) + 1;
+        if rounds.is_multiple_of(BUSY_READ_ROUNDS) {
+            let now = self.context.now_ms();
+            if now <= self.sleep.read_window_start.swap(now, Ordering::Relaxed) + BUSY_READ_WINDOW_MS {
+                self.touch_and_wake();
+            }
+        }
     }
 
     /// Resets the idle timer.
@@ -166,9 +176,6 @@ impl Replica {
 
     /// Starts hibernating the shard if this replica leads it and it has been idle for `after`.
     pub(super) fn consider_hibernation(&self, after: Duration) {
-        if self.sleep.read_rounds.swap(0, Ordering::Relaxed) >= BUSY_READ_ROUNDS {
-            self.touch();
-        }
         if self.is_hibernated() || !self.is_leader() || !self.is_idle_for(after) || self.quiet().is_none() {
             return;
         }

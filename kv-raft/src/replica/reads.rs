@@ -265,9 +265,9 @@ impl Replica {
         }
     }
 
-    /// Asks a majority whether this replica still leads. Only the fallback to openraft wakes a hibernated shard.
+    /// Asks a majority whether this replica still leads. An occasional round leaves the shard hibernated.
     async fn ask_quorum(&self) -> Result<u64, ReadError> {
-        self.sleep.count_read_round();
+        self.count_read_round();
         match self.stopping.run_until_cancelled(self.confirmed_index()).await.flatten() {
             Some(index) => Ok(index),
             None => {
