@@ -5,8 +5,8 @@
 //! Later entries then wait until it has finished and its clients have had time to write again, and start the next
 //! group together.
 //!
-//! Invariants: nothing waits while one shard or few clients write; a group stays closed for at most [`HOLD_MAX`], so a
-//! shard without a quorum delays the others once, and briefly.
+//! Invariants: nothing waits while one shard or few clients write; a group stays closed for at most [`HOLD_MAX`], and
+//! for at most twice as long as its fastest entry plus [`RETURN_TIMEOUT`], so a slow shard cannot set the pace.
 //!
 //! Not here: batching the commands of one shard (`replica::proposals`, `replica::batching_delay`).
 
@@ -53,8 +53,9 @@ struct Group {
 }
 
 impl Group {
+    /// Returns whether nearly all commands have finished, and three quarters of their clients have written again.
     fn is_complete(&self) -> bool {
-        self.entries == 0 && self.returned >= self.answered - self.answered / 4
+        self.commands <= self.answered / 8 && self.returned >= self.answered - self.answered / 4
     }
 
     fn held_until(&self) -> Option<Instant> {
@@ -67,6 +68,7 @@ pub(crate) struct GroupEntry<'a> {
     groups: &'a CommitGroups,
     number: u64,
     commands: usize,
+    began: Instant,
 }
 
 /// Starts the next group when it is dropped, so that a cancelled task cannot strand the others.
@@ -101,7 +103,7 @@ impl CommitGroups {
         if group.entries >= ENTRIES_MIN && group.commands >= COMMANDS_MIN {
             group.closed_until.get_or_insert_with(|| Instant::now() + HOLD_MAX);
         }
-        GroupEntry { groups: self, number: group.number, commands }
+        GroupEntry { groups: self, number: group.number, commands, began: Instant::now() }
     }
 
     /// Records that a command was queued on any shard.
@@ -131,8 +133,11 @@ impl Drop for GroupEntry<'_> {
         group.commands -= self.commands;
         let Some(until) = group.closed_until else { return };
         group.answered += self.commands;
-        if group.entries == 0 {
-            group.closed_until = Some(until.min(Instant::now() + RETURN_TIMEOUT));
+        let now = Instant::now();
+        let for_others = if group.entries == 0 { Duration::ZERO } else { now - self.began };
+        let due = now + for_others + RETURN_TIMEOUT;
+        group.closed_until = Some(until.min(due));
+        if due < until || group.is_complete() {
             self.groups.changed.notify_one();
         }
     }
@@ -177,10 +182,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_shard_delays_only_one_group() {
+    async fn stalled_shards_delay_only_one_group() {
         let (groups, began) = (CommitGroups::default(), Instant::now());
-        let stalled = groups.join(100);
-        drop(groups.join(100));
+        let stalled = [groups.join(100), groups.join(100)];
         groups.turn().await;
         assert_eq!(began.elapsed(), HOLD_MAX);
         drop([groups.join(100), groups.join(100)]);
@@ -188,6 +192,21 @@ mod tests {
         assert_eq!(began.elapsed(), HOLD_MAX + RETURN_TIMEOUT);
         drop(stalled);
         assert!(!groups.is_closed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_shard_does_not_set_the_pace() {
+        let groups = CommitGroups::default();
+        let commit = Duration::from_millis(1);
+        for (slow_commands, wait) in [(1, Duration::ZERO), (100, commit + RETURN_TIMEOUT)] {
+            let (_slow, fast) = (groups.join(slow_commands), groups.join(100));
+            tokio::time::sleep(commit).await;
+            drop(fast);
+            (0..100).for_each(|_| groups.command_queued());
+            let began = Instant::now();
+            groups.turn().await;
+            assert_eq!(began.elapsed(), wait);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -89,6 +89,8 @@ pub(super) struct Proposals {
     earlier_deadline: Notify,
     /// Signals that a proposing task has ended.
     ended: Notify,
+    /// Signals a pause, which must not wait for the next commit group.
+    pausing: Notify,
 }
 
 impl Queue {
@@ -285,6 +287,7 @@ impl Replica {
     /// Runs `work` with proposals paused. Queued commands still time out.
     pub(super) async fn without_proposals<T>(&self, work: impl Future<Output = T>) -> T {
         self.proposals.set_paused(true);
+        self.proposals.pausing.notify_waiters();
         let _paused = PauseGuard(self);
         let mut work = pin!(work);
         loop {
@@ -351,7 +354,6 @@ impl Replica {
         let caller = || answers.caller(number, deadline);
         let (is_first, start, waiting) = self.enter(command, since, caller, true)?;
         self.proposals.batching_delay.came(waiting);
-        self.commit_groups().command_queued();
         if start && let Some(replica) = self.arc() {
             self.tasks.spawn(replica.proposer());
         } else if is_first {
@@ -372,6 +374,7 @@ impl Replica {
         crate::panic_failpoint!("replica.enqueue", command.as_bytes());
         self.check_leads().map_err(|error| self.count_overload(error))?;
         self.touch_and_wake();
+        self.commit_groups().command_queued();
         let mut queue = self.proposals.queue.lock();
         if queue.silent {
             return Err(ProposeError::NoQuorum);
@@ -416,8 +419,14 @@ impl Replica {
     async fn propose_waiting(self: Arc<Self>) {
         let groups = self.commit_groups();
         loop {
-            if self.proposals.is_next_entry_small() {
-                groups.turn().await;
+            let paused = self.proposals.pausing.notified();
+            // An entry that may release a contended lock does not wait.
+            if self.proposals.is_next_entry_small() && !self.locks.has_waiting() {
+                tokio::select! {
+                    biased;
+                    () = groups.turn() => {}
+                    () = paused => {}
+                }
             }
             self.proposals.fail_late(Deadline::now());
             let (next, another) = {
