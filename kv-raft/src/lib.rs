@@ -21,7 +21,6 @@ pub mod metrics;
 pub mod timeline;
 pub mod timing;
 pub mod types;
-pub mod runtime;
 pub mod command;
 pub mod admin_command;
 pub mod transaction;

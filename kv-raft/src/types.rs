@@ -10,7 +10,6 @@ use bytes::Bytes;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 
 use crate::command::{CommandBatch, Replies};
-use crate::runtime::RaftRuntime;
 use crate::transaction::UnresolvedTransaction;
 
 /// The node a member lives on; openraft carries it in the membership.
@@ -33,7 +32,6 @@ openraft::declare_raft_types!(
         R = Replies,
         NodeId = u64,
         Node = Member,
-        AsyncRuntime = RaftRuntime,
 );
 
 /// A term and the replica that leads it.
