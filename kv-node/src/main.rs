@@ -25,6 +25,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Exit code for an invalid configuration.
 const EXIT_CONFIG: u8 = 2;
 
+/// The most tasks that a worker runs before it polls for I/O and resumes tasks that have yielded. With tokio's default
+/// of 61, the entries of one commit group are spread over several messages and log syncs.
+const EVENT_INTERVAL: u32 = 1024;
+
 pub(crate) fn main() -> ExitCode {
     let matches = config::command().get_matches();
     let (config, warnings) = match config::load_with_warnings(&matches, |name| {
@@ -140,6 +144,7 @@ fn restart() -> io::Error {
 fn on_runtime<T>(config: &Config, run: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.worker_threads())
+        .event_interval(EVENT_INTERVAL)
         .enable_all()
         .thread_name("kv-node")
         .build()

@@ -8,7 +8,9 @@
 //! Not here: writing changes (`disk`).
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use kv_proto::ids::ReplicaId;
@@ -112,8 +114,24 @@ impl Change {
 /// The changes that wait for the writer.
 pub(super) struct Queue {
     waiting: Mutex<QueueState>,
-    wake: Wake,
+    wake: Arc<WriterSignal>,
     space: Semaphore,
+}
+
+/// The signal for which the writer waits.
+#[derive(Default)]
+struct WriterSignal(Wake);
+
+impl std::task::Wake for WriterSignal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Wakes `waker` once this thread's runnable tasks have run, or at once outside a runtime. tokio offers this only
+/// through `yield_now`.
+fn wake_after_runnable_tasks(waker: &Waker) {
+    let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(waker));
 }
 
 #[derive(Default)]
@@ -150,7 +168,8 @@ pub(super) struct WakeGuard<'a>(Option<&'a Queue>);
 impl Drop for WakeGuard<'_> {
     fn drop(&mut self) {
         if let Some(queue) = self.0 {
-            queue.wake.notify_one();
+            // Other shards may be about to append, and can share the fsync.
+            wake_after_runnable_tasks(&Arc::clone(&queue.wake).into());
         }
     }
 }
@@ -167,7 +186,7 @@ pub(super) enum WriterTask {
 
 impl Queue {
     pub(super) fn new() -> Self {
-        Self { waiting: Mutex::default(), wake: Wake::new(), space: Semaphore::new(QUEUE_KIB_MAX) }
+        Self { waiting: Mutex::default(), wake: Arc::default(), space: Semaphore::new(QUEUE_KIB_MAX) }
     }
 
     /// Waits for space.
@@ -195,7 +214,7 @@ impl Queue {
     pub(super) fn gather(&self) -> WriterTask {
         let mut waiting = self.waiting.lock();
         if !waiting.is_due() {
-            self.wake.wait_while_for(&mut waiting, |waiting| !waiting.is_due(), TICK);
+            self.wake.0.wait_while_for(&mut waiting, |waiting| !waiting.is_due(), TICK);
         }
         waiting.gathered()
     }
@@ -205,7 +224,7 @@ impl Queue {
     pub(super) async fn gather(&self) -> WriterTask {
         let due = async {
             while !self.waiting.lock().is_due() {
-                self.wake.notified().await;
+                self.wake.0.notified().await;
             }
         };
         let _ = tokio::time::timeout(TICK, due).await;
@@ -221,7 +240,7 @@ impl Queue {
     pub(super) fn close(&self) {
         self.waiting.lock().closed = true;
         self.space.close();
-        self.wake.notify_one();
+        self.wake.0.notify_one();
     }
 }
 
@@ -243,5 +262,30 @@ impl QueueState {
 
     fn is_due(&self) -> bool {
         self.closed || self.urgent > 0 || self.changes.len() >= UNHURRIED_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Flag(AtomicBool);
+
+    impl std::task::Wake for Flag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::SeqCst);
+        }
+    }
+
+    #[tokio::test]
+    async fn tokio_defers_the_wake_and_does_not_lose_it() {
+        let flag = Arc::new(Flag::default());
+        wake_after_runnable_tasks(&Arc::clone(&flag).into());
+        assert!(!flag.0.load(Ordering::SeqCst));
+        tokio::task::yield_now().await;
+        assert!(flag.0.load(Ordering::SeqCst));
     }
 }

@@ -190,6 +190,7 @@ impl Node {
             clock: Clock::new(Duration::from_millis(500)),
             metrics,
             peers: Peers::new(),
+            commit_groups: Arc::default(),
             starts: Starts::new(KnownStarts::default()),
             refused: RecentRefusals::default(),
             keep_now: tokio::sync::Notify::new(),
