@@ -74,7 +74,7 @@ class Node:
     program: str = "kv-node"
 
     def __post_init__(self) -> None:
-        # Nodes share the machine, and results must not depend on its memory. A test's flag overrides this.
+        """Pins the budget unless a flag sets it, so that results do not depend on the machine."""
         self.env.setdefault("KV_MEMORY_BUDGET", "512MiB")
 
     def start(self) -> None:

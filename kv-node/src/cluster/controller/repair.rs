@@ -26,7 +26,7 @@ use crate::catalog::zones::others;
 /// Maximum number of concurrent actions: each may copy a whole shard.
 pub(super) const ACTIONS_MAX: usize = 4;
 
-/// The most data that the balancer may queue for copying ahead of a repair: 9 minutes at the default snapshot rate.
+/// The most data that the balancer may queue for copying ahead of a repair: 4 minutes at the default snapshot rate.
 const QUEUED_BYTES_MAX: u64 = 32 << 30;
 
 impl ClusterState<'_> {

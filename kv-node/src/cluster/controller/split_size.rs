@@ -13,7 +13,7 @@ use kv_proto::limits::{REPLICAS_ROOM, SPLIT_BYTES};
 /// The growth of the split size with each shard per node.
 const STEP_BYTES: u64 = 5 << 30;
 
-/// The largest default split size. Copying such a shard takes 27 minutes at the default snapshot rate.
+/// The largest default split size. Copying such a shard takes 13 minutes at the default snapshot rate.
 const SPLIT_BYTES_MAX: u64 = 100 << 30;
 
 /// A shard takes at most 1/N of a disk, so that a node with a fifth of its disk to spare can receive a replica.
