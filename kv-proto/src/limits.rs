@@ -1,8 +1,8 @@
 //! Size and time limits, each with its rationale. Request limits are part of the API: raising one is compatible, and
 //! lowering one is not. Page sizes may change freely, because clients continue from a cursor.
 
-/// The default size at which a shard is split automatically. A shard of this size can be copied to another node within
-/// 30 seconds.
+/// The lowest default size at which a shard is split automatically. A shard of this size can be copied to another node
+/// within 30 seconds.
 pub const SPLIT_BYTES: u64 = 2 << 30;
 
 /// Longest key. A key is compared, hashed and indexed on each hop; longer names belong in the value.
