@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 13;
+pub const NEWEST: u32 = 14;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -62,6 +62,12 @@ pub const STAGED_TRANSACTIONS: u32 = 13;
 /// Redis strings and elements may be larger than a row, and hash fields may expire.
 pub const LARGE_REDIS: u32 = 13;
 
+/// Commands may update counters, and sessions store the results.
+pub const COUNTERS: u32 = 14;
+
+/// All nodes delete ranges, count keys, scan in reverse, and start watches at a timestamp.
+pub const RANGE_CALLS: u32 = 14;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -77,3 +83,4 @@ const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWES
 const _: () = assert!(REDIS <= NEWEST);
 const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
+const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST);

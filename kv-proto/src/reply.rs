@@ -20,6 +20,8 @@ impl Response {
             Self::TakeSnapshot(response) => &response.header,
             Self::TakeTurn(response) => &response.header,
             Self::Transact(response) => &response.header,
+            Self::DeleteRange(response) => &response.header,
+            Self::Increment(response) => &response.header,
             Self::Failure(_) => &None,
         }
         .as_ref()
