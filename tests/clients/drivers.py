@@ -43,6 +43,8 @@ ORDERED = "ordered"
 PATIENT = {"timeout_ms": HANG_SECONDS * 1000, "connect_timeout_ms": HANG_SECONDS * 1000}
 # In the gate it is no reason to send a request again, either.
 PATIENT |= choose({"attempt_timeout_ms": HANG_SECONDS * 1000}, {})
+# The field that names the object which an op creates, where it differs from the op.
+NAME_FIELDS = {"connect": "client", "begin": "txn", "campaign": "lock", "observe": "watch", "consume": "consumer"}
 
 ending = ExitStack()
 atexit.register(ending.close)
@@ -94,7 +96,7 @@ class Driver:
 
 @dataclass(frozen=True)
 class Handle:
-    """Something that a driver has made: a client, a transaction, a watch, a lease or a lock."""
+    """Something that a driver has made: a client, a transaction, a watch, a lease, a lock or a consumer."""
 
     language: str
     # What names it in requests.
@@ -116,7 +118,7 @@ class Handle:
         raise AssertionError(f"{op} was answered {answer}")
 
     def make(self, op: str, **fields: object) -> "Handle":
-        named = {{"connect": "client", "begin": "txn"}.get(op, op): fresh(op)}
+        named = {NAME_FIELDS.get(op, op): fresh(op)}
         return Handle(self.language, dict(named), self.ask(op, **named, **fields))
 
     def within(self, keyspace: str) -> "Handle":

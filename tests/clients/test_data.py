@@ -2,7 +2,9 @@
 
 import json
 import socket
+import tomllib
 import unittest
+from pathlib import Path
 
 from containers import WITHIN_SECONDS, kvctl, until
 from drivers import ORDERED, PATIENT, Handle, clients, connect, each, endpoints, fresh, nodes, puts
@@ -137,6 +139,15 @@ class Several(unittest.TestCase):
                 self.assertEqual([one["key"] for one in gets.ask("get_many", keys=keys)["entries"]], keys)
             scans.ask("close")
             gets.ask("close")
+
+
+class Versions(unittest.TestCase):
+    """All clients are released together."""
+
+    @each
+    def test_the_version_constant_is_that_of_the_workspace(self, kv: Handle) -> None:
+        manifest = tomllib.loads((Path(__file__).parents[2] / "Cargo.toml").read_text())
+        self.assertEqual(Handle(kv.language).ask("version")["version"], manifest["workspace"]["package"]["version"])
 
 
 class BadInput(unittest.TestCase):

@@ -1,10 +1,10 @@
-"""Leases and locks of each client, and of all together."""
+"""Leases, locks and elections of each client, and of all together."""
 
 import unittest
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 
 from containers import WITHIN_SECONDS, until
-from drivers import Handle, clients, each, fresh, puts
+from drivers import Handle, Json, clients, each, fresh, puts
 from tiers import long_tier
 
 
@@ -14,6 +14,10 @@ def claims(kv: Handle, name: str) -> list[tuple[str, str, bool]]:
 
 def await_claims(kv: Handle, name: str, expected: list[tuple[str, str, bool]]) -> None:
     until(lambda: unittest.TestCase().assertEqual(claims(kv, name), expected))
+
+
+def candidates(kv: Handle, name: str) -> list[str]:
+    return kv.keys(prefix=f"lock:{{{name}}}:")
 
 
 def guarded(kv: Handle, lock: Handle, key: str) -> bool:
@@ -89,3 +93,52 @@ class Locks(unittest.TestCase):
         self.assertFalse(guarded(kv, lock, key + "lost"))
         lock.ask("lost")
         self.assertEqual(kv.keys(prefix=key), [key + "held"])
+
+
+class Elections(unittest.TestCase):
+    """Candidates lead in the order in which they campaigned."""
+
+    @each
+    def test_an_observer_sees_a_leader_come_and_go(self, kv: Handle) -> None:
+        name = fresh()
+        observer = kv.make("observe", name=name)
+        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [{"leader": None}] * 2)
+        term = kv.make("campaign", name=name, value="host a:1", ttl_ms=600_000)
+        elected = {"leader": {"value": "host a:1", "token": term.made["token"]}}
+        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [elected] * 2)
+        self.assertTrue(guarded(kv, term, fresh()))
+        term.ask("release")
+        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [{"leader": None}] * 2)
+        observer.ask("stop")
+
+    @each
+    def test_a_deposed_leader_writes_nothing(self, kv: Handle) -> None:
+        name, key = fresh(), fresh()
+        term = kv.make("campaign", name=name, value="v", ttl_ms=600_000)
+        (claim,) = candidates(kv, name)
+        kv.ask("delete", key=claim)
+        self.assertEqual([guarded(kv, term, key), kv.value(key)], [False, None])
+
+    def test_all_languages_lead_in_turn_and_agree_on_the_leader(self) -> None:
+        name, first = fresh(), clients()[0]
+        terms: list[tuple[Handle, Future[Json]]] = []
+        for kv in clients():
+            term = Handle(kv.language, {"lock": fresh()})
+            terms.append((term, kv.send("campaign", name=name, value=kv.language, ttl_ms=600_000, **term.fields)))
+            until(lambda: self.assertEqual(len(candidates(first, name)), len(terms)))
+        observers = [kv.make("observe", name=name) for kv in clients()]
+        tokens = []
+        for place, (term, elected) in enumerate(terms):
+            token = elected.result(WITHIN_SECONDS)["token"]
+            expected = {"leader": {"value": term.language, "token": token}}
+            for kv, observer in zip(clients(), observers, strict=True):
+                self.assertEqual(
+                    [observer.ask("next_leader"), kv.ask("leader", name=name)], [expected] * 2, kv.language
+                )
+            self.assertFalse(any(later.done() for _, later in terms[place + 1 :]))
+            tokens.append(int(token))
+            term.ask("release")
+        self.assertEqual(tokens, sorted(set(tokens)))
+        for observer in observers:
+            self.assertIsNone(observer.ask("next_leader")["leader"], observer.language)
+            observer.ask("stop")

@@ -68,10 +68,37 @@ class Watches(unittest.TestCase):
             position = answer["position"]
             watch.ask("stop")
 
+    @each
+    def test_it_continues_a_listing_at_a_snapshot_without_gap_or_duplicate(self, kv: Handle) -> None:
+        begin = fresh()
+        keys = [f"{begin}{number}" for number in range(10)]
+        kv.put_all(dict.fromkeys(keys, "listed"))
+        at = kv.ask("snapshot", keep_ms=120_000)["at"]
+        kv.put_all(dict.fromkeys(keys, "between"))
+        listed = kv.ask("scan", prefix=begin, read={"mode": "snapshot", "at": at})["entries"]
+        seen = {entry["key"]: [entry["value"]] for entry in listed}
+        watch = kv.make("watch", prefix=begin, after_version=at)
+        kv.put_all(dict.fromkeys(keys, "last"))
+        while any(values[-1] != "last" for values in seen.values()):
+            for key, value in told(watch).items():
+                seen[key].append(value)
+        self.assertEqual(seen, {key: ["listed", "between", "last"] for key in keys})
+        watch.ask("stop")
+
+    @each
+    def test_it_starts_after_a_version_and_so_does_its_first_position(self, kv: Handle) -> None:
+        kv, key = kv.within(ORDERED), fresh("z")
+        versions = [kv.put(key, value) for value in "abcd"]
+        first = kv.make("watch", key=key, after_version=versions[1])
+        for watch in (first, kv.make("watch", key=key, after=first.made["position"])):
+            self.assertEqual([told(watch), told(watch)], [{key: "c"}, {key: "d"}])
+            watch.ask("stop")
+
     @long_tier("restarts all nodes")
     def test_what_was_not_read_before_all_nodes_died_comes_afterwards(self) -> None:
         key, writer = fresh("z"), clients()[0].within(ORDERED)
-        watches = [kv.within(ORDERED).make("watch", key=key) for kv in clients()]
+        starts = ({}, {"after_version": writer.put(key, "before")})
+        watches = [kv.within(ORDERED).make("watch", key=key, **start) for kv in clients() for start in starts]
         for value in ("first", "second"):
             writer.put(key, value)
         self.assertEqual([told(watch) for watch in watches], [{key: "first"}] * len(watches))

@@ -1,0 +1,112 @@
+"""Range deletions, counts and reverse scans of each client."""
+
+import json
+import unittest
+
+from containers import kvctl
+from drivers import ORDERED, Handle, clients, connect, each, fresh, nodes
+
+
+def fill(kv: Handle, prefix: str, count: int) -> list[str]:
+    keys = [f"{prefix}{number:03}" for number in range(count)]
+    kv.put_all(dict.fromkeys(keys, "v"))
+    return keys
+
+
+def count(kv: Handle, **fields: object) -> int:
+    return int(kv.ask("count", **fields)["count"])
+
+
+class RangeDeletions(unittest.TestCase):
+    """One call, however many steps it takes."""
+
+    @each
+    def test_a_prefix_is_deleted_in_one_commit_and_a_watch_sees_each_key(self, kv: Handle) -> None:
+        begin = fresh()
+        prefix = begin + "a\xff"
+        keys, kept = fill(kv, prefix, 20), fill(kv, begin + "b", 2)
+        watch = kv.make("watch", prefix=begin)
+        planned = kv.ask("delete_range", prefix=prefix, dry_run=True)
+        self.assertEqual((planned["deleted"], planned["version"]), (20, "0"))
+        result = kv.ask("delete_range", prefix=prefix)
+        self.assertEqual((result["deleted"], result["atomic"]), (20, True))
+        self.assertCountEqual(kv.keys(prefix=begin), kept)
+        seen: list[tuple[str, str | None, str]] = []
+        while len(seen) < len(keys):
+            seen += [(event["key"], event["value"], event["version"]) for event in watch.ask("next")["events"]]
+        self.assertCountEqual(seen, [(key, None, result["version"]) for key in keys])
+        watch.ask("stop")
+        self.assertEqual(kv.ask("delete_range", prefix=prefix), {"deleted": 0, "atomic": True, "version": "0"})
+
+    @each
+    def test_a_range_includes_its_start_and_excludes_its_end(self, kv: Handle) -> None:
+        kv, prefix = kv.within(ORDERED), fresh("a")
+        keys = fill(kv, prefix, 6)
+        self.assertEqual(kv.ask("delete_range", start=keys[1], end=keys[4])["deleted"], 3)
+        self.assertEqual(kv.keys(prefix=prefix), [keys[0], *keys[4:]])
+
+    @each
+    def test_more_than_a_mebibyte_of_keys_is_deleted_in_several_commits(self, kv: Handle) -> None:
+        prefix = fresh()
+        keys = fill(kv, prefix + "k" * 4000, 300)
+        self.assertEqual(kv.ask("delete_range", prefix=prefix, dry_run=True)["deleted"], len(keys))
+        result = kv.ask("delete_range", prefix=prefix)
+        self.assertEqual((result["deleted"], result["atomic"]), (len(keys), False))
+        self.assertNotEqual(result["version"], "0")
+        self.assertEqual(kv.keys(prefix=prefix), [])
+
+    def test_all_keys_are_deleted_only_on_explicit_request(self) -> None:
+        kvctl(nodes(), "--timeout=60s", "keyspace", "create", "emptied", "--range", "--split=k002")
+        for kv in [client.within("emptied") for client in clients()]:
+            with self.subTest(kv.language):
+                fill(kv, "k", 5)
+                for bounds in ({"prefix": ""}, {"start": "", "end": ""}):
+                    error = kv.refusal("delete_range", **bounds)
+                    self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
+                self.assertEqual([count(kv), kv.ask("delete_range", all=True)["deleted"], count(kv)], [5, 5, 0])
+
+
+class CountsAndReverseScans(unittest.TestCase):
+    """Across shards and pages."""
+
+    @each
+    def test_a_count_covers_all_shards_now_or_at_a_snapshot(self, kv: Handle) -> None:
+        prefix = fresh()
+        self.assertEqual(count(kv, prefix=prefix), 0)
+        keys = fill(kv, prefix, 30)
+        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
+        kv.ask("delete", key=keys[0])
+        self.assertEqual([count(kv, prefix=prefix), count(kv, prefix=prefix, read=read)], [29, 30])
+
+    @each
+    def test_a_reverse_scan_has_the_bounds_of_a_forward_scan(self, kv: Handle) -> None:
+        kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
+        keys = [begin + end for begin in (high, low) for end in ("\xff\xff", "\xff", "3", "2", "1")]
+        kv.put_all(dict.fromkeys(keys, "v"))
+        found = kv.keys(start=low + "2", end=high + "3", reverse=True, page_size=7)
+        self.assertEqual([key for key in found if key in keys], keys[3:9])
+        self.assertEqual(kv.keys(prefix=high, reverse=True, page_size=2), keys[:5])
+        self.assertEqual(kv.keys(prefix=low + "\xff", reverse=True), keys[5:7])
+        self.assertEqual(kv.keys(end=low + "\xff\xff", reverse=True, limit=3, page_size=2), keys[6:9])
+        self.assertEqual(count(kv, start=low + "2", end=low + "\xff"), 2)
+
+    @each
+    def test_a_hash_keyspace_refuses_a_reverse_scan(self, kv: Handle) -> None:
+        error = kv.refusal("scan", prefix=fresh(), reverse=True)
+        self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
+
+    def test_routes_from_before_a_split_or_merge_neither_lose_nor_repeat_a_key(self) -> None:
+        kvctl(nodes(), "--timeout=60s", "keyspace", "create", "resharded", "--range")
+        keys = fill(clients()[0].within("resharded"), "k", 30)
+        readers = [[connect(kv.language, nodes()).within("resharded") for _ in range(2)] for kv in clients()]
+        self.assertEqual({kv.value(keys[0]) for pair in readers for kv in pair}, {"v"})
+        (shard,) = json.loads(kvctl(nodes(), "-o", "json", "shard", "list", "resharded"))["shards"]
+        for change in (["split", "--at=k020"], ["split", "--at=k010"], ["merge"]):
+            kvctl(nodes(), "--timeout=60s", "shard", *change, str(shard["shard"]))
+            for scans, counts in readers:
+                with self.subTest(scans.language, change=change):
+                    self.assertEqual(scans.keys(reverse=True, page_size=7), keys[::-1])
+                    self.assertEqual(count(counts), len(keys))
+        for scans, counts in readers:
+            scans.ask("close")
+            counts.ask("close")
