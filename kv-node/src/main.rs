@@ -6,8 +6,12 @@
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
+use anyhow::Context as _;
+use clap::ArgMatches;
+use clap_complete::Shell;
 use kv_node::config::{self, Config};
 use kv_node::open_files;
 use kv_node::run;
@@ -31,6 +35,14 @@ const EVENT_INTERVAL: u32 = 1024;
 
 pub(crate) fn main() -> ExitCode {
     let matches = config::command().get_matches();
+    match write_documentation(&matches) {
+        None => {}
+        Some(Ok(())) => return ExitCode::SUCCESS,
+        Some(Err(error)) => {
+            eprintln!("kv-node: {error:#}");
+            return ExitCode::FAILURE;
+        }
+    }
     let (config, warnings) = match config::load_with_warnings(&matches, |name| {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
     }) {
@@ -75,6 +87,28 @@ pub(crate) fn main() -> ExitCode {
             }
             if cause.is_some_and(RunError::is_of_config) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
         }
+    }
+}
+
+/// Runs `completions` or `man`, which need no configuration. Returns `None` for any other command line.
+fn write_documentation(matches: &ArgMatches) -> Option<anyhow::Result<()>> {
+    match matches.subcommand()? {
+        ("completions", arguments) => {
+            let mut script = Vec::new();
+            clap_complete::generate(
+                *arguments.get_one::<Shell>("shell")?,
+                &mut config::command(),
+                "kv-node",
+                &mut script,
+            );
+            Some(io::stdout().write_all(&script).context("cannot print the completion script"))
+        }
+        ("man", arguments) => {
+            let directory = arguments.get_one::<PathBuf>("directory")?;
+            let written = clap_mangen::generate_to(config::command(), directory);
+            Some(written.with_context(|| format!("cannot write man pages into {}", directory.display())))
+        }
+        _ => None,
     }
 }
 

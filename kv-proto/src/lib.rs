@@ -20,6 +20,7 @@ pub mod address;
 pub mod duration;
 pub mod glob;
 pub mod limits;
+pub mod placement;
 pub mod words;
 pub mod levels;
 mod expiry;

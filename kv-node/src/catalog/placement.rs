@@ -17,9 +17,6 @@ use super::zones::Zones;
 /// Default node weight.
 pub const WEIGHT: u32 = 100;
 
-/// Maximum node weight.
-pub const WEIGHT_MAX: u32 = 10_000;
-
 /// Fixed-point scale, large enough that rounding never makes the shares of two weights equal.
 const SHARE: u64 = 1_000_000_000;
 

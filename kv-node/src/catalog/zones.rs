@@ -11,9 +11,6 @@ use kv_proto::pb::admin::v1::{Node, NodeState, Shard};
 
 use super::records::Records;
 
-/// Maximum length of a zone's name.
-const ZONE_BYTES_MAX: usize = 64;
-
 /// Maps each node to its zone, which is identified by the smallest node id in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zones(BTreeMap<u64, u64>);
@@ -80,12 +77,4 @@ pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Resul
         name(source)
     );
     Err(ServiceError::Refused { why, force: String::new() })
-}
-
-/// Returns why a zone name is invalid, if it is.
-#[must_use]
-pub fn name_error(zone: &str) -> Option<String> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let is_sound = zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(allowed);
-    (!is_sound).then(|| format!("must be at most {ZONE_BYTES_MAX} characters from a-z, A-Z, 0-9, '-', '_' and '.'"))
 }

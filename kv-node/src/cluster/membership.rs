@@ -90,6 +90,8 @@ pub fn request(identity: &Identity, config: &Config, keyring: &Keyring) -> JoinR
         hops: 0,
         known_feature_level: config.known_feature_level,
         token: keyring.join_token(),
+        zone: (!config.zone.is_empty()).then(|| config.zone.clone()),
+        weight: config.weight,
     }
 }
 

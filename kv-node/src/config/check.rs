@@ -1,10 +1,12 @@
 //! Validates a node's configuration: the range of each setting, and the constraints between settings. No I/O.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use kv_proto::address::{HTTP_PORT, PORT};
 use kv_proto::duration::TIMER_MAX;
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
+use kv_proto::placement::zone_error;
 
 use super::layers::SettingError;
 use super::{Config, Memory};
@@ -62,6 +64,16 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
             "http_hosts",
             format!("{host:?} is not a plain host name, as in kv.example.org"),
         );
+    }
+    for name in &config.tls_names {
+        need(
+            is_certificate_name(name),
+            "tls_names",
+            format!("{name:?} is not a host name or an IP address without a port, as in kv.example.org"),
+        );
+    }
+    if let Some(why) = zone_error(&config.zone) {
+        need(false, "zone", why);
     }
     for seed in &config.join {
         address(&mut need, "join", seed, PORT);
@@ -159,6 +171,13 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
         need(false, "log", format!("is not a valid log filter: {error}"));
     }
     errors
+}
+
+/// Whether a name is an IP address, or a DNS name that may begin with a wildcard.
+fn is_certificate_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let mut labels = name.strip_prefix("*.").unwrap_or(name).split('.');
+    name.parse::<IpAddr>().is_ok() || labels.all(|label| !label.is_empty() && label.bytes().all(is_allowed))
 }
 
 /// Checks that each memory share is large enough, and that their sum fits the budget.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -76,6 +76,13 @@ pub fn command() -> Command {
         .arg(accept)
         .arg(keep);
     let command = command.subcommand(recover);
+    let shell = Arg::new("shell").value_name("SHELL").required(true).help("The shell to generate the script for");
+    let shell = shell.value_parser(clap::value_parser!(clap_complete::Shell));
+    let command =
+        command.subcommand(Command::new("completions").about("Print a completion script for a shell").arg(shell));
+    let directory = Arg::new("directory").value_name("DIRECTORY").required(true).help("An existing directory");
+    let directory = directory.value_parser(clap::value_parser!(PathBuf));
+    let command = command.subcommand(Command::new("man").about("Write man pages into a directory").arg(directory));
     SETTINGS.iter().fold(command, |command, setting| command.arg(argument(setting)))
 }
 
@@ -169,7 +176,7 @@ fn apply_file(
     let apply = |(key, value): (String, toml::Value)| {
         let applied = match settings.get(key.as_str()) {
             None => Err(unknown_key(&key)),
-            Some(setting) => value_text(&value).and_then(|text| set(setting, &text)),
+            Some(setting) => value_text(setting, &value).and_then(|text| set(setting, &text)),
         };
         applied.err().map(|what| SettingError::new(key, what).from(file))
     };
@@ -189,17 +196,18 @@ pub(super) fn unknown_key(key: &str) -> String {
     )
 }
 
-fn value_text(value: &toml::Value) -> Result<String, String> {
+fn value_text(setting: &Setting, value: &toml::Value) -> Result<String, String> {
     match value {
         toml::Value::String(text) => Ok(text.clone()),
         toml::Value::Integer(number) => Ok(number.to_string()),
+        toml::Value::Float(number) if setting.value == "FACTOR" => Ok(number.to_string()),
         toml::Value::Boolean(switch) => Ok(switch.to_string()),
         toml::Value::Array(items) => {
-            let items: Result<Vec<String>, String> = items.iter().map(value_text).collect();
+            let items: Result<Vec<String>, String> = items.iter().map(|item| value_text(setting, item)).collect();
             Ok(items?.join(","))
         }
         toml::Value::Float(_) | toml::Value::Datetime(_) | toml::Value::Table(_) => {
-            Err(format!("is a {}, which no setting takes", value.type_str()))
+            Err(format!("is a {}, which this setting does not take", value.type_str()))
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kv_proto::duration::months_warning;
 use kv_proto::levels::NEWEST;
 
-use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket};
+use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket, weight};
 use super::{LogFormat, MemoryLimit};
 
 /// When a new value of a setting takes effect.
@@ -130,11 +130,19 @@ settings! {
     join: Vec<String> = Vec::new(), list "ADDRESSES", OnRestart,
         "Addresses of cluster members, comma-separated: used to join if the data directory is empty, and later to \
          find the cluster again";
+    zone: String = String::new(), plain "NAME", OnRestart,
+        "Failure domain of this node, such as a rack or an availability zone; if set, each start overrides \
+         `kvctl node set --zone`";
+    weight: Option<u32> = None, weight "FACTOR", OnRestart,
+        "Relative capacity of this node, from 0.01 to 100; if set, each start overrides `kvctl node set --weight`";
 
     cluster_secret_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
         "File with the cluster secret, from `kvctl cluster-secret`; enables TLS and authentication between nodes";
     join_token_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
         "File with a join token, from `kvctl node token`; a new node uses it to join and obtain the cluster secret";
+    tls_names: Vec<String> = Vec::new(), list "NAMES", OnRestart,
+        "Additional host names and IP addresses in the certificate that this node issues itself, such as a load \
+         balancer's, comma-separated";
     tls_cert: PathBuf = PathBuf::new(), path "FILE", OnRestart,
         "TLS certificate (PEM) to present to clients instead of the cluster's own; requires tls_key";
     tls_key: PathBuf = PathBuf::new(), path "FILE", OnRestart,

@@ -53,6 +53,19 @@ fn a_keyspace_begins_with_as_many_shards_as_the_threads_of_the_nodes_can_serve()
 }
 
 #[test]
+fn zone_weight_and_certificate_names_are_validated() {
+    let file = file("data_dir = '/d'\nzone = 'eu-1a'\nweight = 0.29\ntls_names = ['kv', '*.kv.svc', 'fd00::1']\n");
+    let arguments = ["--config", file.path().to_str().unwrap()];
+    let config = load_from(&arguments, &[]).unwrap();
+    assert_eq!((config.zone.as_str(), config.weight, config.tls_names.len()), ("eu-1a", Some(29), 3));
+    let invalid = [("KV_ZONE", "a b"), ("KV_WEIGHT", "0"), ("KV_TLS_NAMES", "kv:7001,kv..svc")];
+    let errors = load_from(&arguments, &invalid).unwrap_err().to_string();
+    for error in ["4 errors", "zone: must be at most", "weight: must be between", "tls_names: \"kv:7001\" is not"] {
+        assert!(errors.contains(error), "{errors}");
+    }
+}
+
+#[test]
 fn flags_override_variables_which_override_the_file() {
     let file = file("data_dir = '/file'\nlog = 'debug'\nheartbeat_interval = '50ms'\nbootstrap_nodes = 3\n");
     let path = file.path().to_str().unwrap();

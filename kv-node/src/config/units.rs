@@ -90,6 +90,19 @@ pub(super) mod size {
     }
 }
 
+/// A node's weight in percent, written as a factor such as `0.5`, or the empty string for none.
+pub(super) mod weight {
+    use kv_proto::placement::{parse_weight, weight_factor};
+
+    pub(in super::super) fn parse(text: &str) -> Result<Option<u32>, String> {
+        Some(text.trim()).filter(|text| !text.is_empty()).map(parse_weight).transpose()
+    }
+
+    pub(in super::super) fn show(value: &Option<u32>) -> String {
+        value.map(|percent| weight_factor(percent).to_string()).unwrap_or_default()
+    }
+}
+
 /// Addresses separated by commas.
 pub(super) mod list {
     pub(in super::super) fn parse(text: &str) -> Result<Vec<String>, String> {

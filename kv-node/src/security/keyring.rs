@@ -293,6 +293,7 @@ fn names(config: &Config) -> Vec<String> {
     let listen = (!ip.is_unspecified()).then(|| ip.to_string());
     let mut names: Vec<String> = host(&config.advertise).into_iter().chain(listen).collect();
     names.extend(LOCAL.map(str::to_owned));
+    names.extend_from_slice(&config.tls_names);
     names.sort();
     names.dedup();
     names
@@ -360,5 +361,7 @@ mod tests {
             names(&config("[fd00::1]:7001", "10.0.0.5:7001")),
             ["10.0.0.5", "127.0.0.1", "::1", "fd00::1", "localhost"]
         );
+        let behind_service = Config { tls_names: vec!["kv.svc".into()], ..config("pod:7001", "0.0.0.0:7001") };
+        assert_eq!(names(&behind_service), ["127.0.0.1", "::1", "kv.svc", "localhost", "pod"]);
     }
 }

@@ -5,6 +5,7 @@
 //! Not here: the global options (`context::options`); the arguments and implementation of each command (`commands`).
 
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -236,6 +237,11 @@ pub(crate) enum Command {
     Completions {
         /// The shell to generate the script for
         shell: Shell,
+    },
+    /// Write man pages into a directory
+    Man {
+        /// An existing directory
+        directory: PathBuf,
     },
     /// Start an interactive shell with history and completion
     ///

@@ -87,6 +87,10 @@ impl Context {
                 self.output.raw(&script)?;
                 Ok(Exit::Ok)
             }
+            Command::Man { directory } => {
+                let written = clap_mangen::generate_to(Cli::command(), directory);
+                written.map(|()| Exit::Ok).map_err(|error| Failure::local("write man pages into", directory, &error))
+            }
             Command::Shell => Err(Failure::usage("already in the interactive shell")),
         }
     }

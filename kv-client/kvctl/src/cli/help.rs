@@ -19,7 +19,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         &["login", "logout", "whoami", "user", "role", "api-key", "security", "tenant", "audit", "cluster-secret"],
     ),
     ("DIAGNOSTICS", &["status", "health", "doctor", "slow", "explain", "bench"]),
-    ("SHELL", &["shell", "completions"]),
+    ("SHELL", &["shell", "completions", "man"]),
 ];
 
 /// Replaces the flat list of commands in the help of `root` with the grouped one.

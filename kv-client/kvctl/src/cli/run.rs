@@ -56,11 +56,12 @@ fn run(runtime: &Runtime, cli: Cli) -> Exit {
         Some(Command::Shell) | None => Session::Script,
         Some(_) => Session::None,
     };
-    let context = if matches!(cli.command, Some(Command::ClusterSecret(_))) {
-        Context::offline(cli.global, session)
-    } else {
-        Context::new(cli.global, session)
-    };
+    let context =
+        if matches!(cli.command, Some(Command::ClusterSecret(_) | Command::Completions { .. } | Command::Man { .. })) {
+            Context::offline(cli.global, session)
+        } else {
+            Context::new(cli.global, session)
+        };
     let done = context.and_then(|context| match cli.command {
         None if !(stdin_is_terminal && stdout_is_terminal) => {
             Err(Failure::usage("no command given").advise("kvctl --help lists the commands"))

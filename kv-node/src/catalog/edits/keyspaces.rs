@@ -11,6 +11,7 @@ use kv_proto::pb::admin::v1::{
     Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
     UpdateKeyspaceRequest,
 };
+use kv_proto::placement;
 
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
@@ -18,7 +19,7 @@ use super::{REPLICAS_MAX, cluster, refused, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
-use crate::catalog::{lineage, links, zones};
+use crate::catalog::{lineage, links};
 
 /// Maximum MVCC history retention: ten years. Longer history belongs in backups.
 const RETENTION_SECONDS_MAX: u64 = 10 * 366 * 24 * 3600;
@@ -177,7 +178,7 @@ fn update_placement(
 }
 
 fn zone_error(zone: &str) -> Option<String> {
-    if zone.is_empty() { Some("must not be empty: leave it out".to_owned()) } else { zones::name_error(zone) }
+    if zone.is_empty() { Some("must not be empty: leave it out".to_owned()) } else { placement::zone_error(zone) }
 }
 
 /// Whether a keyspace matches every setting that the request specifies. If so, a client that retries after an unknown

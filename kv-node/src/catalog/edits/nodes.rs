@@ -7,18 +7,21 @@ use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::{FIRST, SPLITS};
 use kv_proto::pb::admin::v1::{Action, ActionState, Node, NodeState, UpdateNodeRequest};
 use kv_proto::pb::raft::v1::JoinRequest;
+use kv_proto::placement::{WEIGHT_MAX, zone_error};
 
 use super::actions::{self, Caller};
 use super::{
     BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, refused, replica_on, require_level,
 };
 use crate::catalog::change::Change;
-use crate::catalog::placement::{PlacementCounts, WEIGHT_MAX};
+use crate::catalog::placement::PlacementCounts;
 use crate::catalog::records::{Record, Records, runs};
-use crate::catalog::zones::{self, others};
+use crate::catalog::zones::others;
 
 /// Admits a new node, or updates the address of a member, which is recognized by its instance id. A new node at a
 /// member's address replaces that member, whose data is presumed gone and which is marked lost.
+///
+/// The request's zone and weight are ignored until the cluster's feature level supports them.
 pub fn join(
     records: &Records,
     request: &JoinRequest,
@@ -36,7 +39,7 @@ pub fn join(
         return Err(ServiceError::invalid("address", "must be the node's advertised address"));
     }
     let known = request.known_feature_level.max(FIRST);
-    let (_, needed) = levels::of_cluster(&cluster);
+    let (level, needed) = levels::of_cluster(&cluster);
     if known < needed {
         let why = format!(
             "the node's build supports feature levels up to {known}, but the cluster needs {needed}: start a \
@@ -85,6 +88,7 @@ pub fn join(
             }
         }
     };
+    let node = if level >= SPLITS { with_placement(node, request.zone.as_deref(), request.weight)? } else { node };
     if known != Some(&node) {
         change.put(Record::Node(node.clone()));
     }
@@ -256,27 +260,35 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
 pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change, Node), ServiceError> {
     require_level(records, SPLITS, "zones and weights")?;
     let known = find(records, request.node_id)?;
-    let mut violations = Vec::new();
-    let mut add_violation = |field: &str, description| violations.push(Violation { field: field.into(), description });
-    if let Some(why) = request.zone.as_deref().and_then(zones::name_error) {
-        add_violation("zone", why);
-    }
-    if request.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
-        add_violation("weight", format!("must be 1 to {WEIGHT_MAX}; the default is 100"));
-    }
-    if !violations.is_empty() {
-        return Err(ServiceError::Invalid { violations });
-    }
+    let node = with_placement(known.clone(), request.zone.as_deref(), request.weight)?;
     if !is_present(known) {
         return Err(refused(format!("node {} is {}", known.node_id, state_name(known)), ""));
     }
-    let zone = request.zone.clone().unwrap_or_else(|| known.zone.clone());
-    let node = Node { zone, weight: request.weight.unwrap_or(known.weight), ..known.clone() };
     let mut change = Change::default();
     if node != *known {
         change.put(Record::Node(node.clone()));
     }
     Ok((change, node))
+}
+
+/// Validates a zone and a weight, and returns the node with those that are given.
+fn with_placement(mut node: Node, zone: Option<&str>, weight: Option<u32>) -> Result<Node, ServiceError> {
+    let mut violations = Vec::new();
+    let mut add_violation = |field: &str, description| violations.push(Violation { field: field.into(), description });
+    if let Some(why) = zone.and_then(zone_error) {
+        add_violation("zone", why);
+    }
+    if weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
+        add_violation("weight", format!("must be 1 to {WEIGHT_MAX}; the default is 100"));
+    }
+    if !violations.is_empty() {
+        return Err(ServiceError::Invalid { violations });
+    }
+    if let Some(zone) = zone {
+        zone.clone_into(&mut node.zone);
+    }
+    node.weight = weight.unwrap_or(node.weight);
+    Ok(node)
 }
 
 /// Returns the shards with a replica on a node.

@@ -39,6 +39,29 @@ fn joining_twice_gives_the_same_node() {
 }
 
 #[test]
+fn a_join_sets_only_the_zone_and_weight_that_it_names() {
+    let join = |records: &Records, zone: Option<&str>, weight| {
+        let request =
+            JoinRequest { zone: zone.map(str::to_owned), weight, known_feature_level: SPLITS, ..request(2, "a:2") };
+        nodes::join(records, &request, &Bytes::new(), 7)
+    };
+    let placement = |records: &Records, zone: Option<&str>, weight| {
+        let (_, node) = join(records, zone, weight).unwrap();
+        format!("{}/{}", node.zone, node.weight)
+    };
+    assert_eq!(placement(&with_keyspace(SPLITS - 1), Some("a"), Some(50)), "/0");
+    let records = with_keyspace(SPLITS);
+    let (change, _) = join(&records, Some("a"), Some(50)).unwrap();
+    let records = change.applied_to(&records, Timestamp(3));
+    assert_eq!(placement(&records, None, None), "a/50");
+    assert_eq!(placement(&records, Some("b"), None), "b/50");
+    assert_eq!(placement(&records, None, Some(200)), "a/200");
+    assert!(
+        matches!(join(&records, Some("a b"), Some(0)), Err(ServiceError::Invalid { violations }) if violations.len() == 2)
+    );
+}
+
+#[test]
 fn a_node_that_comes_back_elsewhere_keeps_its_id() {
     let (records, node) = join(&one_node(), 1, "b:1");
     assert_eq!((node.node_id, node.address.as_str()), (1, "b:1"));

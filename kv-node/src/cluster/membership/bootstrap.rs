@@ -100,6 +100,8 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
         instance_id: identity.instance_bytes().into(),
         version: VERSION.to_owned(),
         joined_ms: now_ms(),
+        zone: config.zone.clone(),
+        weight: config.weight.unwrap_or_default(),
         ..Node::default()
     };
     let sizes = (config.bootstrap_nodes(), config.default_shards());

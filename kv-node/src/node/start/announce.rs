@@ -1,5 +1,6 @@
 //! A background job that keeps this node's addresses and build version up to date in the catalog (the cluster
-//! metadata).
+//! metadata). It also stores the settings `zone` and `weight` there, once per start, so that it does not undo a later
+//! `kvctl node set`.
 //!
 //! Not here: a new node's first join (`node::enter`), finding other nodes (`cluster::membership::members`).
 
@@ -7,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::pb::admin::v1::Node;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::membership::{self, JoinError};
+use crate::config::Config;
 use crate::node::shared::NodeShared;
 use crate::version::VERSION;
 
@@ -35,22 +38,31 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
             return;
         }
     }
+    // The cached catalog may be outdated, so only a response confirms the zone and weight.
+    let mut is_placed = shared.config.zone.is_empty() && shared.config.weight.is_none();
     loop {
-        while is_known() {
-            if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
+        if !is_placed || !is_known() {
+            let Some(record) = announce_once(&shared, &cancel).await else { return };
+            // An older leader or feature level ignores both settings. The upgrade changes the catalog, which ends the
+            // wait below.
+            is_placed |= has_placement(&record, &shared.config);
+            if cancel.run_until_cancelled(sleep(ANNOUNCE_INTERVAL)).await.is_none() {
                 return;
             }
         }
-        if !announce_once(&shared, &cancel).await
-            || cancel.run_until_cancelled(sleep(ANNOUNCE_INTERVAL)).await.is_none()
-        {
+        if is_known() && !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
             return;
         }
     }
 }
 
-/// Sends one announcement. Returns whether the cluster accepted it.
-async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> bool {
+/// Whether a node's record has the configured zone and weight.
+fn has_placement(record: &Node, config: &Config) -> bool {
+    (config.zone.is_empty() || record.zone == config.zone) && config.weight.is_none_or(|weight| weight == record.weight)
+}
+
+/// Sends one announcement. Returns this node's record if the cluster accepted it.
+async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> Option<Node> {
     let addresses: Vec<String> = {
         let view = shared.view.load();
         let own = [shared.config.advertise.clone()];
@@ -60,16 +72,18 @@ async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> bool 
     match membership::join(&shared.peers, &addresses, &shared.identity, (&shared.config, &shared.keyring), cancel).await
     {
         Ok(answer) => {
+            let nodes = answer.catalog.as_ref().map(|catalog| catalog.nodes.as_slice()).unwrap_or_default();
+            let record = nodes.iter().find(|node| node.node_id == answer.node_id).cloned().unwrap_or_default();
             if let Some(catalog) = answer.catalog {
                 shared.current.publish(catalog).await;
             }
             tracing::info!(address = shared.config.advertise, "announced this node's address to the cluster");
-            true
+            Some(record)
         }
-        Err(JoinError::Stopped) => false,
+        Err(JoinError::Stopped) => None,
         Err(JoinError::Refused(error)) => {
             tracing::error!(%error, "the cluster refuses this node");
-            false
+            None
         }
     }
 }

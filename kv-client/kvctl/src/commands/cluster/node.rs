@@ -9,6 +9,7 @@ use kv_client::latest::access::CreateNodeTokenRequest;
 use kv_proto::pb::admin::v1::{
     DrainNodeRequest, Node, NodeListing, NodeState, RemoveNodeRequest, UndrainNodeRequest, UpdateNodeRequest,
 };
+use kv_proto::placement::parse_weight;
 use kv_view::human;
 use kv_view::nodes::{NodeRecordView, NodeView};
 use serde_json::json;
@@ -96,19 +97,6 @@ pub(crate) struct PlacementArgs {
     /// Relative share of the load, from 0.01 to 100; 0.5 is half that of a node of weight 1
     #[arg(long, value_name = "FACTOR", value_parser = parse_weight)]
     weight: Option<u32>,
-}
-
-/// Parses a weight factor and returns it in percent.
-fn parse_weight(text: &str) -> Result<u32, String> {
-    let factor: f64 = text.parse().map_err(|_| "it is not a number".to_owned())?;
-    if !(0.01..=100.0).contains(&factor) {
-        return Err("must be between 0.01 and 100".to_owned());
-    }
-    let percent = human::whole(100.0 * factor);
-    if node_view::factor(percent).parse() != Ok(factor) {
-        return Err("must have at most two decimals".to_owned());
-    }
-    u32::try_from(percent).map_err(|error| error.to_string())
 }
 
 impl Context {
