@@ -123,6 +123,7 @@ impl Redis {
             }
             response
         };
+        let is_read = commands.iter().all(|command| kv_resp::is_read_only(&command.words));
         let request = ExecuteRequest { header: None, database: self.database, commands };
         let bytes = prost::Message::encoded_len(&request) + HEADER_BYTES_MAX;
         if bytes > REQUEST_BYTES_MAX {
@@ -130,7 +131,8 @@ impl Redis {
                 "ERR the request has {bytes} bytes; the limit is {REQUEST_BYTES_MAX}"
             )));
         }
-        let replies = admin.call_in_session(request, send).await.map_err(to_redis_error)?.replies;
+        let response = admin.call_in_session(request, send).await;
+        let replies = response.map_err(|error| to_redis_error(if is_read { error.of_no_write() } else { error }))?.replies;
         if replies.len() != asked {
             let message = format!("{} replies to {asked} commands", replies.len());
             let error = ServiceError::Foreign { code: tonic::Code::Internal, message };

@@ -5,8 +5,10 @@
 mod decode;
 mod encode;
 mod message;
+mod read_only;
 mod reply;
 
 pub use decode::{Malformed, decode};
 pub use encode::{Protocol, encode_command, encode_push};
+pub use read_only::is_read_only;
 pub use reply::{Reply, double_text};

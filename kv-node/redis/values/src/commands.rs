@@ -135,6 +135,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn clients_know_which_commands_are_read_only() {
+        let scripting = "
+            eval_ro evalsha_ro fcall_ro function|dump function|help function|list function|stats script|exists
+            script|help";
+        for (_, spec) in specs() {
+            let has_effect = spec.effect.writes() || spec.effect == Effect::Script || spec.name.ends_with("publish");
+            let expected = !has_effect || scripting.split_whitespace().any(|name| name == spec.name);
+            let words: Vec<String> = spec.name.split('|').map(str::to_uppercase).collect();
+            assert_eq!(kv_resp::is_read_only(&words), expected, "{}", spec.name);
+        }
+    }
+
     /// A new write command must either declare `DenyOom` or be added to this list.
     #[test]
     fn only_the_listed_write_commands_are_exempt_from_the_storage_quota() {

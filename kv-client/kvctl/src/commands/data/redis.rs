@@ -26,7 +26,7 @@ use serde_json::json;
 
 pub(crate) use self::address::is_url;
 use self::kind::RedisType;
-use self::replies::{DATABASES, failure};
+use self::replies::{DATABASES, failure, read_failure};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::values::{self, Encoding};
@@ -89,7 +89,11 @@ impl Context {
                 .advise("put options before the command, or add --as-is before it to send such arguments"));
         }
         let doing = values::show(&name.to_ascii_uppercase());
-        let reply = self.writing(&doing, redis.execute(words)).await.map_err(|error| refusal(&error, &doing))?;
+        let reply = if kv_resp::is_read_only(&words) {
+            redis.execute(words).await.map_err(|error| refusal(&error, read_failure(&error, &doing)))?
+        } else {
+            self.writing(&doing, redis.execute(words)).await.map_err(|error| refusal(&error, failure(&error, &doing)))?
+        };
         // Like redis-cli, print raw output to a pipe.
         if self.global.output.is_none() && !std::io::stdout().is_terminal() {
             self.output.raw(&printed::bare(&reply))?;
@@ -180,9 +184,9 @@ fn option_in(word: &[u8]) -> Option<&'static str> {
     OPTIONS.into_iter().find(|option| option.as_bytes() == word)
 }
 
-fn refusal(error: &RedisError, doing: &str) -> Failure {
+/// Turns the failure into a usage error if the command was malformed.
+fn refusal(error: &RedisError, failure: Failure) -> Failure {
     let begins = |start: &str| matches!(error, RedisError::Reply(text) if text.starts_with(start));
-    let failure = failure(error, doing);
     if begins(UNKNOWN_COMMAND) {
         failure.ending(Exit::Usage).advise(
             "check the spelling; connection and server commands, such as MULTI and INFO, need redis-cli on \
