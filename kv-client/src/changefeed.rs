@@ -221,7 +221,7 @@ mod tests {
             pb::WatchPosition { start: "a".into(), end: "m".into(), place: left },
             pb::WatchPosition { start: "m".into(), end: "z".into(), place: right },
         ];
-        WatchPosition::from_bytes(pb::WatchStarted { positions }.encode_to_vec()).unwrap()
+        WatchPosition::from_bytes(pb::WatchStarted { positions, after_timestamp: 0 }.encode_to_vec()).unwrap()
     }
 
     fn requested(delay: Duration, response: Result<Timestamp>) -> Barrier {

@@ -17,6 +17,7 @@ use crate::connection::{ConnectionOptions, Credentials, NodePool};
 use crate::consumer::ConsumerRequest;
 use crate::core::{Core, Timeouts};
 use crate::data::Data;
+use crate::election::Election;
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
 use crate::keyspace::Keyspace;
@@ -24,7 +25,8 @@ use crate::lease::LeaseRequest;
 use crate::lock::LockRequest;
 use crate::redis::Redis;
 use crate::requests::{
-    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, TakeSnapshot, Watch,
+    Batch, BatchGet, CompareAndSet, Delete, DeleteRange, Expire, Get, GetTimeToLive, Increment, Put, RunTransaction,
+    Scan, TakeSnapshot, Watch,
 };
 use crate::routes::Routes;
 use crate::scope::DEFAULT;
@@ -236,6 +238,26 @@ impl Client {
         self.default.delete(key)
     }
 
+    /// Deletes the keys with a prefix; see [`Keyspace::delete_prefix`].
+    pub fn delete_prefix(&self, prefix: impl Into<Data>) -> DeleteRange {
+        self.default.delete_prefix(prefix)
+    }
+
+    /// Deletes the keys from `start` to before `end`; see [`Keyspace::delete_range`].
+    pub fn delete_range(&self, start: impl Into<Data>, end: impl Into<Data>) -> DeleteRange {
+        self.default.delete_range(start, end)
+    }
+
+    /// Deletes every key; see [`Keyspace::delete_all`].
+    pub fn delete_all(&self) -> DeleteRange {
+        self.default.delete_all()
+    }
+
+    /// Atomically adds to a counter; see [`Keyspace::increment`].
+    pub fn increment(&self, key: impl Into<Data>, delta: i64) -> Increment {
+        self.default.increment(key, delta)
+    }
+
     /// Reads a key's remaining TTL; see [`Keyspace::ttl`].
     pub fn ttl(&self, key: impl Into<Data>) -> GetTimeToLive {
         self.default.ttl(key)
@@ -304,6 +326,11 @@ impl Client {
     /// Acquires a lock; see [`Keyspace::lock`].
     pub fn lock(&self, name: impl Into<String>) -> LockRequest {
         self.default.lock(name)
+    }
+
+    /// Returns a named leader election; see [`Keyspace::election`].
+    pub fn election(&self, name: impl Into<String>) -> Election {
+        self.default.election(name)
     }
 
     /// Grants a lease; see [`Keyspace::lease`].

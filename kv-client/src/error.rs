@@ -73,12 +73,16 @@ impl Error {
         Self::Service { error: error.into(), outcome: Outcome::NotApplied, attempts: 0 }
     }
 
-    /// Marks the error of a read-only batch as not applied.
-    pub(crate) fn of_no_write(mut self) -> Self {
+    /// Marks the error of a read-only request as not applied.
+    pub(crate) fn of_no_write(self) -> Self {
+        self.with_outcome(Outcome::NotApplied)
+    }
+
+    pub(crate) fn with_outcome(mut self, new: Outcome) -> Self {
         match &mut self {
             Self::Service { outcome, .. }
             | Self::Connection { outcome, .. }
-            | Self::DeadlineExceeded { outcome, .. } => *outcome = Outcome::NotApplied,
+            | Self::DeadlineExceeded { outcome, .. } => *outcome = new,
             Self::Usage { .. } => {}
         }
         self

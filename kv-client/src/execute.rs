@@ -40,6 +40,8 @@ pub(crate) enum Target<'a> {
     Spread(&'a [&'a Bytes]),
     /// An encoded key.
     Position(&'a Bytes),
+    /// No shard: the node routes or coordinates the request. The user key only chooses a node that is likely to help.
+    Near(&'a Bytes),
 }
 
 /// One request.
@@ -245,11 +247,12 @@ impl Scope {
             .then(|| state.write.get_or_insert_with(|| self.sequencer(operation.target, &route).begin()).session());
         let began = state.began;
         let seen_timestamp = if operation.kind == Kind::Write { self.core.seen() } else { 0 };
+        let names_shard = !matches!(operation.target, Target::Near(_));
         let message = |cluster| {
-            let shard_id = route.shard().0;
-            let epoch = route.epoch().0;
+            let shard_id = if names_shard { route.shard().0 } else { 0 };
+            let epoch = if names_shard { route.epoch().0 } else { 0 };
             let keyspace = self.wire_name();
-            let wrong_node = choice.wrong_node().into();
+            let wrong_node = i32::from(if names_shard { choice.wrong_node() } else { pb::WrongNode::Forward });
             let place = pb::RequestHeader {
                 keyspace,
                 shard_id,
@@ -285,7 +288,7 @@ impl Scope {
             Ok(response) => {
                 if let Some(header) = response.header() {
                     self.core.note_seen(header.timestamp);
-                    if choice.node.is_none() && operation.kind != Kind::ReadAnywhere {
+                    if names_shard && choice.node.is_none() && operation.kind != Kind::ReadAnywhere {
                         route.learn_leader(NodeId(header.node_id));
                     }
                 }
@@ -309,6 +312,7 @@ impl Scope {
         };
         match target {
             Target::Spread(keys) if keys.iter().any(is_elsewhere) => Arc::clone(&self.core.sequencer),
+            Target::Near(_) => Arc::clone(&self.core.sequencer),
             Target::Key(_) | Target::Keys(_) | Target::Spread(_) | Target::Position(_) => Arc::clone(route.sequencer()),
         }
     }
@@ -358,7 +362,7 @@ impl Scope {
 /// Returns the shard that holds the target, or `None` if no route covers it.
 fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>, AttemptError> {
     match target {
-        Target::Key(key) => Ok(routes.shard_of(key).cloned()),
+        Target::Key(key) | Target::Near(key) => Ok(routes.shard_of(key).cloned()),
         Target::Position(encoded) => Ok(routes.at(encoded).cloned()),
         Target::Spread(keys) => Ok(keys.first().and_then(|key| routes.shard_of(key)).cloned()),
         Target::Keys(keys) => {

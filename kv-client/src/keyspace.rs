@@ -13,12 +13,13 @@ use crate::cached::CacheRequest;
 use crate::consumer::{self, ConsumerListing, ConsumerRequest};
 use crate::core::Core;
 use crate::data::Data;
+use crate::election::Election;
 use crate::error::{Error, Result};
 use crate::lease::{self, LeaseInfo, LeaseRequest};
 use crate::lock::LockRequest;
 use crate::requests::{
-    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, Snapshot,
-    TakeSnapshot, Watch, after, at,
+    Batch, BatchGet, CompareAndSet, Delete, DeleteRange, Expire, Get, GetTimeToLive, Increment, Put, RunTransaction,
+    Scan, Snapshot, TakeSnapshot, Watch, after, at,
 };
 use crate::routes::Routes;
 use crate::scope::Scope;
@@ -65,6 +66,26 @@ impl Keyspace {
     /// Deletes a key. Deleting a missing key succeeds; the result says whether it existed.
     pub fn delete(&self, key: impl Into<Data>) -> Delete {
         Delete::new(&self.0, key.into())
+    }
+
+    /// Deletes the keys with a prefix, which must not be empty; see [`DeleteRange`].
+    pub fn delete_prefix(&self, prefix: impl Into<Data>) -> DeleteRange {
+        DeleteRange::prefix(&self.0, prefix.into())
+    }
+
+    /// Deletes the keys from `start` to before `end`. One bound may be empty, for unbounded; see [`DeleteRange`].
+    pub fn delete_range(&self, start: impl Into<Data>, end: impl Into<Data>) -> DeleteRange {
+        DeleteRange::range(&self.0, start.into(), end.into())
+    }
+
+    /// Deletes every key of the keyspace; see [`DeleteRange`].
+    pub fn delete_all(&self) -> DeleteRange {
+        DeleteRange::all(&self.0)
+    }
+
+    /// Atomically adds to a counter. `delta` may be negative; see [`Increment`].
+    pub fn increment(&self, key: impl Into<Data>, delta: i64) -> Increment {
+        Increment::new(&self.0, key.into(), delta)
     }
 
     /// Reads a key's remaining TTL. Resolves to `None` if the key does not exist.
@@ -149,6 +170,11 @@ impl Keyspace {
     /// Acquires a named lock, which is independent of any key of that name; see [`LockRequest`].
     pub fn lock(&self, name: impl Into<String>) -> LockRequest {
         LockRequest::new(&self.0, name)
+    }
+
+    /// Returns a named leader election; see [`Election`].
+    pub fn election(&self, name: impl Into<String>) -> Election {
+        Election::new(&self.0, name)
     }
 
     /// Grants a lease, to which keys can be attached; see [`LeaseRequest`].

@@ -40,6 +40,7 @@ pub mod admin;
 mod keyspace;
 mod cached;
 mod consumer;
+mod election;
 mod lock;
 mod lease;
 mod requests;
@@ -73,20 +74,24 @@ pub use crate::cached::{CacheRequest, Cached};
 pub use crate::client::{Client, ClientBuilder};
 pub use crate::consumer::{Consumer, ConsumerListing, ConsumerPart, ConsumerRequest, ConsumerState, Delivery};
 pub use crate::data::{Consistency, Data, Entry, TimeToLive};
+pub use crate::election::{Election, Leader};
 pub use crate::error::{Error, Result};
 pub use crate::keyspace::Keyspace;
 pub use crate::lease::{Lease, LeaseInfo, LeaseRequest, Validity};
 pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
 pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{
-    Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, Deleted, Either,
-    EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Page, Put, RunTransaction, Scan, ScanPageRequest,
-    ScanStream, Snapshot, SpreadBatch, SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition,
-    WatchStream,
+    Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, DeleteRange,
+    DeleteRangeError, Deleted, Either, EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Increment,
+    Incremented, Page, Put, RangeDeleted, RunTransaction, Scan, ScanPageRequest, ScanStream, Snapshot, SpreadBatch,
+    SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition, WatchStream,
 };
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;
 pub use crate::trace::Trace;
+
+/// The version of this library.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Compiles the README's examples as documentation tests.
 #[cfg(doctest)]

@@ -33,7 +33,7 @@ use crate::scope::Scope;
 const TTL: Duration = Duration::from_secs(10);
 
 /// The pause before a waiter reads the queue again after a transient error.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Acquires a lock when awaited. Dropping the future withdraws the claim in the background.
 ///

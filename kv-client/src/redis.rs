@@ -132,7 +132,8 @@ impl Redis {
             )));
         }
         let response = admin.call_in_session(request, send).await;
-        let replies = response.map_err(|error| to_redis_error(if is_read { error.of_no_write() } else { error }))?.replies;
+        let replies =
+            response.map_err(|error| to_redis_error(if is_read { error.of_no_write() } else { error }))?.replies;
         if replies.len() != asked {
             let message = format!("{} replies to {asked} commands", replies.len());
             let error = ServiceError::Foreign { code: tonic::Code::Internal, message };

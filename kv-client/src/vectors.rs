@@ -328,7 +328,7 @@ fn positions() {
             json!({"start": hex(start), "end": hex(end), "place": place.to_string()})
         };
         let reached: Vec<Value> = story.iter().map(reach).collect();
-        json!({"reached": reached, "stored": hex(&pb::WatchStarted { positions: positions.to_pb() }.encode_to_vec())})
+        json!({"reached": reached, "stored": hex(&pb::WatchStarted { positions: positions.to_pb(), after_timestamp: 0 }.encode_to_vec())})
     };
     keep("positions", stories.map(case));
 }

@@ -269,8 +269,10 @@ mod tests {
 
     #[test]
     fn a_place_is_stored_and_read_and_other_bytes_are_none() {
-        let reached =
-            WatchStarted { positions: vec![PositionOfRange { start: "a".into(), end: "c".into(), place: 7 }] };
+        let reached = WatchStarted {
+            positions: vec![PositionOfRange { start: "a".into(), end: "c".into(), place: 7 }],
+            after_timestamp: 0,
+        };
         let position = WatchPosition::from_bytes(reached.encode_to_vec()).unwrap();
         let place = Checkpoint { reached: Timestamp(5), position };
         assert_eq!(Checkpoint::from_bytes(&place.to_bytes()), Some(place));

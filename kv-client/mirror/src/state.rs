@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn a_state_is_stored_and_read() {
         let position = data::WatchPosition { start: "a".into(), end: "b".into(), place: 6 };
-        let position = data::WatchStarted { positions: vec![position] }.encode_to_vec();
+        let position = data::WatchStarted { positions: vec![position], after_timestamp: 0 }.encode_to_vec();
         let place = Checkpoint::from_bytes(&StoredPlace { reached: 5, position }.encode_to_vec()).unwrap();
         assert_eq!(Checkpoint::from_bytes(&place.to_bytes()), Some(place.clone()));
         let state = State {

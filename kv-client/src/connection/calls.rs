@@ -100,6 +100,8 @@ impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
             wire::pipeline_reply::Response::Participate(_)
             | wire::pipeline_reply::Response::TakeSnapshot(_)
             | wire::pipeline_reply::Response::TakeTurn(_)
+            | wire::pipeline_reply::Response::DeleteRange(_)
+            | wire::pipeline_reply::Response::Increment(_)
             | wire::pipeline_reply::Response::Transact(_) => {
                 let code = tonic::Code::Internal as i32;
                 Self::Failure(wire::Failure {

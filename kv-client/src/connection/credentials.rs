@@ -71,6 +71,11 @@ impl Credentials {
         Self(Some(Arc::new(CredentialSource::Text(text.into().trim().to_owned()))))
     }
 
+    /// [`Credentials::bearer`] under the name that the clients of all languages share.
+    pub fn token(text: impl Into<String>) -> Self {
+        Self::bearer(text)
+    }
+
     /// Uses the API key or token in a UTF-8 file that another program renews, such as a Kubernetes projected token.
     ///
     /// The client reads the file again every 10 s, and at once when a node refuses the token. If a later read fails,

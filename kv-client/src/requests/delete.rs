@@ -38,6 +38,14 @@ pub struct Deleted {
     pub existed: bool,
 }
 
+impl Deleted {
+    /// Returns [`Deleted::existed`], under the name that the clients of all languages share.
+    #[must_use]
+    pub fn deleted(&self) -> bool {
+        self.existed
+    }
+}
+
 impl Delete {
     pub(crate) fn new(scope: &Arc<Scope>, key: Data) -> Self {
         Self { scope: scope.clone(), key: key.0, timeout: None }

@@ -10,9 +10,11 @@ mod batch_get;
 mod by_shard;
 mod compare_and_set;
 mod delete;
+mod delete_range;
 mod either;
 mod expiry;
 mod get;
+mod increment;
 mod put;
 mod scan;
 mod scan_plan;
@@ -24,10 +26,12 @@ pub use batch::{Batch, BatchResult, SpreadBatch, SpreadPart};
 pub use batch_get::BatchGet;
 pub use compare_and_set::{CasResult, CompareAndSet, ConditionalWrite, Expecting};
 pub use delete::{Delete, Deleted};
+pub use delete_range::{DeleteRange, DeleteRangeError, RangeDeleted};
 pub use either::{Either, EitherResult};
 pub use expiry::{Expire, GetTimeToLive};
 pub(crate) use expiry::{after, at, leased};
 pub use get::Get;
+pub use increment::{Increment, Incremented};
 pub use put::Put;
 pub use scan::{Cursor, Page, Scan, ScanPageRequest, ScanStream};
 pub use snapshot::{Snapshot, TakeSnapshot};
@@ -58,10 +62,18 @@ fn unexpected(response: &Response) -> Error {
         Response::TakeSnapshot(_) => "take_snapshot",
         Response::TakeTurn(_) => "take_turn",
         Response::Transact(_) => "transact",
+        Response::DeleteRange(_) => "delete_range",
+        Response::Increment(_) => "increment",
         Response::Failure(_) => "failure",
     };
     let error = ServiceError::Foreign { code: tonic::Code::Internal, message: format!("unexpected {kind} response") };
     Error::Service { error, outcome: Outcome::Unknown, attempts: 1 }
+}
+
+/// Returns the error for a node of an older build that has ignored an option. `ability` completes "the node cannot".
+fn unsupported(ability: &str) -> kv_proto::errors::ServiceError {
+    let why = format!("the node cannot {ability}: upgrade all nodes, then run `kvctl upgrade finish`");
+    kv_proto::errors::ServiceError::Refused { why, force: String::new() }
 }
 
 /// `response!(answer, Put)`: the response of that kind, or an error.

@@ -1,4 +1,4 @@
-//! Range and prefix scans, as a stream or page by page.
+//! Range and prefix scans, as a stream, page by page or as a count.
 //!
 //! Invariants: entries come in range order: by key in a range keyspace, by (slot, key) in a hash keyspace; a key that
 //! exists during the whole scan comes exactly once, also if shards are split or merged meanwhile.
@@ -24,7 +24,7 @@ use kv_proto::pb::v1 as pb;
 use super::scan_plan::{Bounds, ScanPosition, encoded_range, parts};
 use crate::data::{Consistency, Data, Entry, TimeToLive};
 use crate::error::{Error, Result};
-use crate::execute::{Deadline, Kind, Operation, Target};
+use crate::execute::{Deadline, Kind, Operation, RoutedResponse, Target};
 use crate::routes::Routes;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -59,6 +59,7 @@ pub struct Scan {
     limit: Option<usize>,
     page_size: usize,
     keys_only: bool,
+    reverse: bool,
     consistency: Consistency,
     timeout: Option<Duration>,
     /// The `reserve` field of [`pb::RequestHeader`].
@@ -105,6 +106,7 @@ impl Scan {
             limit: None,
             page_size: PAGE_SIZE,
             keys_only: false,
+            reverse: false,
             consistency: Consistency::default(),
             timeout: None,
             reserve: 0,
@@ -171,6 +173,13 @@ impl Scan {
         self
     }
 
+    /// Returns the keys in descending order; the start stays inclusive and the end exclusive. Requires a range keyspace
+    /// and feature level 14, and cannot be combined with [`Scan::within`].
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
     /// Sets the consistency level. The default is linearizable.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
@@ -196,6 +205,37 @@ impl Scan {
         ScanPageRequest { scan: self, cursor: cursor.into() }
     }
 
+    /// Counts the keys, up to the limit if one is set. The nodes count, so no keys are transferred unless the scan uses
+    /// [`Scan::within`]. Like a scan, a count is atomic only in a snapshot.
+    ///
+    /// # Errors
+    /// If the scan is invalid, or a request fails.
+    pub async fn count(self) -> Result<u64> {
+        let scan = Self { keys_only: true, reverse: false, ..self };
+        if scan.within != KeyRange::all() {
+            return scan.stream().try_fold(0, |count, _| std::future::ready(Ok(count + 1))).await;
+        }
+        scan.check()?;
+        let routes = scan.scope.known_routes(scan.scope.deadline(scan.timeout)).await?;
+        if scan.range(&routes).is_none() {
+            return Ok(0);
+        }
+        let limit = scan.limit.map_or(u64::MAX, |limit| limit as u64);
+        let mut count = 0;
+        let mut cursor = Bytes::new();
+        while count < limit {
+            let mut page = scan.send_to_any_node(pb::ScanRequest { count_only: true, ..scan.request(cursor) }).await?;
+            // Older nodes return the entries instead of a count.
+            scan.keep_matching(&mut page.entries);
+            count += page.count.unwrap_or(page.entries.len() as u64);
+            if page.cursor.is_empty() {
+                break;
+            }
+            cursor = page.cursor;
+        }
+        Ok(count.min(limit))
+    }
+
     /// Returns the range of encoded keys that the scan covers.
     fn range(&self, routes: &Routes) -> Option<KeyRange> {
         encoded_range(routes, &self.bounds)?.intersection(&self.within)
@@ -212,6 +252,9 @@ impl Scan {
         if bounded && !self.bounds.prefix.is_empty() {
             return invalid("prefix", "cannot be combined with start or end".to_owned());
         }
+        if self.reverse && self.within != KeyRange::all() {
+            return invalid("reverse", "cannot be combined with within".to_owned());
+        }
         if !(1..=PAGE_ENTRIES_MAX).contains(&self.page_size) {
             return invalid("page_size", format!("must be between 1 and {PAGE_ENTRIES_MAX}, is {}", self.page_size));
         }
@@ -225,7 +268,8 @@ impl Scan {
             vec![]
         } else {
             let routes = scope.known_routes(scope.deadline(self.timeout)).await?;
-            self.range(&routes).map_or_else(Vec::new, |range| parts(&routes, &range))
+            self.range(&routes)
+                .map_or_else(Vec::new, |range| if self.reverse { vec![range] } else { parts(&routes, &range) })
         };
         // A limit that one page may fill is not worth reading further shards for.
         let ahead = if self.limit.is_some_and(|limit| limit <= self.page_size) { 1 } else { SHARDS_AHEAD };
@@ -263,28 +307,57 @@ impl Scan {
         pages.try_flatten()
     }
 
-    /// One page within a part of the keyspace.
-    async fn read(&self, part: &KeyRange, resume_at: ScanPosition) -> Result<Read> {
-        let scope = &self.scope;
-        let read = self.consistency.to_pb();
-        let page_size = i32::try_from(self.page_entries()).unwrap_or(i32::MAX);
+    /// Returns the request for the page at a node's cursor, without its header.
+    fn request(&self, cursor: Bytes) -> pb::ScanRequest {
+        pb::ScanRequest {
+            header: None,
+            start: self.bounds.start.clone(),
+            end: self.bounds.end.clone(),
+            prefix: self.bounds.prefix.clone(),
+            page_size: i32::try_from(self.page_entries()).unwrap_or(i32::MAX),
+            cursor,
+            keys_only: self.keys_only,
+            read: Some(self.consistency.to_pb()),
+            pattern: self.pattern.clone(),
+            reverse: self.reverse,
+            count_only: false,
+        }
+    }
+
+    async fn send(&self, request: pb::ScanRequest, target: Target<'_>, deadline: Deadline) -> Result<RoutedResponse> {
         let message = |header| {
-            Request::Scan(pb::ScanRequest {
-                header: Some(pb::RequestHeader { reserve: self.reserve, ..header }),
-                start: self.bounds.start.clone(),
-                end: self.bounds.end.clone(),
-                prefix: self.bounds.prefix.clone(),
-                page_size,
-                cursor: resume_at.resume.clone(),
-                keys_only: self.keys_only,
-                read: Some(read),
-                pattern: self.pattern.clone(),
-            })
+            let header = Some(pb::RequestHeader { reserve: self.reserve, ..header });
+            Request::Scan(pb::ScanRequest { header, ..request.clone() })
         };
-        let deadline: Deadline = scope.deadline(self.timeout);
         let kind = Kind::reading(self.consistency);
-        let operation = Operation { target: Target::Position(&resume_at.position), kind, deadline, message: &message };
-        let answer = scope.execute(operation).await?;
+        self.scope.execute(Operation { target, kind, deadline, message: &message }).await
+    }
+
+    /// Lets the node find the shard from the cursor, which then continues across shards, splits and merges.
+    async fn send_to_any_node(&self, request: pb::ScanRequest) -> Result<pb::ScanResponse> {
+        let (start, _) = self.bounds.ends();
+        let answer = self.send(request, Target::Near(&start), self.scope.deadline(self.timeout)).await?;
+        super::response!(answer.response, Scan)
+    }
+
+    async fn read_reverse(&self, ScanPosition { position, resume }: ScanPosition) -> Result<Read> {
+        let page = self.send_to_any_node(self.request(resume)).await?;
+        if !page.reverse {
+            return Err(Error::foreseen(super::unsupported("scan in reverse")));
+        }
+        let next = (!page.cursor.is_empty()).then_some(ScanPosition { position, resume: page.cursor });
+        Ok(Read { entries: page.entries, next })
+    }
+
+    /// One page within a part of the keyspace. A reverse scan has only one part.
+    async fn read(&self, part: &KeyRange, resume_at: ScanPosition) -> Result<Read> {
+        if self.reverse {
+            return self.read_reverse(resume_at).await;
+        }
+        let scope = &self.scope;
+        let deadline = scope.deadline(self.timeout);
+        let request = self.request(resume_at.resume.clone());
+        let answer = self.send(request, Target::Position(&resume_at.position), deadline).await?;
         let response = super::response!(answer.response, Scan)?;
         let mut entries = response.entries;
         let routes = scope.known_routes(deadline).await?;
@@ -301,12 +374,16 @@ impl Scan {
         } else {
             Some(ScanPosition { position: resume_at.position, resume: response.cursor })
         };
+        self.keep_matching(&mut entries);
+        Ok(Read { entries, next })
+    }
+
+    /// Applies the pattern, which older nodes ignore.
+    fn keep_matching(&self, entries: &mut Vec<pb::KeyValue>) {
         if !self.pattern.is_empty() {
-            // Older nodes ignore the pattern.
             let glob = Glob::new(&self.pattern);
             entries.retain(|entry| glob.matches(&entry.key));
         }
-        Ok(Read { entries, next })
     }
 }
 
@@ -424,6 +501,8 @@ impl ScanPageRequest {
                 let is_here =
                     |resume_at: &ScanPosition| keyspace_range(routes.keyspace()).contains(&resume_at.position);
                 let resume_at = ScanPosition::decode(&cursor.0).filter(is_here);
+                // Only a forward scan continues without a node's cursor.
+                let resume_at = resume_at.filter(|resume_at| !(scan.reverse && resume_at.resume.is_empty()));
                 let resume_at = resume_at.ok_or_else(|| Error::foreseen(ServiceError::CursorMismatch))?;
                 // Cursors of older clients started at the beginning of the hash tag's slot.
                 ScanPosition { position: resume_at.position.max(range.start().clone()), ..resume_at }

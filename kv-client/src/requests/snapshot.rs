@@ -12,6 +12,7 @@ use kv_proto::timestamp::Timestamp;
 use super::batch_get::BatchGet;
 use super::get::Get;
 use super::scan::Scan;
+use super::watch::Watch;
 use crate::data::{Consistency, Data};
 use crate::error::Result;
 use crate::execute::{Kind, Operation, Target};
@@ -111,5 +112,21 @@ impl Snapshot {
     /// Reads ranges of keys.
     pub fn scan(&self) -> Scan {
         Scan::new(&self.scope).consistency(self.consistency())
+    }
+
+    /// Watches the changes after this snapshot. Together with [`Snapshot::scan`], this lists and then watches keys with
+    /// no gap and no duplicate. Start the watch while the snapshot is readable.
+    ///
+    /// ```no_run
+    /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
+    /// use futures::TryStreamExt as _;
+    ///
+    /// let snapshot = client.snapshot().await?;
+    /// let listed: Vec<_> = snapshot.scan().prefix("config/").stream().try_collect().await?;
+    /// let changes = snapshot.watch().prefix("config/").await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn watch(&self) -> Watch {
+        Watch::new(&self.scope).after_version(self.at)
     }
 }

@@ -77,6 +77,7 @@ pub struct Watch {
     previous: bool,
     only: Option<EventFilter>,
     after: Positions,
+    after_version: Option<Timestamp>,
     timeout: Option<Duration>,
 }
 
@@ -101,7 +102,7 @@ impl WatchPosition {
     /// Encodes the position for storage.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        pb::WatchStarted { positions: self.0.to_pb() }.encode_to_vec()
+        pb::WatchStarted { positions: self.0.to_pb(), after_timestamp: 0 }.encode_to_vec()
     }
 
     /// Returns whether the watch has delivered all changes up to a timestamp, in every shard.
@@ -180,7 +181,17 @@ impl Watch {
     pub(crate) fn new(scope: &Arc<Scope>) -> Self {
         let scope = scope.clone();
         let after = Positions::default();
-        Self { scope, keys: None, slots: None, keys_only: false, previous: false, only: None, after, timeout: None }
+        Self {
+            scope,
+            keys: None,
+            slots: None,
+            keys_only: false,
+            previous: false,
+            only: None,
+            after,
+            after_version: None,
+            timeout: None,
+        }
     }
 
     /// Watches one key.
@@ -237,7 +248,19 @@ impl Watch {
         self
     }
 
+    /// Delivers exactly the changes that committed after a version or a snapshot's timestamp. The timestamp must be
+    /// covered by a snapshot or by the keyspace's retention; see [`Snapshot::watch`](crate::Snapshot::watch). Requires
+    /// feature level 14, and cannot be combined with [`Watch::after`].
+    pub fn after_version(mut self, version: Timestamp) -> Self {
+        self.after_version = Some(version);
+        self
+    }
+
     async fn run(self) -> Result<WatchStream> {
+        if self.after_version.is_some_and(|version| version.0 == 0 || !self.after.is_empty()) {
+            let why = "must be above 0, and cannot be combined with a position";
+            return Err(Error::foreseen(ServiceError::invalid("after_version", why)));
+        }
         let deadline = self.scope.deadline(self.timeout);
         let loaded = self.scope.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, Outcome::NotApplied, 0))?;
@@ -419,10 +442,12 @@ impl WatchState {
             keyspace: self.watch.scope.wire_name(),
             ..pb::RequestHeader::default()
         };
+        let after_timestamp = self.watch.after_version.map_or(0, |version| version.0);
         let start = pb::StartWatch {
             header: Some(header),
             keys: self.watch.keys.clone(),
             after: self.positions.lock().to_pb(),
+            after_timestamp,
             keys_only: self.watch.keys_only,
             previous: self.watch.previous,
             without_puts: self.watch.only == Some(EventFilter::Deletes),
@@ -441,9 +466,14 @@ impl WatchState {
             Err(_) => return Err(late().into()),
         };
         match first {
+            Some(Response::Started(started)) if after_timestamp != 0 && started.after_timestamp != after_timestamp => {
+                Err(super::unsupported("start a watch at a version").into())
+            }
             Some(Response::Started(started)) => {
                 if let Some(positions) = Positions::from_pb(&started.positions) {
                     *self.positions.lock() = positions;
+                    // A reconnection resumes at the positions instead.
+                    self.watch.after_version = None;
                 }
                 self.received = Some(received);
                 *self.broken.0.lock() = None;

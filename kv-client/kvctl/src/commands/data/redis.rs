@@ -92,7 +92,9 @@ impl Context {
         let reply = if kv_resp::is_read_only(&words) {
             redis.execute(words).await.map_err(|error| refusal(&error, read_failure(&error, &doing)))?
         } else {
-            self.writing(&doing, redis.execute(words)).await.map_err(|error| refusal(&error, failure(&error, &doing)))?
+            self.writing(&doing, redis.execute(words))
+                .await
+                .map_err(|error| refusal(&error, failure(&error, &doing)))?
         };
         // Like redis-cli, print raw output to a pipe.
         if self.global.output.is_none() && !std::io::stdout().is_terminal() {
