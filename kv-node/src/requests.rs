@@ -18,6 +18,8 @@ mod take_snapshot;
 mod take_turn;
 mod transact;
 mod writes;
+pub mod delete_range;
+pub mod increment;
 pub mod scan;
 
 pub mod encryption;
@@ -143,8 +145,8 @@ trait Write {
     /// Returns the conditions and operations of the write's Raft command.
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError>;
 
-    /// Builds the response to an applied write.
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response;
+    /// Builds the response to an applied write. Returns `None` for kinds that never get a plain reply.
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response>;
 
     /// Builds the response for a failed condition, given by its index. Returns `None` for kinds without conditions.
     fn refused(
@@ -241,6 +243,8 @@ kinds! {
     Participate "participate",
     TakeSnapshot "take_snapshot",
     TakeTurn "take_turn",
+    DeleteRange "delete_range",
+    Increment "increment",
 }
 
 /// The encoded keys of a request.
@@ -292,6 +296,16 @@ impl<'s> RouteInput<'s, '_> {
     fn one(&self, key: &[u8]) -> Routed<'s> {
         let encoded = self.space.encode(key);
         Ok((self.routing.shard_of(self.header, &encoded)?, Keys::One(encoded)))
+    }
+
+    /// Refuses a request that would treat the rows of Redis values as keys. `instead` names the Redis commands to use.
+    fn refuse_redis(&self, instead: &str) -> Result<(), ServiceError> {
+        let name = self.routing.view.keyspace_by_id(self.space.id).map_or("", |keyspace| keyspace.name.as_str());
+        if kv_proto::redis_rows::database(name).is_none() {
+            return Ok(());
+        }
+        let why = format!("keyspace {name:?} is a Redis database: use {instead}");
+        Err(ServiceError::Refused { why, force: String::new() })
     }
 
     fn many<'k>(&self, keys: impl Iterator<Item = &'k Bytes> + Clone) -> Routed<'s> {
@@ -442,7 +456,9 @@ pub fn response(
     let shard = ShardId(header.shard_id);
     let no_step = || internal("a plain write received a transaction reply", Outcome::Unknown);
     match reply {
-        Reply::Written { commit, deleted } => Ok(write.applied(header, commit, deleted)),
+        Reply::Written { commit, deleted } => write
+            .applied(header, commit, deleted)
+            .ok_or_else(|| internal("a write received a plain reply", Outcome::Unknown)),
         Reply::Otherwise { commit, deleted } => {
             write.transaction_reply(header, TransactionReply::Otherwise { commit, deleted }).ok_or_else(no_step)
         }
@@ -453,6 +469,7 @@ pub fn response(
             let session = validate::session_tag(self::header(request));
             ServiceError::SessionStale { sequence: session.map_or(0, |session| session.sequence.0) }
         }),
+        Reply::Counted { .. } => Err(internal("a plain write received the reply to an increment", Outcome::Unknown)),
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
         Reply::Locked => Err(errors::locked(shard)),
         Reply::Prepared(prepared) => {
@@ -483,7 +500,10 @@ pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Res
         (_, Keys::One(_) | Keys::Many(_) | Keys::WithRanges { .. } | Keys::Scan { .. }) => Err(kind_mismatch()),
     }?;
     let (keys, found) = if let (Keys::Scan { from, .. }, Response::Scan(page)) = (keys, &response) {
-        (slice::from_ref(from), page.entries.len())
+        (
+            slice::from_ref(from),
+            page.count.map_or(page.entries.len(), |count| usize::try_from(count).unwrap_or(usize::MAX)),
+        )
     } else {
         (keys.as_slice(), 0)
     };

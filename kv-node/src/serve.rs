@@ -10,6 +10,8 @@
 //! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
 //! (`requests::local`).
 
+mod counters;
+mod delete_range;
 mod forward;
 mod lag;
 mod lease_access;
@@ -34,6 +36,7 @@ use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
+use self::counters::CounterQueues;
 pub use self::policy::RequestUsage;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
@@ -58,9 +61,11 @@ pub struct Server {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
     coordinator: Arc<Coordinator>,
+    counters: Arc<CounterQueues>,
 }
 
 /// The local replica that serves a request, with the routing state that selected it.
+#[derive(Clone)]
 struct LocalTarget {
     view: Arc<CatalogView>,
     space: Space,
@@ -123,7 +128,7 @@ impl Server {
     /// Creates the request server of a node.
     #[must_use]
     pub fn new(shared: Arc<NodeShared>, metrics: Arc<EdgeMetrics>) -> Self {
-        Self { shared, metrics, coordinator: Arc::new(Coordinator::new()) }
+        Self { shared, metrics, coordinator: Arc::new(Coordinator::new()), counters: Arc::default() }
     }
 
     /// Returns the state that the node's services share.
@@ -398,9 +403,14 @@ impl Server {
         let mut waiter = Waiter::default();
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
-            let answers = ProposeResults::default();
-            propose(&call, request, keys, (&answers, 0))?;
-            match response(&call, request, answers.only().await) {
+            let result = if let (Request::Increment(_), Keys::One(key)) = (request, keys) {
+                Box::pin(self.increment(target, request, key, deadline)).await
+            } else {
+                let answers = ProposeResults::default();
+                propose(&call, request, keys, (&answers, 0))?;
+                response(&call, request, answers.only().await)
+            };
+            match result {
                 // Another transaction locked a key after the wait.
                 Err(ServiceError::Locked { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
                 answer => {
@@ -440,17 +450,22 @@ fn moved(error: &ServiceError) -> bool {
         && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
 }
 
+/// Makes the last checks before a write enters the Raft log.
+fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
+    if requests::needs_disk_space(request) {
+        call.check_disk_space()?;
+    }
+    call.check_level(requests::level(request))?;
+    call.check_link(request)
+}
+
 fn propose(
     call: &local::Call<'_>,
     request: &Request,
     keys: &Keys,
     slot: (&ProposeResults, usize),
 ) -> Result<(), ServiceError> {
-    if requests::needs_disk_space(request) {
-        call.check_disk_space()?;
-    }
-    call.check_level(requests::level(request))?;
-    call.check_link(request)?;
+    check_write(call, request)?;
     call.follow(requests::header(request));
     call.propose(requests::command(request, keys, call.space.layout)?, slot, requests::batch_delay(request))
 }

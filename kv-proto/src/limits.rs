@@ -17,6 +17,12 @@ pub const BATCH_OPERATIONS_MAX: usize = 4096;
 /// The maximum size of the keys and values in a batch. Leaves space for headers in a message.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// The most keys that a range deletion removes in one transaction: a batch, less one condition for the range.
+pub const DELETE_RANGE_KEYS_MAX: usize = BATCH_OPERATIONS_MAX - 1;
+
+/// The maximum total size of those keys, which travel in the deletion's cursor.
+pub const DELETE_RANGE_BYTES_MAX: usize = 1 << 20;
+
 /// The maximum number of entries in a scan page.
 pub const PAGE_ENTRIES_MAX: usize = 10_000;
 

@@ -241,6 +241,17 @@ pub enum Operation<'a> {
         /// The earlier timestamp.
         at: Timestamp,
     },
+    /// Stores the result of an increment, which the leader has computed from the state that the command's condition
+    /// names. Must be the only operation. A failed condition is not recorded in the session, so the leader can try
+    /// again. Requires feature level [`kv_proto::levels::COUNTERS`].
+    SetCounter {
+        /// Encoded key.
+        key: &'a [u8],
+        /// The new value as stored. `None` refuses the increment for good, with [`Reply::Aborted`].
+        value: Option<&'a [u8]>,
+        /// The expiry of a new key. An existing key keeps its own.
+        expiry: Option<Expiry>,
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -252,6 +263,7 @@ impl<'a> Operation<'a> {
             | Self::PutUntil { key, .. }
             | Self::Expire { key, .. }
             | Self::Collect { key, .. }
+            | Self::SetCounter { key, .. }
             | Self::Release { key, .. } => Some(key),
             Self::Step(_) | Self::Otherwise | Self::PinSnapshot { .. } | Self::Since { .. } => None,
         }
@@ -509,6 +521,13 @@ pub enum Reply {
         /// How many deletes found a key.
         deleted: u32,
     },
+    /// An [`Operation::SetCounter`] applied.
+    Counted {
+        /// Its commit timestamp.
+        commit: Timestamp,
+        /// The value that the first attempt stored.
+        value: Bytes,
+    },
     /// A condition did not hold.
     Refused {
         /// The index of the first failed condition.
@@ -526,7 +545,7 @@ pub enum Reply {
     Locked,
     /// This shard has prepared its part of the transaction, which commits if all participants prepare.
     Prepared(Prepared),
-    /// The transaction was aborted. This is final.
+    /// The transaction was aborted, or the increment was refused. This is final.
     Aborted,
     /// The shard's timestamps are past the transaction's latest permitted commit. Nothing was applied or recorded in
     /// the session.
@@ -548,7 +567,9 @@ impl Reply {
     #[must_use]
     pub fn commit(&self) -> Option<Timestamp> {
         match self {
-            Self::Written { commit, .. } | Self::Otherwise { commit, .. } => Some(*commit),
+            Self::Written { commit, .. } | Self::Otherwise { commit, .. } | Self::Counted { commit, .. } => {
+                Some(*commit)
+            }
             Self::Refused { .. }
             | Self::SessionStale
             | Self::SessionsFull

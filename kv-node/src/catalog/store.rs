@@ -94,6 +94,7 @@ pub async fn apply(replica: &Replica, base: &Records, change: &Change) -> Result
         Reply::SessionStale
         | Reply::SessionsFull
         | Reply::Otherwise { .. }
+        | Reply::Counted { .. }
         | Reply::Locked
         | Reply::Prepared(_)
         | Reply::Aborted

@@ -82,14 +82,14 @@ impl Write for BatchWriteRequest {
         writes(self).changes(keys, Vec::new(), false)
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response {
-        Response::BatchWrite(BatchWriteResponse {
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {
+        Some(Response::BatchWrite(BatchWriteResponse {
             header: Some(header),
             succeeded: true,
             commit_timestamp: commit.0,
             deleted,
             ..Default::default()
-        })
+        }))
     }
 
     fn refused(

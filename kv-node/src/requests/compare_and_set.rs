@@ -87,13 +87,13 @@ impl Write for CompareAndSetRequest {
         Ok((vec![condition], vec![operation]))
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Response {
-        Response::CompareAndSet(CompareAndSetResponse {
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Option<Response> {
+        Some(Response::CompareAndSet(CompareAndSetResponse {
             header: Some(header),
             succeeded: true,
             commit_timestamp: commit.0,
             current: None,
-        })
+        }))
     }
 
     fn refused(

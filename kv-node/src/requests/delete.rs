@@ -63,8 +63,12 @@ impl Write for DeleteRequest {
         Ok((vec![], vec![Operation::Delete { key }]))
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response {
-        Response::Delete(DeleteResponse { header: Some(header), commit_timestamp: commit.0, deleted: deleted > 0 })
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {
+        Some(Response::Delete(DeleteResponse {
+            header: Some(header),
+            commit_timestamp: commit.0,
+            deleted: deleted > 0,
+        }))
     }
 }
 

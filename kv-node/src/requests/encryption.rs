@@ -32,10 +32,13 @@ pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), Servi
         }
         Request::Get(_)
         | Request::Delete(_)
+        | Request::DeleteRange(_)
         | Request::BatchGet(_)
         | Request::Scan(_)
         | Request::TakeSnapshot(_)
         | Request::TakeTurn(_) => {}
+        // The leader computes and encrypts the new value.
+        Request::Increment(_) => {}
         // Only nodes send this request, and the coordinator has already encrypted its values.
         Request::Participate(_) => {}
     }
@@ -66,7 +69,7 @@ fn encrypt_condition(condition: &mut Condition, cipher: &TenantCipher) -> Result
     Ok(())
 }
 
-fn encrypt_value(cipher: &TenantCipher, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
+pub(super) fn encrypt_value(cipher: &TenantCipher, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
     let most = VALUE_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES;
     if value.len() > most {
         let why = format!("is {} bytes; at most {most} in an encrypted keyspace", value.len());
@@ -89,6 +92,8 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
         Response::Scan(scan) => &mut scan.entries,
         Response::Put(_)
         | Response::Delete(_)
+        | Response::DeleteRange(_)
+        | Response::Increment(_)
         | Response::Transact(_)
         | Response::Participate(_)
         | Response::TakeSnapshot(_)
@@ -97,8 +102,13 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
     };
     // A keys-only scan returns empty values.
     for entry in entries.iter_mut().filter(|entry| !entry.value.is_empty()) {
-        let lost = || internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown);
-        entry.value = cipher.decrypt(&entry.key, &entry.value).ok_or_else(lost)?;
+        entry.value = decrypt_value(cipher, &entry.key, &entry.value)?;
     }
     Ok(())
+}
+
+pub(super) fn decrypt_value(cipher: &TenantCipher, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
+    cipher
+        .decrypt(key, value)
+        .ok_or_else(|| internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown))
 }

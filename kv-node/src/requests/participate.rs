@@ -175,8 +175,8 @@ impl Write for ParticipateRequest {
         writes(self).changes(keys, operations, self.has_otherwise)
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response {
-        committed(header, Commit { at: commit, otherwise: false }, deleted)
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {
+        Some(committed(header, Commit { at: commit, otherwise: false }, deleted))
     }
 
     fn refused(

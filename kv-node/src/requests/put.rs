@@ -69,8 +69,8 @@ impl Write for PutRequest {
         Ok((vec![], vec![put(key, &self.value, self.expiry.as_ref())]))
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Response {
-        Response::Put(PutResponse { header: Some(header), commit_timestamp: commit.0 })
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Option<Response> {
+        Some(Response::Put(PutResponse { header: Some(header), commit_timestamp: commit.0 }))
     }
 }
 

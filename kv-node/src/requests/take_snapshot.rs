@@ -88,8 +88,8 @@ impl Write for TakeSnapshotRequest {
         Ok((Vec::new(), pin_operations(self.keep_ms, self.since).collect()))
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Response {
-        Response::TakeSnapshot(TakeSnapshotResponse { header: Some(header), snapshot_timestamp: commit.0 })
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Option<Response> {
+        Some(Response::TakeSnapshot(TakeSnapshotResponse { header: Some(header), snapshot_timestamp: commit.0 }))
     }
 }
 

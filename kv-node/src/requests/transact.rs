@@ -84,8 +84,8 @@ impl Write for TransactRequest {
         writes(self).changes(keys, Vec::new(), !self.otherwise.is_empty())
     }
 
-    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response {
-        answer(header, true, commit, deleted)
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {
+        Some(answer(header, true, commit, deleted))
     }
 
     fn refused(

@@ -14,10 +14,11 @@ use kv_proto::pb::v1::pipeline_call::Request as Call;
 use kv_proto::pb::v1::pipeline_reply::Response as Reply;
 use kv_proto::pb::v1::{
     BatchGetRequest, BatchGetResponse, BatchWriteRequest, BatchWriteResponse, CompareAndSetRequest,
-    CompareAndSetResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, ListRoutesRequest,
-    ListRoutesResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, ScanRequest, ScanResponse,
-    ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TraceContext, TransactRequest,
-    TransactResponse, WatchRequest, WatchResponse,
+    CompareAndSetResponse, DeleteRangeRequest, DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest,
+    GetResponse, IncrementRequest, IncrementResponse, ListRoutesRequest, ListRoutesResponse, PipelineRequest,
+    PipelineResponse, PutRequest, PutResponse, ScanRequest, ScanResponse, ScanStreamRequest, ScanStreamResponse,
+    TakeSnapshotRequest, TakeSnapshotResponse, TraceContext, TransactRequest, TransactResponse, WatchRequest,
+    WatchResponse,
 };
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::{ProposeResult, ProposeResults};
@@ -133,6 +134,17 @@ impl KvService for KvApi {
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         answer!(self, request, Delete)
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        answer!(self, request, DeleteRange)
+    }
+
+    async fn increment(&self, request: Request<IncrementRequest>) -> Result<Response<IncrementResponse>, Status> {
+        answer!(self, request, Increment)
     }
 
     async fn compare_and_set(
@@ -296,10 +308,12 @@ impl Pages {
         let left = i32::try_from(self.left).unwrap_or(i32::MAX);
         let mut request = self.scan.clone();
         request.page_size = request.page_size.min(left);
-        let (Reply::Scan(page), permit) = self.server.call(&self.caller, Call::Scan(request), self.grpc).await? else {
+        let (Reply::Scan(mut page), permit) = self.server.call(&self.caller, Call::Scan(request), self.grpc).await?
+        else {
             return Err(mismatched());
         };
-        self.left = self.left.saturating_sub(u64::try_from(page.entries.len()).unwrap_or(0));
+        page.count = page.count.map(|count| count.min(self.left));
+        self.left = self.left.saturating_sub(page.count.unwrap_or(page.entries.len() as u64));
         self.scan.cursor = page.cursor.clone();
         let more = self.left > 0 && !page.cursor.is_empty();
         Ok((ScanStreamResponse { page: Some(page) }, (more.then_some(self), Some(permit))))

@@ -8,7 +8,8 @@
 //! - leases expire by the shard's session clock, which does not count outages;
 //! - keys that a prepared transaction has locked are not changed.
 //!
-//! Not here: reading the state (`overlay`); writing the edits (`apply`); two-phase commit (`steps`).
+//! Not here: reading the state (`overlay`); writing the edits (`apply`); two-phase commit (`steps`); increments
+//! (`counter`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +21,8 @@ use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::timestamp::Timestamp;
 
 use super::session::{Admission, Outcome, Sessions, StoredReply};
-use super::steps;
 use super::transactions::Transactions;
+use super::{counter, steps};
 use crate::command::{
     Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag,
     Versioned, encrypted_fingerprint,
@@ -96,10 +97,15 @@ pub(crate) fn decide<'a, V: View>(
     if let Some(step) = command.step() {
         return steps::decide(view, commit, command, step);
     }
+    if let [Operation::SetCounter { value, .. }] = command.operations.as_slice() {
+        return counter::decide(view, commit, command, *value);
+    }
     let settle = |outcome| command.session.map(|tag| Edit::Settle { tag, outcome });
     let unchanged = |reply, outcome| Decision { reply, edits: settle(outcome).into_iter().collect() };
     let was_refused = match command.session.map(|tag| view.sessions().admit(&tag)) {
-        Some(Admission::Stale) => return Ok(Decision { reply: Reply::SessionStale, edits: Vec::new() }),
+        Some(Admission::Stale | Admission::Repeated(Outcome::Counted(_))) => {
+            return Ok(Decision { reply: Reply::SessionStale, edits: Vec::new() });
+        }
         Some(Admission::Full) => return Ok(Decision { reply: Reply::SessionsFull, edits: Vec::new() }),
         Some(Admission::Repeated(Outcome::Written(first))) => return Ok(unchanged(first.into(), None)),
         Some(Admission::Repeated(Outcome::Refused)) => true,
@@ -209,6 +215,8 @@ pub(super) fn operate<'a, V: View>(
             Operation::Expire { key, expiry } => {
                 changes.expire(key, expiry.map(|expiry| changes.ends(expiry)).unwrap_or_default())?;
             }
+            Operation::SetCounter { key, value: Some(value), expiry } => changes.set_counter(key, value, expiry)?,
+            Operation::SetCounter { value: None, .. } => {}
             // Keep keys that a transaction has locked.
             Operation::Collect { key, .. } | Operation::Release { key, .. }
                 if view.transactions().is_locked(key, Access::Write) => {}
@@ -317,6 +325,18 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
         self.edits.push(Edit::Put { key, value, ends });
         Ok(())
+    }
+
+    /// Writes a key and keeps its expiry. A new key gets `expiry`.
+    fn set_counter(&mut self, key: &'a [u8], value: &'a [u8], expiry: Option<Expiry>) -> Result<(), V::Error> {
+        let ends = match self.found(key)?.filter(|found| found.is_alive(self.commit)) {
+            Some(found) => found.ends,
+            None => {
+                self.unmark(key)?;
+                expiry.map(|expiry| self.ends(expiry)).unwrap_or_default()
+            }
+        };
+        self.put(key, Cow::Borrowed(value), ends)
     }
 
     /// Deletes a key. Returns whether it existed and had not expired.

@@ -15,6 +15,7 @@
 //! Not here: storage (`data_engine`); sending snapshots (`transport`).
 
 mod apply;
+mod counter;
 mod decide;
 mod overlay;
 #[cfg(test)]

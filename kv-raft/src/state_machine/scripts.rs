@@ -2,7 +2,7 @@
 //! and edits. Timestamps are written as `MILLIS.COUNTER`.
 //!
 //! Arguments of `write`:
-//! - operations: `put.K=V`, `delete=K`;
+//! - operations: `put.K=V`, `delete=K`, and `counter.K=V`, which refuses the increment if V is `none`;
 //! - conditions: `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`, `alone.FROM=BEFORE`;
 //! - the session, `client=N seq=N low=N`, and the leader's timestamp, `time=MILLIS`;
 //! - expiry: `ttl=MILLIS` applies to later puts, `expire=K` sets it (or removes it without `ttl`), and
@@ -131,6 +131,10 @@ impl Model {
                     None => Operation::Put { key, value: value.as_bytes() },
                     Some(expiry) => Operation::PutUntil { key, value: value.as_bytes(), expiry },
                 }),
+                "counter" => {
+                    let value = (value != "none").then_some(value.as_bytes());
+                    command.operations.push(Operation::SetCounter { key, value, expiry });
+                }
                 "ttl" => expiry = Some(Expiry::After(value.parse()?)),
                 "until" => expiry = Some(Expiry::At(value.parse()?)),
                 "lease" if key == value.as_bytes() => expiry = Some(Expiry::Lease(value.parse()?)),
@@ -223,6 +227,7 @@ impl Model {
                 let written = stamp(current.commit);
                 writeln!(out, "refused by condition {condition}: it is {value}, written at {written}")
             }
+            Reply::Counted { commit, value } => writeln!(out, "{} counted to {}", stamp(commit), text(&value)),
             Reply::SessionStale => writeln!(out, "session is stale"),
             Reply::SessionsFull => writeln!(out, "sessions are full"),
             Reply::Locked => writeln!(out, "locked"),
@@ -257,9 +262,9 @@ impl Model {
                     writeln!(out, "  delete {}", text(key))
                 }
                 Edit::Settle { tag, outcome } => {
-                    self.sessions.settle(&tag, outcome);
+                    self.sessions.settle(&tag, outcome.clone());
                     let what = match outcome {
-                        Some(Outcome::Written(_)) => "remember the reply to",
+                        Some(Outcome::Written(_) | Outcome::Counted(_)) => "remember the reply to",
                         Some(Outcome::Refused) => "remember the refusal of",
                         None => "note the use of",
                     };
@@ -325,6 +330,11 @@ impl Model {
 fn run(name: &str) {
     let path = format!("{}/src/state_machine/scripts/{name}", env!("CARGO_MANIFEST_DIR"));
     goldenscript::run(&mut Model::default(), path).unwrap();
+}
+
+#[test]
+fn increments_are_applied_once_and_keep_the_expiry() {
+    run("counters");
 }
 
 #[test]

@@ -14,9 +14,11 @@
 //! Not here: evaluating commands (`decide`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
+use bytes::Bytes;
 use kv_proto::ids::ClientId;
 use kv_proto::limits::{SESSION_REPLIES_MAX, SHARD_CLIENTS_MAX, SHARD_REPLIES_MAX, TIMEOUT_MS_MAX};
 use kv_proto::timestamp::Timestamp;
@@ -57,17 +59,44 @@ impl From<StoredReply> for Reply {
     }
 }
 
+/// The stored reply to an increment.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct CounterReply {
+    pub(crate) commit: Timestamp,
+    /// The new value as stored, which may be encrypted.
+    pub(crate) value: Bytes,
+}
+
+impl From<&CounterReply> for Reply {
+    fn from(CounterReply { commit, value }: &CounterReply) -> Self {
+        Self::Counted { commit: *commit, value: value.clone() }
+    }
+}
+
 /// The stored outcome of a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Applied, with this reply.
     Written(StoredReply),
     /// Refused by a condition.
     Refused,
+    /// Applied as an increment. The reply is behind a pointer to keep the other outcomes small.
+    Counted(Arc<CounterReply>),
+}
+
+impl Outcome {
+    /// Returns the part of the reply that all applied writes have.
+    fn written(&self) -> Option<StoredReply> {
+        match self {
+            Self::Written(reply) => Some(*reply),
+            Self::Counted(reply) => Some(StoredReply { commit: reply.commit, deleted: 0, otherwise: false }),
+            Self::Refused => None,
+        }
+    }
 }
 
 /// The result of looking up a write in its session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Not seen before.
     Fresh,
@@ -134,7 +163,7 @@ impl Sessions {
         if sequence < session.floor.max(tag.lowest_unfinished.0) {
             return Admission::Stale;
         }
-        session.outcomes.get(&sequence).map_or(Admission::Fresh, |outcome| Admission::Repeated(*outcome))
+        session.outcomes.get(&sequence).map_or(Admission::Fresh, |outcome| Admission::Repeated(outcome.clone()))
     }
 
     fn has_room(&self) -> bool {
@@ -279,6 +308,10 @@ struct SessionRow {
     outcomes: Vec<(u64, Option<ReplyRow>)>,
 }
 
+/// The results of increments by sequence number. They follow the [`SessionRow`] only if there are any, so all other
+/// rows keep their format.
+type CounterRows<Value> = Vec<(u64, Value)>;
+
 #[derive(Encode, Decode)]
 struct ReplyRow {
     age: u64,
@@ -308,30 +341,33 @@ impl Session {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let commits = self.outcomes.values().filter_map(|outcome| match outcome {
-            Outcome::Written(reply) => Some(reply.commit),
-            Outcome::Refused => None,
-        });
+        let commits = self.outcomes.values().filter_map(Outcome::written).map(|reply| reply.commit);
         let newest = commits.max().unwrap_or_default();
         let mut before = self.floor;
         let outcome = |(sequence, outcome): (&u64, &Outcome)| {
             let distance = sequence - before;
             before = *sequence;
-            let reply = match *outcome {
-                Outcome::Written(StoredReply { commit, deleted, otherwise }) => {
-                    let deleted = if otherwise { deleted | OTHERWISE } else { deleted };
-                    Some(ReplyRow { age: newest.0 - commit.0, deleted })
-                }
-                Outcome::Refused => None,
-            };
+            let reply = outcome.written().map(|StoredReply { commit, deleted, otherwise }| {
+                let deleted = if otherwise { deleted | OTHERWISE } else { deleted };
+                ReplyRow { age: newest.0 - commit.0, deleted }
+            });
             (distance, reply)
         };
         let outcomes = self.outcomes.iter().map(outcome).collect();
-        format1::encode(&SessionRow { floor: self.floor, last_use: self.last_use, newest, outcomes })
+        let row = SessionRow { floor: self.floor, last_use: self.last_use, newest, outcomes };
+        let counters = self.outcomes.iter().filter_map(|(sequence, outcome)| {
+            if let Outcome::Counted(reply) = outcome { Some((*sequence, reply.value.as_ref())) } else { None }
+        });
+        let counters: CounterRows<&[u8]> = counters.collect();
+        if counters.is_empty() { format1::encode(&row) } else { format1::encode(&(row, counters)) }
     }
 
     fn decode(row: &[u8]) -> Result<Self, DataError> {
-        let SessionRow { floor, last_use, newest, outcomes: stored } = format1::decode(row, "session")?;
+        let (row, counters): (SessionRow, CounterRows<Vec<u8>>) = match format1::decode(row, "session") {
+            Ok(plain) => (plain, Vec::new()),
+            Err(_) => format1::decode(row, "session")?,
+        };
+        let SessionRow { floor, last_use, newest, outcomes: stored } = row;
         let damaged = || rows::damaged("session");
         let mut outcomes = BTreeMap::new();
         let mut sequence = floor;
@@ -346,6 +382,10 @@ impl Session {
                 None => Outcome::Refused,
             };
             outcomes.insert(sequence, outcome);
+        }
+        for (sequence, value) in counters {
+            let commit = outcomes.get(&sequence).and_then(Outcome::written).ok_or_else(damaged)?.commit;
+            outcomes.insert(sequence, Outcome::Counted(Arc::new(CounterReply { commit, value: value.into() })));
         }
         Ok(Self { floor, last_use, outcomes })
     }
@@ -457,36 +497,37 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn stored_sessions_are_loaded_as_they_were(
-            uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..3), 1..60),
-        ) {
-            let mut sessions = Sessions::default();
-            let mut stored = BTreeMap::new();
-            for (step, (client, sequence, lowest, kind)) in (1u64..).zip(uses) {
-                let commit = Timestamp(at(step * 100).0 + step);
-                let tag = tag(client, sequence.max(lowest), lowest);
-                sessions.advance(commit);
-                if sessions.admit(&tag) != Admission::Stale {
-                    let outcome = [written(commit), Some(Outcome::Refused), None];
-                    sessions.settle(&tag, outcome[usize::from(kind)]);
+            #[test]
+            fn stored_sessions_are_loaded_as_they_were(
+                uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..4), 1..60),
+            ) {
+                let mut sessions = Sessions::default();
+                let mut stored = BTreeMap::new();
+                for (step, (client, sequence, lowest, kind)) in (1u64..).zip(uses) {
+                    let commit = Timestamp(at(step * 100).0 + step);
+                    let tag = tag(client, sequence.max(lowest), lowest);
+                    sessions.advance(commit);
+                    if sessions.admit(&tag) != Admission::Stale {
+                        let counted = Arc::new(CounterReply { commit, value: step.to_string().into() });
+    let outcome = [written(commit), Some(Outcome::Counted(counted)), Some(Outcome::Refused), None];
+                        sessions.settle(&tag, outcome[usize::from(kind)].clone());
+                    }
+                    for (client, row) in sessions.take_changed() {
+                        match row {
+                            Some(row) => stored.insert(client, row),
+                            None => stored.remove(&client),
+                        };
+                    }
                 }
-                for (client, row) in sessions.take_changed() {
-                    match row {
-                        Some(row) => stored.insert(client, row),
-                        None => stored.remove(&client),
-                    };
+                let mut loaded = Sessions::new(sessions.clock());
+                for (client, row) in &stored {
+                    loaded.load(*client, row).unwrap();
                 }
+                prop_assert_eq!(loaded.total, loaded.by_client.values().map(|session| session.outcomes.len()).sum::<usize>());
+                prop_assert_eq!(loaded.total, sessions.total);
+                prop_assert_eq!(loaded.by_client, sessions.by_client);
+                prop_assert_eq!(loaded.by_use, sessions.by_use);
+                prop_assert_eq!(loaded.with_outcomes, sessions.with_outcomes);
             }
-            let mut loaded = Sessions::new(sessions.clock());
-            for (client, row) in &stored {
-                loaded.load(*client, row).unwrap();
-            }
-            prop_assert_eq!(loaded.total, loaded.by_client.values().map(|session| session.outcomes.len()).sum::<usize>());
-            prop_assert_eq!(loaded.total, sessions.total);
-            prop_assert_eq!(loaded.by_client, sessions.by_client);
-            prop_assert_eq!(loaded.by_use, sessions.by_use);
-            prop_assert_eq!(loaded.with_outcomes, sessions.with_outcomes);
         }
-    }
 }

@@ -43,7 +43,7 @@ pub(super) fn decide<'a, V: View>(
     }
 }
 
-fn unchanged<'a>(reply: Reply) -> Decision<'a> {
+pub(super) fn unchanged<'a>(reply: Reply) -> Decision<'a> {
     Decision { reply, edits: Vec::new() }
 }
 
@@ -76,7 +76,7 @@ fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
     match view.sessions().admit(&tag) {
         Admission::Repeated(Outcome::Written(written)) => Some(written.into()),
         Admission::Repeated(Outcome::Refused) => Some(Reply::Aborted),
-        Admission::Stale => Some(Reply::SessionStale),
+        Admission::Stale | Admission::Repeated(Outcome::Counted(_)) => Some(Reply::SessionStale),
         Admission::Full => Some(Reply::SessionsFull),
         Admission::Fresh => None,
     }

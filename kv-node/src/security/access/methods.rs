@@ -29,6 +29,8 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("Get", Authenticated),
             ("Put", Authenticated),
             ("Delete", Authenticated),
+            ("DeleteRange", Authenticated),
+            ("Increment", Authenticated),
             ("CompareAndSet", Authenticated),
             ("BatchGet", Authenticated),
             ("BatchWrite", Authenticated),

@@ -61,6 +61,9 @@ impl Server {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
+        if let Request::DeleteRange(range) = request {
+            return Box::pin(self.delete_range(range, deadline)).await;
+        }
         let mut header = requests::header(request).clone();
         loop {
             match Box::pin(self.span_once(request, &header, deadline)).await {

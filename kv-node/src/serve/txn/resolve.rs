@@ -66,6 +66,11 @@ impl Coordinator {
         let stop = CancellationToken::new();
         Self { sequencer: Lane::new(), resolving: Mutex::default(), heartbeats: Heartbeats::default(), tasks, stop }
     }
+
+    /// Runs work that outlives its request, until the node shuts down.
+    pub(in crate::serve) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(work));
+    }
 }
 
 /// How to resolve a prepared transaction.
@@ -143,10 +148,8 @@ impl Server {
     pub(super) fn spawn_resolution(&self, transaction: TransactionRef, resolution: Resolution) {
         let Some(id) = transaction.id().filter(|id| self.coordinator.resolving.lock().insert(*id)) else { return };
         let server = self.clone();
-        let stop = self.coordinator.stop.clone();
-        self.coordinator.tasks.spawn(async move {
-            let end = contain_future(Scope::Job, server.resolve(&transaction, resolution));
-            if let Some(Ok(Err(error))) = stop.run_until_cancelled(end).await {
+        self.coordinator.spawn(async move {
+            if let Ok(Err(error)) = contain_future(Scope::Job, server.resolve(&transaction, resolution)).await {
                 tracing::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
             }
             server.coordinator.resolving.lock().remove(&id);

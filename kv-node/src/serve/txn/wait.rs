@@ -54,9 +54,10 @@ pub(in crate::serve) struct Waiter<'q> {
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
     pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        // Only the slow path releases reservations.
+        // Only the slow path releases reservations and serves increments.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
+            || matches!(request, Request::Increment(_))
             || is_heartbeat(request)
             || self.is_reserved(request, keys)
             || self.must_yield(target, request, keys)

@@ -1,0 +1,101 @@
+//! The `DeleteRange` request: one step of deleting the keys of a prefix or range.
+//!
+//! Not here: sending its scans and batches (`serve::delete_range`).
+
+pub mod deletion;
+
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
+use kv_proto::key_range::KeyRange;
+use kv_proto::limits::DELETE_RANGE_BYTES_MAX;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
+use kv_proto::timestamp::Timestamp;
+
+use self::deletion::listing;
+use super::key_writes::KeyWrites;
+use super::{
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write,
+    kind_mismatch, scan,
+};
+use crate::requests::validate::{self, Violations};
+
+impl Kind for DeleteRangeRequest {
+    fn check(&self, violations: &mut Violations) {
+        listing(self).check(violations);
+        let is_bounded = !self.audit_keys().is_empty();
+        if self.all && is_bounded {
+            violations.add("all", "cannot be combined with prefix, start or end");
+        } else if !self.all && !is_bounded {
+            violations.add("prefix", "is empty, as are start and end: set `all` to delete every key");
+        }
+        if validate::header_of(&self.header).shard_id != 0 {
+            violations.add("header.shard_id", "must be 0, because a range may span shards");
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.cursor.len() + DELETE_RANGE_BYTES_MAX
+    }
+
+    /// Always fails with `CrossShard`, which makes the receiving node coordinate the request.
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.refuse_redis("SCAN and UNLINK, or FLUSHDB")?;
+        Err(ServiceError::CrossShard { first: ShardId(0), second: ShardId(0) })
+    }
+
+    /// A range deletion is also a read, because its cursor names keys.
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        let (start, end) = scan::ranges::user_keys(&listing(self));
+        let range = KeyRange::new(start, end).unwrap_or_else(KeyRange::all);
+        touch(Verb::Write, KeyScope::Range(range.clone()))?;
+        touch(Verb::Read, KeyScope::Range(range))
+    }
+
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        [&self.prefix, &self.start, &self.end]
+            .into_iter()
+            .filter(|bound| !bound.is_empty())
+            .map(AsRef::as_ref)
+            .collect()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
+
+    fn may_span_shards(&self) -> bool {
+        true
+    }
+
+    fn write(&self) -> Option<&dyn Write> {
+        if self.dry_run { None } else { Some(self) }
+    }
+}
+
+impl Write for DeleteRangeRequest {
+    fn key_writes(&self) -> KeyWrites<'_> {
+        KeyWrites::default()
+    }
+
+    fn changes_keys(&self) -> bool {
+        true
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        false
+    }
+
+    /// Fails, because only the deletion's batches enter the Raft log.
+    fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
+        Err(kind_mismatch())
+    }
+
+    fn applied(&self, _header: ResponseHeader, _commit: Timestamp, _deleted: u32) -> Option<Response> {
+        None
+    }
+}
+
+impl KindResponse for DeleteRangeResponse {
+    fn bytes(&self) -> usize {
+        self.cursor.len()
+    }
+}

@@ -1,0 +1,98 @@
+//! Runs one step of a range deletion, on the node that received it.
+//!
+//! Invariants: a step commits at most one batch; with a session, that batch comes from the request's cursor, so that a
+//! retry cannot delete other keys.
+//!
+//! Not here: choosing the scans and batches (`requests::delete_range::deletion`).
+
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::levels::RANGE_CALLS;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
+use tokio::time::Instant;
+
+use super::Server;
+use crate::errors::internal;
+use crate::requests::delete_range::deletion::{Deletion, Phase};
+use crate::requests::{local, validate};
+
+impl Server {
+    /// Serves an authorized step of a range deletion.
+    pub(super) async fn delete_range(
+        &self,
+        request: &DeleteRangeRequest,
+        deadline: Instant,
+    ) -> Result<Response, ServiceError> {
+        let view = self.shared.view.load_full();
+        local::check_level(&self.shared, &view, RANGE_CALLS)?;
+        let header = validate::header_of(&request.header);
+        let space = self.shared.routing(&view).space(header)?;
+        let mut deletion = Deletion::new(request, space, |range| view.shards_in(range).len(), rand::random())?;
+        let may_delete = header.session.is_none() || deletion.phase() == Phase::Delete;
+        let listed_at = self.list_for_deletion(&mut deletion, deadline).await?;
+        let mut response = DeleteRangeResponse::default();
+        if deletion.phase() == Phase::Delete {
+            if request.dry_run {
+                response.deleted = deletion.batch_keys();
+                deletion.deleted();
+            } else if may_delete {
+                response = self.delete_listed(&mut deletion, deadline).await?;
+            }
+        }
+        let timestamp = response.header.map_or(listed_at, |header| header.timestamp);
+        Ok(Response::DeleteRange(DeleteRangeResponse {
+            header: Some(ResponseHeader { node_id: self.shared.node().0, timestamp, ..ResponseHeader::default() }),
+            cursor: deletion.cursor(),
+            atomic: deletion.phase() == Phase::Done && deletion.is_atomic(),
+            ..response
+        }))
+    }
+
+    /// Lists keys until a batch is ready, or for a third of the remaining time. Returns the highest timestamp seen.
+    async fn list_for_deletion(&self, deletion: &mut Deletion<'_>, deadline: Instant) -> Result<u64, ServiceError> {
+        let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 3;
+        let mut seen = 0;
+        while deletion.phase() == Phase::List {
+            let scan = Request::Scan(deletion.scan());
+            let Response::Scan(page) = Box::pin(self.execute(&scan, deadline, Vec::new())).await? else {
+                return Err(internal("a scan had a response of another kind", Outcome::NotApplied));
+            };
+            seen = seen.max(page.header.map_or(0, |header| header.timestamp));
+            deletion.listed(page);
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        Ok(seen)
+    }
+
+    async fn delete_listed(
+        &self,
+        deletion: &mut Deletion<'_>,
+        deadline: Instant,
+    ) -> Result<DeleteRangeResponse, ServiceError> {
+        let batch = Request::BatchWrite(deletion.batch());
+        let mut response = DeleteRangeResponse::default();
+        match Box::pin(self.execute(&batch, deadline, Vec::new())).await {
+            Ok(Response::BatchWrite(written)) if written.succeeded => {
+                // The shards' counts are inexact for a retry after a split or merge. Conditions make them unnecessary.
+                let listed = deletion.batch_keys();
+                response.deleted = if deletion.is_atomic() { listed } else { listed.min(written.deleted.into()) };
+                response.commit_timestamp = written.commit_timestamp;
+                response.header = written.header;
+                deletion.deleted();
+            }
+            Ok(_) => deletion.conflicted(),
+            Err(error) if spans_too_many_shards(&error) => deletion.conflicted(),
+            Err(error) => return Err(error),
+        }
+        Ok(response)
+    }
+}
+
+/// Returns whether splits have spread a batch over more shards than a transaction may have. Nothing else can make its
+/// operations invalid.
+fn spans_too_many_shards(error: &ServiceError) -> bool {
+    matches!(error, ServiceError::Invalid { violations } if violations.iter().any(|found| found.field == "operations"))
+}
