@@ -252,7 +252,12 @@ impl ReadView {
         (self.store.db().snapshot(), rows)
     }
 
-    pub(super) fn version_at(
+    fn version_at(&self, snapshot: &Snapshot<'_>, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
+        Ok(self.stored_at(snapshot, key, at)?.filter(|version| version.ends.is_alive(at)))
+    }
+
+    /// Returns the version that was stored at a timestamp, even if it had expired by then.
+    pub(super) fn stored_at(
         &self,
         snapshot: &Snapshot<'_>,
         key: &[u8],
@@ -262,7 +267,7 @@ impl ReadView {
             && let (stamp, _) = read_version(&row)?
             && stamp.commit <= at
         {
-            return if stamp.is_alive(at) { to_versioned(&row).map(Some) } else { Ok(None) };
+            return to_versioned(&row).map(Some);
         }
         let extent = self.progress.areas.of(key);
         let mut rows = snapshot.raw_iterator_cf_opt(self.store.table(Table::History), ReadOptions::default());
@@ -272,7 +277,7 @@ impl ReadView {
         match (rows.key(), rows.value()) {
             (Some(found), Some(row)) if found.starts_with(&prefix) => {
                 let version = to_versioned(row)?;
-                Ok((version.commit <= at && version.ends.is_alive(at)).then_some(version))
+                Ok((version.commit <= at).then_some(version))
             }
             (Some(_) | None, Some(_) | None) => Ok(None),
         }

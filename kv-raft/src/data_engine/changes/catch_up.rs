@@ -47,7 +47,8 @@ impl ReadView {
             }
             scanned += keys.len();
             for key in keys.into_iter().filter(|key| own.as_ref().is_some_and(|own| own.contains(key))) {
-                let version = self.version_at(&snapshot, &key, position)?;
+                // A put that had expired at its commit is still a put. Its deletion has a later position.
+                let version = self.stored_at(&snapshot, &key, position)?;
                 let commit = match &version {
                     Some(version) => version.commit,
                     None => self.ended_by(&snapshot, &key, position)?.unwrap_or(position),

@@ -189,3 +189,21 @@ async fn what_is_deleted_or_written_again_is_no_more_kept_for_a_lease() {
     leased.found(vec![(Bytes::from_static(b"d"), Lifetime::With(lease))]);
     assert!(leased.keeping().is_empty());
 }
+
+#[tokio::test]
+async fn a_put_that_had_expired_at_its_commit_is_replayed_as_a_put() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = replica(dir.path(), HOUR);
+    let follower = engine.follow(SHARD).unwrap();
+    let late_put = Operation::PutUntil { key: b"a", value: b"v", expiry: Expiry::At(500) };
+    let collect = Operation::Collect { key: b"a", expired: Timestamp::from_millis(500) };
+    for (index, operation) in (1..).zip([late_put, collect]) {
+        let command = Command { operations: vec![operation], ..put(b"a", b"") };
+        reply_to(&machine, &batch(index, Timestamp::from_millis(index * 1000), &[command]));
+        let view = engine.view(SHARD).unwrap();
+        let replayed = view.changes_after(Timestamp(0), &KeyRange::all(), usize::MAX).unwrap().changes;
+        assert!(replayed[0].version.is_some());
+        assert_eq!(replayed, follower.after(Timestamp(0), None, usize::MAX).unwrap().changes);
+        assert_eq!(view.get_at(b"a", replayed[0].commit).unwrap(), None);
+    }
+}
