@@ -19,6 +19,7 @@ mod part;
 mod feed;
 mod index;
 mod marker;
+mod read_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
+use self::read_limit::ReadLimit;
 use crate::node::NodeShared;
 use crate::observe::metrics::EdgeMetrics;
 use crate::router::NO_LEADER_RETRY;
@@ -42,6 +44,10 @@ pub struct Feeds {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
     feeds: Mutex<BTreeMap<ShardId, Arc<Feed>>>,
+    /// Limits the reads of watches that catch up from disk.
+    replays: ReadLimit,
+    /// Limits the lookups of single values. Live watches need them, so they do not queue behind replays.
+    lookups: ReadLimit,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -54,7 +60,9 @@ impl Feeds {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self { shared, metrics, feeds: Mutex::default(), tasks, stop })
+        let replays = ReadLimit::half_of_cpus();
+        let lookups = ReadLimit::half_of_cpus();
+        Arc::new(Self { shared, metrics, feeds: Mutex::default(), replays, lookups, tasks, stop })
     }
 
     /// Returns the feed of a local replica, starting it if necessary.

@@ -16,11 +16,11 @@ use kv_proto::keys;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
 use kv_proto::positions::position;
-use kv_raft::blocking::spawn_blocking;
 use kv_raft::command::{Lifetime, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
 
 use super::feed::ChangeBatch;
+use super::read_limit::ReadLimit;
 use super::watcher::Watcher;
 use crate::errors::internal;
 use crate::security::tenants::cipher::TenantCipher;
@@ -68,7 +68,7 @@ impl Watcher {
         self.send_late_marker().await;
         while !left.is_empty() {
             let before = match &history {
-                Some(history) => replaced(history, &left).await?,
+                Some(history) => replaced(history, &left, &self.feeds.lookups).await?,
                 None => vec![None; left.len()],
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
@@ -157,10 +157,14 @@ impl Watcher {
 }
 
 /// Reads the previous values of the first changes, as many as fit in a message.
-async fn replaced(history: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Option<Versioned>>, ServiceError> {
+async fn replaced(
+    history: &ReadView,
+    changes: &VecDeque<Change>,
+    limit: &ReadLimit,
+) -> Result<Vec<Option<Versioned>>, ServiceError> {
     let history = history.clone();
     let changes = changes.iter().take(LOOKUP_BATCH_MAX).cloned().collect::<Vec<_>>();
-    match spawn_blocking(move || history.replaced(&changes, MESSAGE_BYTES)).await {
+    match limit.run(move || history.replaced(&changes, MESSAGE_BYTES)).await {
         Ok(Ok(before)) => Ok(before),
         Ok(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
         Ok(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),

@@ -14,7 +14,6 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::blocking::spawn_blocking;
 use kv_raft::data_engine::{Change, ChangeSubscription, Changes, DataEngine, DataError, Gap, ReadView};
 use kv_raft::types::LeaderInfo;
 use parking_lot::Mutex;
@@ -23,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::index::{Index, KeySelector};
+use super::read_limit::ReadLimit;
 
 /// Bytes of changes per read.
 const PAGE_BYTES: usize = 256 << 10;
@@ -221,11 +221,17 @@ impl Feed {
         self.data.view(self.follower.shard()).ok()
     }
 
-    /// Reads changes that are older than the change buffer from disk. Works only in keyspaces that keep history.
-    pub(super) async fn history_after(&self, position: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
-        let Some(view) = self.view() else { return Err(Gap::Ended) };
+    /// Reads changes that are older than the change buffer from disk. Needs retention or a pinned snapshot.
+    pub(super) async fn history_after(
+        &self,
+        position: Timestamp,
+        range: &KeyRange,
+        limit: &ReadLimit,
+    ) -> Result<Changes, Gap> {
+        let data = self.data.clone();
+        let shard = self.follower.shard();
         let range = range.clone();
-        let read = spawn_blocking(move || view.changes_after(position, &range, PAGE_BYTES)).await;
+        let read = limit.run(move || data.view(shard)?.changes_after(position, &range, PAGE_BYTES)).await;
         match read {
             Ok(Ok(changes)) => Ok(changes),
             Ok(Err(DataError::TooOld { oldest, .. })) => Err(Gap::Since(oldest)),

@@ -81,9 +81,8 @@ async fn follow_local(
         // Catch up with the feed before subscribing.
         let found = match feed.after(position, &range) {
             Err(Gap::Since(_)) => {
-                // Share the limit on concurrent disk reads, because a watch that is far behind reads a lot.
-                let _permit = watcher.feeds.shared.disk_reads.acquire().await;
-                feed.history_after(position, &range).await
+                let _turn = watcher.replay_turns.acquire().await;
+                feed.history_after(position, &range, &watcher.feeds.replays).await
             }
             found => found,
         };

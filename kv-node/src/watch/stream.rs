@@ -22,7 +22,7 @@ use kv_proto::slot::{SLOTS, Slots};
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
@@ -199,6 +199,7 @@ fn begin(
         slots,
         options,
         send_lock: Default::default(),
+        replay_turns: Semaphore::new(feeds.replays.reads_max),
         out: out.clone(),
     };
     watcher.check()?;

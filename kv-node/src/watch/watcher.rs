@@ -30,7 +30,7 @@ use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::Change;
 use kv_raft::replica::ReadMode;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -93,6 +93,8 @@ pub(super) struct Watcher {
     pub(super) options: WatchOptions,
     /// Keeps the messages of one batch consecutive.
     pub(super) send_lock: Mutex<()>,
+    /// Limits the parts that queue for a replay, so that a watch of many shards does not hold up other watches.
+    pub(super) replay_turns: Semaphore,
     pub(super) out: mpsc::Sender<WatchResponse>,
 }
 
