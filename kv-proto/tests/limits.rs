@@ -50,7 +50,13 @@ fn the_largest_page_is_one_that_clients_take() {
     for mut entries in [small, large] {
         // What is not full yet takes one more, however large.
         entries.push(entry(KEY_BYTES_MAX, VALUE_BYTES_MAX));
-        let page = pb::ScanResponse { entries, cursor: Bytes::from(vec![3; 2 * KEY_BYTES_MAX]), header: header() };
+        let page = pb::ScanResponse {
+            entries,
+            cursor: Bytes::from(vec![3; 2 * KEY_BYTES_MAX]),
+            header: header(),
+            count: None,
+            reverse: true,
+        };
         assert!(alone(pb::pipeline_reply::Response::Scan(page)) <= ANSWER_BYTES_MAX);
     }
 }

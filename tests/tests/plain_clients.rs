@@ -1,6 +1,8 @@
 //! What a client gets that is generated from the schema and told nothing more: answers that its library takes, whatever is
 //! stored, and refusals that say what to do.
 
+mod scans;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -261,6 +261,13 @@ impl CatalogView {
         info.range.contains(encoded).then_some(info)
     }
 
+    /// The shard that holds the encoded keys just below `end`.
+    #[must_use]
+    pub fn shard_below(&self, end: &[u8]) -> Option<&Arc<ShardInfo>> {
+        let (_, info) = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(end))).next_back()?;
+        (info.range.contains(end) || info.range.end().as_ref() == end).then_some(info)
+    }
+
     /// The shards that overlap a range of encoded keys, in key order.
     #[must_use]
     pub fn shards_in(&self, range: &KeyRange) -> Vec<Arc<ShardInfo>> {

@@ -1,4 +1,6 @@
 //! The `Scan` request: reads one page of a key range, and returns a cursor for the next page.
+//!
+//! A count reads the same pages as a listing, without values, and returns their lengths.
 
 pub mod cursor;
 pub mod page;
@@ -7,6 +9,8 @@ pub mod ranges;
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
+use kv_proto::keys::Layout;
+use kv_proto::levels::{FIRST, RANGE_CALLS};
 use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX};
 use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse};
 use kv_proto::timestamp::Timestamp;
@@ -18,6 +22,7 @@ use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{self, Violations};
+use crate::router::creating;
 
 /// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;
@@ -28,15 +33,24 @@ impl Kind for ScanRequest {
     }
 
     fn bytes(&self) -> usize {
-        usize::try_from(self.page_size).unwrap_or(0).saturating_mul(ENTRY_ESTIMATE).min(PAGE_BYTES_MAX)
+        entries_max(self).saturating_mul(ENTRY_ESTIMATE).min(PAGE_BYTES_MAX)
     }
 
     /// Routes to the shard that owns the cursor's position, or the scan's start if there is no cursor.
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        if self.reverse && input.space.layout == Layout::Hash {
+            let why = "needs a range keyspace, because a hash keyspace does not store its keys in order";
+            return Err(ServiceError::invalid("reverse", why));
+        }
         let bounds = Bounds::new(input.space.id, input.space.layout, self);
         let from = bounds.resume(&self.cursor)?;
         let shard = match input.routing.shard_by_id(input.header)? {
             Some(shard) => shard,
+            None if self.reverse => {
+                let shard = input.routing.view.shard_below(&from);
+                let shard = shard.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
+                input.routing.shard_of(input.header, shard.range.start())?
+            }
             None => input.routing.shard_of(input.header, &from)?,
         };
         Ok((shard, Keys::Scan { bounds, from }))
@@ -62,6 +76,18 @@ impl KindResponse for ScanResponse {
     fn bytes(&self) -> usize {
         self.entries.iter().map(entry_bytes).sum()
     }
+}
+
+/// Returns the maximum number of keys that one page lists or counts.
+#[must_use]
+pub fn entries_max(scan: &ScanRequest) -> usize {
+    if scan.count_only { PAGE_ENTRIES_MAX } else { usize::try_from(scan.page_size).unwrap_or(1) }
+}
+
+/// Returns the feature level from which every node understands the scan's options.
+#[must_use]
+pub fn needed_level(scan: &ScanRequest) -> u32 {
+    if scan.reverse || scan.count_only { RANGE_CALLS } else { FIRST }
 }
 
 /// Validates a scan. `path` prefixes the field names in violations.
@@ -94,6 +120,7 @@ pub(super) async fn read(
     from: &Bytes,
     call: &Call<'_>,
 ) -> Result<ScanResponse, ServiceError> {
+    call.check_level(needed_level(scan))?;
     let (mut page, at) = read_page(scan, bounds, from, call).await?;
     if call.has_expired(at, page.expires).await? {
         page = read_page(scan, bounds, from, call).await?.0;
@@ -108,11 +135,14 @@ pub(super) async fn read(
     let one_shard = validate::header_of(&scan.header).shard_id != 0;
     let next = match page.next {
         Some(next) => Some(next),
-        None if one_shard || shard.range.end().is_empty() => None,
+        None if one_shard => None,
+        None if scan.reverse => Some(shard.range.start().clone()).filter(|start| !bounds.ends_before(start)),
+        None if shard.range.end().is_empty() => None,
         None => Some(shard.range.end().clone())
             .filter(|end| !bounds.ends_before(end) && call.routing().holds_more(&call.space, end)),
     };
-    Ok(page::response(page.entries, next, bounds, call.header()))
+    let response = page::response(page.entries, next, bounds, call.header());
+    Ok(if scan.count_only { page::counted(response) } else { response })
 }
 
 async fn read_page(
@@ -139,8 +169,8 @@ async fn read_page(
             from: from.clone(),
             within: call.shard.range.clone(),
             layout: call.space.layout,
-            entries_max: usize::try_from(scan.page_size).unwrap_or(1),
-            keys_only: scan.keys_only,
+            entries_max: entries_max(scan),
+            keys_only: scan.keys_only || scan.count_only,
             at,
             // Leave half of the time for the response: a page that arrives too late would be retried forever.
             deadline: (Instant::now() + call.deadline.saturating_duration_since(Instant::now()) / 2).into_std(),

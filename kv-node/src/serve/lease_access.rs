@@ -1,6 +1,7 @@
 //! Authorizes a call, and serves one whose authorization depends on the owners of stored leases.
 //!
-//! Invariants: neither the entries nor the cursor of a listing name a key that the caller may not read.
+//! Invariants: neither the entries nor the cursor of a listing name a key that the caller may not read, and a count
+//! includes no such key.
 //!
 //! Not here: the rules (requests, lease_access); deleting the keys of ended leases (leases).
 
@@ -13,15 +14,16 @@ use kv_proto::ids::{LeaseId, NodeId};
 use kv_proto::levels::LEASE_OWNERS;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest};
+use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse};
 use tokio::time::Instant;
 
 use super::Server;
 use crate::catalog::CatalogView;
 use crate::errors::internal;
 use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
-use crate::requests::scan::cursor;
+use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
+use crate::requests::scan::{cursor, entries_max, needed_level};
 use crate::requests::{self, local, validate};
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::security::audit::chain::Event;
@@ -80,7 +82,9 @@ impl Server {
         tried: Vec<NodeId>,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
-            return self.list(check, scan, deadline).await;
+            local::check_level(&self.shared, &self.shared.view.load(), needed_level(scan))?;
+            let page = self.list(check, scan, deadline).await?;
+            return Ok(Response::Scan(if scan.count_only { counted(page) } else { page }));
         }
         let mut request = Cow::Borrowed(request);
         if check.needs_owners() {
@@ -120,10 +124,16 @@ impl Server {
 
     /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which
     /// may be another user's, so the caller gets one that points just behind its last entry.
-    async fn list(&self, check: &LeaseCheck, scan: &ScanRequest, deadline: Instant) -> Result<Response, ServiceError> {
+    async fn list(
+        &self,
+        check: &LeaseCheck,
+        scan: &ScanRequest,
+        deadline: Instant,
+    ) -> Result<ScanResponse, ServiceError> {
         let space = self.shared.routing(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
-        let wanted = usize::try_from(scan.page_size).unwrap_or(1);
-        let mut next = ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), ..scan.clone() };
+        let wanted = entries_max(scan);
+        let mut next =
+            ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), count_only: false, ..scan.clone() };
         loop {
             let request = Request::Scan(next.clone());
             let Response::Scan(mut page) = self.execute(&request, deadline, Vec::new()).await? else {
@@ -131,13 +141,13 @@ impl Server {
             };
             page.entries.retain(|entry| check.shows(entry));
             if page.cursor.is_empty() && page.entries.len() <= wanted {
-                return Ok(Response::Scan(page));
+                return Ok(page);
             }
             page.entries.truncate(wanted);
             if let Some(last) = page.entries.last() {
-                let behind = [&space.encode(&last.key)[..], &[0]].concat();
-                page.cursor = cursor::encode(Bounds::new(space.id, space.layout, scan).fingerprint(), &behind);
-                return Ok(Response::Scan(page));
+                let bounds = Bounds::new(space.id, space.layout, scan);
+                page.cursor = cursor::encode(bounds.fingerprint(), &bounds.position_past(&space.encode(&last.key)));
+                return Ok(page);
             }
             next.cursor = page.cursor;
         }

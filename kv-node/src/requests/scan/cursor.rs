@@ -1,6 +1,6 @@
 //! The opaque pagination cursor of a scan. It refers to no server state, so any node accepts it.
 //!
-//! Format, with big-endian numbers: version (1 byte), fingerprint of the scan (4), encoded start key of the next page,
+//! Format, with big-endian numbers: version (1 byte), fingerprint of the scan (4), position of the next page,
 //! CRC32C of all preceding bytes (4).
 //!
 //! Invariants: [`decode`] inverts [`encode`] only for the same fingerprint; a corrupt or truncated cursor is rejected.

@@ -57,7 +57,7 @@ pub struct Job {
 pub struct Page {
     /// The entries, with decoded user keys.
     pub entries: Vec<KeyValue>,
-    /// The encoded key at which to continue, or `None` at the end of this shard.
+    /// The position at which to continue, or `None` at the end of this shard.
     pub next: Option<Bytes>,
     /// The earliest expiry time among the entries.
     pub expires: Option<Timestamp>,
@@ -85,7 +85,7 @@ impl Job {
             limit_bytes: PAGE_BYTES_MAX,
             keys_only: self.keys_only,
             at: self.at,
-            reverse: false,
+            reverse: self.bounds.is_reverse(),
         };
         let mut ranges = Ranges { job: self, range: first, moves: 0, asked: 0 };
         let page = scan(&spec, &mut |key| ranges.turn(key))?;
@@ -120,9 +120,8 @@ impl Ranges<'_> {
         if self.range.contains(key) {
             let late = self.asked.is_multiple_of(KEYS_PER_DEADLINE_CHECK) && is_late();
             return match () {
-                () if late || self.asked > KEYS_MAX => ScanAction::Pause(key.clone()),
-                () if self.job.bounds.takes(key) => ScanAction::Take,
-                () => ScanAction::Leave,
+                () if late || self.asked > KEYS_MAX => ScanAction::Pause(self.job.bounds.position_at(key)),
+                () => self.filter(key),
             };
         }
         let Some(range) = self.job.bounds.next_range(key, &self.job.within) else { return ScanAction::End };
@@ -131,7 +130,12 @@ impl Ranges<'_> {
         }
         self.moves += 1;
         self.range = range;
-        if self.range.contains(key) { ScanAction::Take } else { ScanAction::Skip(self.range.start().clone()) }
+        if self.range.contains(key) { self.filter(key) } else { ScanAction::Skip(self.range.start().clone()) }
+    }
+
+    /// Applies the scan's pattern to a key within its bounds.
+    fn filter(&self, key: &Bytes) -> ScanAction {
+        if self.job.bounds.takes(key) { ScanAction::Take } else { ScanAction::Leave }
     }
 }
 
@@ -139,7 +143,13 @@ impl Ranges<'_> {
 #[must_use]
 pub fn response(entries: Vec<KeyValue>, next: Option<Bytes>, bounds: &Bounds, header: ResponseHeader) -> ScanResponse {
     let cursor = next.map(|next| cursor::encode(bounds.fingerprint(), &next)).unwrap_or_default();
-    ScanResponse { header: Some(header), entries, cursor }
+    ScanResponse { header: Some(header), entries, cursor, count: None, reverse: bounds.is_reverse() }
+}
+
+/// Replaces the entries of a response with their number.
+#[must_use]
+pub fn counted(response: ScanResponse) -> ScanResponse {
+    ScanResponse { count: u64::try_from(response.entries.len()).ok(), entries: Vec::new(), ..response }
 }
 
 #[cfg(test)]
@@ -306,5 +316,31 @@ mod tests {
                 assert!(pages > shards.len(), "{layout:?} {prefix}: {pages} pages, although each is late");
             }
         }
+    }
+
+    fn first_job(layout: Layout, request: &ScanRequest, deadline: Instant) -> Job {
+        let bounds = Bounds::new(KEYSPACE, layout, request);
+        let from = bounds.first();
+        Job { bounds, from, within: KeyRange::all(), layout, entries_max: 10_000, keys_only: true, at: None, deadline }
+    }
+
+    #[test]
+    fn a_pattern_applies_to_the_first_key_of_each_slot() {
+        let row = |key: &str| (keys::encode(KEYSPACE, Layout::Hash, key.as_bytes()), Bytes::new());
+        let data = BTreeMap::from(["a1", "a2", "a3"].map(row));
+        let request = ScanRequest { prefix: "a".into(), pattern: "*2".into(), ..ScanRequest::default() };
+        let job = first_job(Layout::Hash, &request, Instant::now() + Duration::from_secs(60));
+        let page = job.run_with(&Clock::new(Duration::ZERO), |spec, turn| Ok(scan(&data, spec, turn))).unwrap();
+        assert_eq!(page.entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>(), ["a2"]);
+    }
+
+    #[test]
+    fn a_reverse_page_that_has_examined_too_many_keys_resumes_with_the_unread_key() {
+        let job = first_job(Layout::Range, &ScanRequest { reverse: true, ..ScanRequest::default() }, Instant::now());
+        let key = |key: &[u8]| keys::encode(KEYSPACE, Layout::Range, key);
+        let mut ranges = Ranges { job: &job, range: KeyRange::all(), moves: 0, asked: KEYS_MAX };
+        let ScanAction::Pause(next) = ranges.turn(&key(b"k")) else { panic!("the page continues") };
+        let remaining = job.bounds.next_range(&next, &job.within).unwrap();
+        assert!(remaining.contains(&key(b"k")) && !remaining.contains(&key(b"k\0")));
     }
 }

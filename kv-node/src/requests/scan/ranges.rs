@@ -4,8 +4,10 @@
 //! needs one range per hash slot, because matching keys can be in any slot. If the prefix contains a complete hash tag,
 //! only that tag's slot is read.
 //!
-//! Invariants: the ranges ascend, do not overlap, and together cover exactly the keys within the bounds at or after the
-//! given position.
+//! A position divides the keys that a scan has read from the remaining ones. It is an inclusive lower bound of the
+//! remaining keys, or their exclusive upper bound in a reverse scan. Only a range keyspace is scanned in reverse.
+//!
+//! Invariants: the ranges ascend, do not overlap, and together cover exactly the remaining keys within the bounds.
 //!
 //! Not here: reading the ranges (`page`).
 
@@ -33,6 +35,7 @@ pub struct Bounds {
     slot: Option<Slot>,
     /// The pattern that user keys must match.
     glob: Option<Glob>,
+    reverse: bool,
     fingerprint: Fingerprint,
 }
 
@@ -71,7 +74,16 @@ impl Bounds {
         let (start, end) = if prefix.is_empty() { (request.start.clone(), request.end.clone()) } else { below(prefix) };
         let is_of_one = layout == Layout::Hash && keys::range(keyspace, layout, &start, &end).is_some();
         let slot = is_of_one.then(|| Slot::of(&start));
-        Self { keyspace, layout, start, end, slot, glob, fingerprint: fingerprint(keyspace, request) }
+        Self {
+            keyspace,
+            layout,
+            start,
+            end,
+            slot,
+            glob,
+            reverse: request.reverse,
+            fingerprint: fingerprint(keyspace, request),
+        }
     }
 
     /// Returns whether an encoded key matches the scan's pattern, if it has one.
@@ -87,10 +99,29 @@ impl Bounds {
         self.fingerprint
     }
 
-    /// Returns the encoded key at which the first page begins.
+    /// Returns whether the scan reads in descending order.
+    #[must_use]
+    pub fn is_reverse(&self) -> bool {
+        self.reverse
+    }
+
+    /// Returns the position at which an encoded key is the next to be read.
+    #[must_use]
+    pub fn position_at(&self, key: &Bytes) -> Bytes {
+        if self.reverse { successor(key) } else { key.clone() }
+    }
+
+    /// Returns the position at which an encoded key has just been read.
+    #[must_use]
+    pub fn position_past(&self, key: &Bytes) -> Bytes {
+        if self.reverse { key.clone() } else { successor(key) }
+    }
+
+    /// Returns the position at which the first page begins.
     #[must_use]
     pub fn first(&self) -> Bytes {
         match self.layout {
+            Layout::Range if self.reverse => self.end_of(None),
             Layout::Range => keys::encode_at(self.keyspace, None, &self.start),
             Layout::Hash if self.unbounded() => keys::keyspace_range(self.keyspace).start().clone(),
             Layout::Hash => {
@@ -116,15 +147,22 @@ impl Bounds {
                 return Ok(position);
             }
         }
-        let is_within = position >= self.first() && !self.ends_before(&position);
+        let has_begun = if self.reverse { position <= self.first() } else { position >= self.first() };
+        let is_within = has_begun && !self.ends_before(&position);
         is_within.then_some(position).ok_or(ServiceError::CursorMismatch)
     }
 
-    /// Returns the next range at or after `from` and inside `within`, or `None` at the end.
+    /// Returns the next range that remains at position `from` inside `within`, or `None` at the end.
     #[must_use]
     pub fn next_range(&self, from: &Bytes, within: &KeyRange) -> Option<KeyRange> {
         let within = within.intersection(&keys::keyspace_range(self.keyspace))?;
-        let within = within.intersection(&KeyRange::new(from.clone(), Bytes::new())?)?;
+        let remaining = if self.reverse {
+            // As the end of a range, an empty position would mean no bound.
+            KeyRange::new(Bytes::new(), from.clone()).filter(|_| !from.is_empty())
+        } else {
+            KeyRange::new(from.clone(), Bytes::new())
+        };
+        let within = within.intersection(&remaining?)?;
         match self.layout {
             Layout::Range => within.intersection(&self.range_of(None)?),
             Layout::Hash if self.unbounded() => Some(within),
@@ -141,7 +179,7 @@ impl Bounds {
     pub fn ranges_from(&self, from: &Bytes, within: &KeyRange) -> Option<(KeyRange, KeyRange)> {
         let next = self.next_range(from, within)?;
         let last = match self.layout {
-            Layout::Range => None,
+            Layout::Range => return Some((next.clone(), next)),
             Layout::Hash => self.slot.or_else(|| Slot::new(SLOTS - 1)),
         };
         let end = self.range_of(last).unwrap_or_else(|| keys::keyspace_range(self.keyspace)).end().clone();
@@ -149,7 +187,7 @@ impl Bounds {
         Some((next, all))
     }
 
-    /// Returns whether the scan has no keys at or after `from` in any shard.
+    /// Returns whether the scan has no keys left at position `from` in any shard.
     #[must_use]
     pub fn ends_before(&self, from: &Bytes) -> bool {
         self.next_range(from, &KeyRange::all()).is_none()
@@ -160,8 +198,11 @@ impl Bounds {
     }
 
     fn range_of(&self, slot: Option<Slot>) -> Option<KeyRange> {
-        let start = keys::encode_at(self.keyspace, slot, &self.start);
-        let end = if !self.end.is_empty() {
+        KeyRange::new(keys::encode_at(self.keyspace, slot, &self.start), self.end_of(slot))
+    }
+
+    fn end_of(&self, slot: Option<Slot>) -> Bytes {
+        if !self.end.is_empty() {
             keys::encode_at(self.keyspace, slot, &self.end)
         } else {
             let next = slot.and_then(|slot| Slot::new(slot.get() + 1));
@@ -169,9 +210,13 @@ impl Bounds {
                 Some(next) => keys::encode_at(self.keyspace, Some(next), b""),
                 None => keys::keyspace_range(self.keyspace).end().clone(),
             }
-        };
-        KeyRange::new(start, end)
+        }
     }
+}
+
+/// Returns the smallest key that is greater than `key`.
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }
 
 /// Checksum over everything a cursor must agree with; every node of a cluster computes the same.
@@ -187,7 +232,8 @@ fn fingerprint(keyspace: KeyspaceId, request: &ScanRequest) -> Fingerprint {
         fields.put_u64(u64::try_from(bound.len()).unwrap_or(u64::MAX));
         fields.put_slice(bound);
     }
-    fields.put_u8(request.keys_only.into());
+    // One byte, so that cursors of builds without reverse scans stay valid. Counts and listings share their cursors.
+    fields.put_u8(u8::from(request.keys_only) | (u8::from(request.reverse) << 1));
     fields.put_i32(consistency.into());
     fields.put_u64(read.snapshot_timestamp);
     // No length prefix, so that cursors of builds without patterns stay valid.
@@ -297,5 +343,27 @@ mod tests {
         assert_ne!(base, fingerprint(KEYSPACE, &scan(b"", b"ab", b"")));
         assert_ne!(base, fingerprint(KEYSPACE, &ScanRequest { keys_only: true, ..scan(b"a", b"b", b"") }));
         assert_eq!(base, fingerprint(KEYSPACE, &ScanRequest { page_size: 9, ..scan(b"a", b"b", b"") }));
+    }
+
+    #[test]
+    fn the_fingerprint_of_a_forward_scan_is_that_of_earlier_releases() {
+        let request = ScanRequest { keys_only: true, ..scan(b"a", b"b", b"") };
+        assert_eq!(fingerprint(KEYSPACE, &request), Fingerprint(1_088_241_807));
+    }
+
+    #[test]
+    fn a_reverse_cursor_is_valid_only_within_the_bounds_of_a_reverse_scan() {
+        let forward = scan(b"k1", b"k5", b"");
+        let bounds = Bounds::new(KEYSPACE, Layout::Range, &ScanRequest { reverse: true, ..forward.clone() });
+        let at = |keyspace, key: &[u8]| keys::encode(KeyspaceId(keyspace), Layout::Range, key);
+        let resume = |position: &[u8]| bounds.resume(&cursor::encode(bounds.fingerprint(), position));
+        for inside in [at(7, b"k1\0"), at(7, b"k5")] {
+            assert_eq!(resume(&inside), Ok(inside));
+        }
+        for outside in [Bytes::new(), at(7, b"k1"), at(7, b"k5\0"), at(6, b"k3"), at(8, b"k3")] {
+            assert_eq!(resume(&outside), Err(ServiceError::CursorMismatch));
+        }
+        let of_forward = cursor::encode(fingerprint(KEYSPACE, &forward), &at(7, b"k3"));
+        assert_eq!(bounds.resume(&of_forward), Err(ServiceError::CursorMismatch));
     }
 }
