@@ -1,5 +1,7 @@
 //! Whoever watches keys is told each of their changes once and in order, whatever happens to the nodes and shards.
 
+mod after_timestamp;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -11,6 +11,14 @@
 //! Its `place` field is the highest timestamp, so that it never holds back a client that waits for all parts to reach a
 //! time.
 //!
+//! A cross-shard transaction's position is later than its commit timestamp, so a watch that starts after a timestamp
+//! must also filter by that timestamp when it resumes. Its marker stores the timestamp in the otherwise empty end of
+//! the range:
+//!
+//! ```text
+//! ff (12 times) | timestamp (8 bytes, big endian)
+//! ```
+//!
 //! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force
 //! since.
 //!
@@ -27,6 +35,9 @@ use kv_proto::timestamp::Timestamp;
 
 const PREFIX: [u8; 4] = u32::MAX.to_be_bytes();
 
+/// Sorts after the start of every marker.
+const END_PREFIX: [u8; 12] = [u8::MAX; 12];
+
 /// The position of a shard without commits. A watcher at this position holds no state that could be wrong.
 pub(super) const FIRST_POSITION: Timestamp = Timestamp(1);
 
@@ -41,10 +52,21 @@ pub(super) fn generation(keyspace: &Keyspace) -> u64 {
     keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation)
 }
 
-/// The marker of positions that this cluster issues in this generation.
-pub(super) fn encode(cluster_id: &str, generation: u64) -> WatchPosition {
+/// The marker of positions that this cluster issues in this generation. `committed_after` is 0 unless the watch started
+/// after a timestamp.
+pub(super) fn encode(cluster_id: &str, generation: u64, committed_after: Timestamp) -> WatchPosition {
     let start = [&PREFIX[..], &generation.to_be_bytes(), cluster_id.as_bytes()].concat();
-    WatchPosition { start: start.into(), end: Bytes::new(), place: Timestamp::MAX.0 }
+    let end = match committed_after.0 {
+        0 => Bytes::new(),
+        timestamp => [&END_PREFIX[..], &timestamp.to_be_bytes()].concat().into(),
+    };
+    WatchPosition { start: start.into(), end, place: Timestamp::MAX.0 }
+}
+
+/// The timestamp after which the watch of this position started, if it had one.
+pub(super) fn committed_after(position: &[WatchPosition]) -> Option<Timestamp> {
+    let timestamp = position.iter().find_map(|part| part.end.strip_prefix(&END_PREFIX)?.first_chunk())?;
+    Some(Timestamp(u64::from_be_bytes(*timestamp)))
 }
 
 /// The cluster ID and generation, if the part is a marker.
@@ -69,14 +91,19 @@ pub(super) fn accept(
         return Err(ServiceError::invalid("start.after", OTHER_KEYSPACE).into());
     }
     markers.iter().filter_map(decode).try_for_each(|(_, issued)| check_generation(issued, keyspace))?;
-    let oldest = unmarked_since(keyspace);
-    if markers.is_empty() && parts.iter().any(|part| FIRST_POSITION.0 < part.place && part.place < oldest.0) {
-        return Err(refusal(TOO_OLD, keyspace));
+    if markers.is_empty() {
+        parts.iter().try_for_each(|part| check_unmarked(Timestamp(part.place), keyspace))?;
     }
     if parts.is_empty() && !markers.is_empty() {
         return Err(ServiceError::invalid("start.after", "names no keys: send all parts of the position").into());
     }
     Ok(parts)
+}
+
+/// Fails if a timestamp of unknown origin may come from an earlier keyspace, cluster or generation.
+pub(super) fn check_unmarked(timestamp: Timestamp, keyspace: &Keyspace) -> Result<(), Explained> {
+    let is_too_old = FIRST_POSITION < timestamp && timestamp < unmarked_since(keyspace);
+    if is_too_old { Err(refusal(TOO_OLD, keyspace)) } else { Ok(()) }
 }
 
 /// Fails if the keyspace is no longer in the generation that a watch or position has.
@@ -122,6 +149,10 @@ mod tests {
         Keyspace { keyspace_id: 2, lineage: Some(lineage), ..Keyspace::default() }
     }
 
+    fn marker(cluster_id: &str, generation: u64) -> WatchPosition {
+        encode(cluster_id, generation, Timestamp(0))
+    }
+
     fn part(keyspace_id: u32, place: Timestamp) -> WatchPosition {
         position(&keyspace_range(KeyspaceId(keyspace_id)), place)
     }
@@ -135,12 +166,12 @@ mod tests {
     #[test]
     fn a_marked_position_is_valid_only_in_its_cluster_keyspace_and_generation() {
         let old = part(2, Timestamp::from_millis(50));
-        assert_eq!(accept(vec![old.clone(), encode("here", 7)], "here", &keyspace()), Ok(vec![old]));
+        assert_eq!(accept(vec![old.clone(), marker("here", 7)], "here", &keyspace()), Ok(vec![old]));
         let recent = |keyspace_id| part(keyspace_id, Timestamp::from_millis(500));
-        assert_eq!(cause(vec![recent(3), encode("there", 7)]), OTHER_CLUSTER);
-        assert_eq!(cause(vec![recent(2), encode("there", 7)]), OTHER_CLUSTER);
-        assert_eq!(cause(vec![recent(2), encode("here", 6)]), OTHER_GENERATION);
-        assert_eq!(cause(vec![recent(2), encode("here", 8)]), OTHER_GENERATION);
+        assert_eq!(cause(vec![recent(3), marker("there", 7)]), OTHER_CLUSTER);
+        assert_eq!(cause(vec![recent(2), marker("there", 7)]), OTHER_CLUSTER);
+        assert_eq!(cause(vec![recent(2), marker("here", 6)]), OTHER_GENERATION);
+        assert_eq!(cause(vec![recent(2), marker("here", 8)]), OTHER_GENERATION);
     }
 
     #[test]
@@ -157,7 +188,7 @@ mod tests {
     #[test]
     fn a_position_of_another_keyspace_of_this_cluster_is_invalid() {
         let other = part(3, Timestamp::from_millis(50));
-        for position in [vec![other.clone()], vec![other, encode("here", 6)]] {
+        for position in [vec![other.clone()], vec![other, marker("here", 6)]] {
             let refused = accept(position, "here", &keyspace()).unwrap_err();
             assert_eq!(refused.error, ServiceError::invalid("start.after", OTHER_KEYSPACE));
         }
@@ -165,15 +196,15 @@ mod tests {
 
     #[test]
     fn a_marker_alone_does_not_start_a_watch_at_the_present() {
-        let refused = accept(vec![encode("here", 7)], "here", &keyspace()).unwrap_err();
+        let refused = accept(vec![marker("here", 7)], "here", &keyspace()).unwrap_err();
         assert_eq!(refused.error.reason(), "INVALID_REQUEST");
     }
 
     #[test]
     fn a_client_that_knows_no_markers_keeps_one() {
-        let mut positions = Positions::from_pb(&[part(2, Timestamp(5)), encode("here", 7)]).unwrap();
+        let mut positions = Positions::from_pb(&[part(2, Timestamp(5)), marker("here", 7)]).unwrap();
         positions.reach(&keyspace_range(KeyspaceId(2)), Timestamp(9));
-        assert_eq!(positions.to_pb(), [part(2, Timestamp(9)), encode("here", 7)]);
+        assert_eq!(positions.to_pb(), [part(2, Timestamp(9)), marker("here", 7)]);
     }
 
     #[test]
@@ -181,5 +212,14 @@ mod tests {
         assert!(check_predecessor("old", &keyspace()).is_err());
         assert!(check_predecessor("unrelated", &keyspace()).is_ok());
         assert!(check_predecessor("", &Keyspace::default()).is_ok());
+    }
+
+    #[test]
+    fn a_client_returns_the_start_timestamp_with_its_position() {
+        let mut positions = Positions::from_pb(&[part(2, Timestamp(5)), encode("here", 7, Timestamp(5))]).unwrap();
+        positions.reach(&keyspace_range(KeyspaceId(2)), Timestamp(9));
+        assert_eq!(committed_after(&positions.to_pb()), Some(Timestamp(5)));
+        assert_eq!(accept(positions.to_pb(), "here", &keyspace()), Ok(vec![part(2, Timestamp(9))]));
+        assert_eq!(committed_after(&[part(2, Timestamp(5)), marker("here", 7)]), None);
     }
 }

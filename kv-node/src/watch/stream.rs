@@ -11,7 +11,7 @@ use futures::{Stream, StreamExt as _};
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
-use kv_proto::levels::LEASES;
+use kv_proto::levels::{LEASES, RANGE_CALLS};
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
@@ -19,6 +19,7 @@ use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{StartWatch, UserRange, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::slot::{SLOTS, Slots};
+use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
 use parking_lot::Mutex;
@@ -32,6 +33,7 @@ use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
 use crate::errors::overloaded;
 use crate::panics;
+use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
 
@@ -132,8 +134,10 @@ fn begin(
     running: &ActiveWatches,
 ) -> Result<(), Explained> {
     let shared = &feeds.shared;
-    let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes } = start;
-    let options = WatchOptions { keys_only, previous, puts: !without_puts, deletes: !without_deletes };
+    let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes, after_timestamp } =
+        start;
+    let committed_after = marker::committed_after(&after).unwrap_or(Timestamp(after_timestamp));
+    let options = WatchOptions { keys_only, previous, puts: !without_puts, deletes: !without_deletes, committed_after };
     let mut header = header_of(&header).clone();
     if *caller != Caller::Node && shared.view.load().access().is_required() {
         header.hops = 0;
@@ -147,6 +151,11 @@ fn begin(
     }
     if without_puts && without_deletes {
         violations.add("start.without_deletes", "cannot be combined with without_puts");
+    }
+    // A forwarding node names the key range in `after`, and sends no marker.
+    let starts_at_timestamp = after_timestamp != 0 && header.hops == 0;
+    if starts_at_timestamp && !after.is_empty() {
+        violations.add("start.after_timestamp", "cannot be combined with after: send only the position to resume");
     }
     let view = shared.view.load_full();
     let found = shared.routing(&view).space(&header).and_then(|space| {
@@ -169,6 +178,10 @@ fn begin(
             "such a watch needs feature level {LEASES}, and the cluster is at {level}: `kvctl upgrade finish` raises it"
         );
         return Err(ServiceError::Refused { why, force: String::new() }.into());
+    }
+    if starts_at_timestamp {
+        check_level(shared, &view, RANGE_CALLS)?;
+        marker::check_unmarked(committed_after, keyspace)?;
     }
     if previous && !space.keeps_history {
         let why = "needs a keyspace that keeps old versions: `kvctl keyspace update NAME --retention 1h`";

@@ -1,9 +1,9 @@
 //! The lifecycle of one watch: opens a part in each shard that it covers, and reopens parts after splits, merges and
 //! node failures.
 //!
-//! Invariants: a new watch is confirmed only once every part has a position after all previously acknowledged writes; a
-//! watch ends when its caller loses read permission, or when the keyspace starts a new generation, as after a forced
-//! recovery.
+//! Invariants: a new watch is confirmed only once every part has a position after all previously acknowledged writes,
+//! or once every shard has reached the requested start timestamp; a watch ends when its caller loses read permission, or
+//! when the keyspace starts a new generation, as after a forced recovery.
 //!
 //! Not here: following one shard (`part`); the client's gRPC stream (`stream`).
 
@@ -28,7 +28,7 @@ use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, W
 use kv_proto::positions::{Positions, position as encode_position};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::Change;
+use kv_raft::data_engine::{Change, ReadView};
 use kv_raft::replica::ReadMode;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, interval, sleep};
@@ -60,6 +60,9 @@ const SHARDS_AT_ONCE: usize = 32;
 /// Interval between rechecks of the caller's read permission.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+const NO_HISTORY: &str = "history does not reach back to that timestamp: take a new snapshot, list the keys, and \
+                          watch before it expires, or keep history with `kvctl keyspace update NAME --retention 1h`";
+
 /// Selects the changes and fields that a watch receives.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchOptions {
@@ -68,11 +71,14 @@ pub(super) struct WatchOptions {
     pub(super) previous: bool,
     pub(super) puts: bool,
     pub(super) deletes: bool,
+    /// Omits changes that committed by this timestamp, whatever their position. 0 omits none.
+    pub(super) committed_after: Timestamp,
 }
 
 impl WatchOptions {
     pub(super) fn takes(self, change: &Change) -> bool {
-        if change.version.is_some() { self.puts } else { self.deletes }
+        let is_wanted = if change.version.is_some() { self.puts } else { self.deletes };
+        is_wanted && change.commit > self.committed_after
     }
 }
 
@@ -115,7 +121,7 @@ pub(super) fn span(space: &Space, selector: &KeySelector) -> KeyRange {
     }
 }
 
-/// Returns the ranges to watch with their start positions, where 0 means now. Empty if no watched key lies in `slots`.
+/// Returns the ranges to watch with their positions, 0 for a new watch. Empty if no watched key lies in `slots`.
 pub(super) fn begin(space: &Space, selector: &KeySelector, slots: Option<Slots>, after: &Positions) -> ResumePoints {
     let all: ResumePoints = if after.is_empty() {
         vec![(span(space, selector), Timestamp(0))]
@@ -157,18 +163,23 @@ impl Watcher {
             return None;
         }
         self.needs_marker.store(false, Ordering::Relaxed);
-        Some(marker::encode(shared.cluster_id(), self.generation))
+        Some(marker::encode(shared.cluster_id(), self.generation, self.options.committed_after))
     }
 
     /// Runs the watch until it fails or the node stops.
     pub(super) async fn run(&self, from: ResumePoints) -> Result<(), Explained> {
         let mut version = self.feeds.shared.current.watch();
         let mut checks = interval(ACCESS_CHECK_INTERVAL);
-        let opened = self.open(from).await?;
+        let is_new = from.iter().all(|(_, position)| *position == Timestamp(0));
+        let after_timestamp = if is_new { self.options.committed_after.0 } else { 0 };
+        let opened = self.open(from).await.map_err(|error| {
+            let lacks_history = after_timestamp != 0 && matches!(error, ServiceError::PositionCollected { .. });
+            if lacks_history { error.because(NO_HISTORY) } else { Explained::from(error) }
+        })?;
         let mut positions = Positions::default();
         opened.iter().for_each(|part| positions.reach(&part.range, part.position));
         let positions = positions.to_pb().into_iter().chain(self.take_marker()).collect();
-        self.send(Response::Started(WatchStarted { positions })).await;
+        self.send(Response::Started(WatchStarted { positions, after_timestamp })).await;
         let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.follow_part(part)).collect();
         loop {
             tokio::select! {
@@ -189,7 +200,7 @@ impl Watcher {
         self.open(left).await
     }
 
-    /// Opens one part per shard of each range, after the range's position. Position 0 means now.
+    /// Opens one part per shard of each range, after the range's position. Position 0 starts a new watch.
     async fn open(&self, from: ResumePoints) -> Result<Vec<WatchPart>, ServiceError> {
         let view = self.feeds.shared.view.load_full();
         let pieces = from.into_iter().flat_map(|(range, position)| {
@@ -269,29 +280,47 @@ impl Watcher {
         if self.options.previous && !feed.view().is_some_and(|view| view.has_retention()) {
             return Err(not_ready("its shards are about to keep old versions"));
         }
+        let resume = |position| match feed.knows(position, &range) {
+            Ok(()) => Ok(position),
+            Err(since) => Err(ServiceError::PositionCollected { since: since.0 }),
+        };
         let position = if position == Timestamp(0) {
+            let after = self.options.committed_after;
             let read = replica.read(self.start_mode());
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
-            let read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, 0))?;
+            let read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, after.0))?;
             if !read.range().covers(&range) {
                 return Err(not_ready("its shards are changing"));
             }
-            // Never issue position 0, which would mean "now" when the client resumes.
-            read.last_commit().max(FIRST_POSITION)
+            if after == Timestamp(0) || self.is_unchanged_key(&read).await {
+                // Never issue position 0, which would mean "now" when the client resumes.
+                read.last_commit().max(FIRST_POSITION)
+            } else {
+                // No change has a position before its commit timestamp.
+                resume(after)?
+            }
         } else {
-            let known = feed.knows(position, &range);
-            known.map_err(|since| ServiceError::PositionCollected { since: since.0 })?;
-            position
+            resume(position)?
         };
         Ok(WatchPart { range, position, source: Source::Local(feed) })
+    }
+
+    /// Returns whether the watch has one key that was last written by the start timestamp, and so needs no history.
+    async fn is_unchanged_key(&self, view: &ReadView) -> bool {
+        let KeySelector::Key(key) = &self.selector else { return false };
+        let key = self.space.encode(key);
+        let view = view.clone();
+        let found = self.feeds.lookups.run(move || view.get(&key)).await;
+        matches!(found, Ok(Ok(Some(version))) if version.commit <= self.options.committed_after)
     }
 
     /// How a watch without a position finds its start position in a shard.
     ///
     /// `header.began` makes the watch a barrier (`docs/adr/0060`): a snapshot read has the leader commit an empty
-    /// command if the shard is behind that timestamp.
+    /// command if the shard is behind that timestamp. A start timestamp is a barrier too, or a shard with a slow clock
+    /// could commit a later write below it.
     fn start_mode(&self) -> ReadMode {
-        match self.header.began {
+        match self.header.began.max(self.options.committed_after.0) {
             0 => ReadMode::Stale { max_staleness: Some(Duration::ZERO) },
             at => ReadMode::Snapshot { at: Timestamp(at) },
         }
@@ -317,6 +346,7 @@ impl Watcher {
             without_puts: !self.options.puts,
             without_deletes: !self.options.deletes,
             slots: self.slots.map(Slots::to_pb),
+            after_timestamp: self.options.committed_after.0,
         };
         let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
         let (requests, sent) = mpsc::channel(1);
@@ -339,7 +369,7 @@ impl Watcher {
             tokio::time::timeout(OPEN_TIMEOUT, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
         // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded
         // requests share.
-        let is_barrier = self.header.began != 0 && position == Timestamp(0);
+        let is_barrier = matches!(self.start_mode(), ReadMode::Snapshot { .. }) && position == Timestamp(0);
         let source = if is_barrier { Source::Pending } else { Source::Remote(Box::new(Remote { answers, requests })) };
         let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);
         Ok(WatchPart { range, position, source })
