@@ -11,7 +11,7 @@ use kv_client::latest::access::{
 };
 use kv_client::{Client, Keyspace};
 use kv_proto::ids::LeaseId;
-use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, wait};
@@ -243,5 +243,31 @@ async fn a_restored_keyspace_has_no_leases_and_its_locks_are_free() -> Result<()
     ensure!(copy.get(lease.key()).await?.is_none(), "a lease was restored");
     ensure!(copy.lock("report").claims().await?.is_empty(), "a lock was restored as held");
     lock.release().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counts_and_reverse_scans_of_leases_include_only_those_of_the_caller() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let request = CreateKeyspaceRequest {
+        name: KEYSPACE.into(),
+        kind: KeyspaceKind::Range.into(),
+        shards: 2,
+        split_keys: vec!["lease:8".into()],
+        ..Default::default()
+    };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let web = application(&cluster, "web", &["web/"]).await?;
+    let billing = application(&cluster, "billing", &["billing/"]).await?;
+    let mut own = Vec::new();
+    for _ in 0..6 {
+        own.push(web.lease(HOUR).grant().await?.key());
+        billing.lease(HOUR).grant().await?;
+    }
+    own.sort();
+    let leases = || web.scan().prefix("lease:").page_size(1);
+    ensure!(leases().count().await? == 6);
+    let found: Vec<_> = leases().reverse().stream().try_collect().await?;
+    ensure!(found.iter().map(|entry| &entry.key).eq(own.iter().rev()), "{found:?}");
     cluster.finish().await
 }
