@@ -97,7 +97,7 @@ class Watches(unittest.TestCase):
     @long_tier("restarts all nodes")
     def test_what_was_not_read_before_all_nodes_died_comes_afterwards(self) -> None:
         key, writer = fresh("z"), clients()[0].within(ORDERED)
-        starts = ({}, {"after_version": writer.put(key, "before")})
+        starts: list[dict[str, str]] = [{}, {"after_version": writer.put(key, "before")}]
         watches = [kv.within(ORDERED).make("watch", key=key, **start) for kv in clients() for start in starts]
         for value in ("first", "second"):
             writer.put(key, value)

@@ -14,6 +14,7 @@ use anyhow::{Result, ensure};
 use kv_checkers::history::{Call, Change, Entry, Mode, News, Outcome, Versioned, Watched};
 use kv_spec::driver::{Answer, BROKEN, Driver, Failure};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
@@ -66,7 +67,7 @@ struct Found {
     version: u64,
 }
 
-fn decimal<'de, D: Deserializer<'de>>(text: D) -> Result<u64, D::Error> {
+pub(crate) fn decimal<'de, D: Deserializer<'de>>(text: D) -> Result<u64, D::Error> {
     Option::<String>::deserialize(text)?.map_or(Ok(0), |text| text.parse().map_err(serde::de::Error::custom))
 }
 
@@ -104,12 +105,12 @@ fn swap(key: &str, (expect, set): (Option<String>, String)) -> (&'static str, Va
     ("compare_and_set", json!({"condition": condition, "value": set}))
 }
 
-fn batch(entries: &[(String, String)]) -> Value {
+pub(crate) fn batch(entries: &[(String, String)]) -> Value {
     let operations: Vec<Value> = entries.iter().map(|(key, value)| json!({"key": key, "value": value})).collect();
     json!({"conditions": [], "operations": operations})
 }
 
-fn with(mut fields: Value, name: &str, value: &str) -> Value {
+pub(crate) fn with(mut fields: Value, name: &str, value: &str) -> Value {
     fields.as_object_mut().map(|fields| fields.insert(name.to_owned(), value.into()));
     fields
 }
@@ -136,9 +137,17 @@ impl Language {
         self.driver.finish().await
     }
 
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     async fn ask(&self, op: &'static str, fields: Value) -> Answer<Told> {
+        self.ask_as(op, fields).await
+    }
+
+    async fn ask_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
         let answer = self.driver.ask(op, fields).await.and_then(|answer| {
-            Told::deserialize(&answer).map_err(|error| Failure::broken(format!("{op} was answered {answer}: {error}")))
+            T::deserialize(&answer).map_err(|error| Failure::broken(format!("{op} was answered {answer}: {error}")))
         });
         let mut tally = self.tally.lock();
         match &answer {
@@ -150,10 +159,14 @@ impl Language {
     }
 
     async fn ask_client(&self, op: &'static str, fields: Value) -> Answer<Told> {
-        self.ask(op, with(fields, "client", CLIENT)).await
+        self.ask_client_as(op, fields).await
     }
 
-    fn fresh(&self) -> String {
+    pub(crate) async fn ask_client_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
+        self.ask_as(op, with(fields, "client", CLIENT)).await
+    }
+
+    pub(crate) fn fresh(&self) -> String {
         self.names.fetch_add(1, Ordering::Relaxed).to_string()
     }
 
@@ -236,6 +249,10 @@ impl Language {
             Err(failure) if failure.reason == "POSITION_COLLECTED" => News::Collected,
             Err(failure) => News::Failed { reason: failure.to_string() },
         }
+    }
+
+    pub(crate) async fn stop(&self, watch: &str) -> Answer<()> {
+        self.ask("stop", json!({"watch": watch})).await.map(drop)
     }
 
     /// The name of a lock that is held, and its token.

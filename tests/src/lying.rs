@@ -158,6 +158,20 @@ impl KvService for Service {
         self.node.clone().delete(request.into_inner()).await
     }
 
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        self.node.clone().delete_range(request.into_inner()).await
+    }
+
+    async fn increment(
+        &self,
+        request: Request<pb::IncrementRequest>,
+    ) -> Result<Response<pb::IncrementResponse>, Status> {
+        self.node.clone().increment(request.into_inner()).await
+    }
+
     async fn batch_get(&self, request: Request<pb::BatchGetRequest>) -> Result<Response<pb::BatchGetResponse>, Status> {
         self.node.clone().batch_get(request.into_inner()).await
     }

@@ -12,4 +12,4 @@ mod replication;
 mod resharding;
 mod roles;
 
-mod site;
+pub(crate) mod site;

@@ -2,14 +2,15 @@
 //!
 //! `scripts/proof` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
 
-use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
 use kv_tests::language::Language;
 use kv_tests::nemesis::schedule::Schedule;
-use kv_tests::nemesis::storm;
+use kv_tests::nemesis::{data_calls, storm};
+use kv_tests::node::binary;
 use kv_tests::wait;
 use kv_tests::workload::Workload;
 
@@ -31,21 +32,35 @@ const LEAST: [(&str, u64); 9] = [
     ("release", 2),
 ];
 
+/// Starts the driver of a language and connects its client.
+pub(crate) async fn connect(cluster: &Cluster, name: &str) -> Result<Arc<Language>> {
+    let program = if name == "rust" {
+        vec![binary("kv-spec")?.display().to_string(), "drive".to_owned()]
+    } else {
+        let target = std::env::var("CARGO_TARGET_DIR").context("CARGO_TARGET_DIR is not set")?;
+        let driver =
+            if name == "python-blocking" { "python/driver-blocking".to_owned() } else { format!("{name}/driver") };
+        vec![format!("{target}/clients/{driver}")]
+    };
+    let endpoints = cluster.endpoints();
+    let start = || Language::start(name, &program, &endpoints);
+    wait::until(&format!("the client for {name} to connect"), CONNECTS_WITHIN, start).await
+}
+
+async fn other_languages(cluster: &Cluster) -> Result<Vec<Arc<Language>>> {
+    let mut languages = Vec::new();
+    for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL).split(',').filter(|name| *name != "rust") {
+        languages.push(connect(cluster, name).await?);
+    }
+    Ok(languages)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
 async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() -> Result<()> {
     let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
-    let built =
-        Path::new(&std::env::var_os("CARGO_TARGET_DIR").context("CARGO_TARGET_DIR is not set")?).join("clients");
-    let mut languages = Vec::new();
-    for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL).split(',').filter(|name| *name != "rust") {
-        let driver =
-            if name == "python-blocking" { "python/driver-blocking".to_owned() } else { format!("{name}/driver") };
-        let (program, endpoints) = ([built.join(driver).display().to_string()], cluster.endpoints());
-        let start = || Language::start(name, &program, &endpoints);
-        languages.push(wait::until(&format!("the client for {name} to connect"), CONNECTS_WITHIN, start).await?);
-    }
+    let languages = other_languages(&cluster).await?;
     let load = Workload::of_storm(kv_tier::seed(), schedule.length);
     let load = Workload { crews: 3, languages: languages.clone(), ..load };
     let after = storm::run(&mut cluster, &schedule, load).await?;
@@ -55,5 +70,16 @@ async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() ->
     for language in &languages {
         language.finish(&LEAST).await?;
     }
+    cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
+async fn counters_and_range_calls_are_exact_in_a_storm_in_every_language() -> Result<()> {
+    let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
+    let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
+    let mut languages = other_languages(&cluster).await?;
+    languages.push(connect(&cluster, "rust").await?);
+    data_calls::run(&mut cluster, &schedule, &languages).await?;
     cluster.finish_storm().await
 }

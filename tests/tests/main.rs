@@ -19,6 +19,7 @@ mod compression;
 mod consumers;
 mod coordination;
 mod crowds;
+mod data_calls;
 mod dead_nodes;
 mod disk_full;
 mod distance;

@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
 use kv_tests::nemesis::schedule::Schedule;
-use kv_tests::nemesis::storm;
+use kv_tests::nemesis::{data_calls, storm};
 use kv_tests::workload::Workload;
+
+use crate::languages;
 
 async fn weathered(schedule: Schedule) -> Result<()> {
     println!("{schedule}");
@@ -36,4 +38,14 @@ async fn the_worst_of_all_at_once_breaks_no_promise() -> Result<()> {
 #[ignore = "long tier: another storm; the gate's random storm has the same fault"]
 async fn boots_with_wrong_clocks_break_no_promise() -> Result<()> {
     weathered(Schedule::parse(include_str!("../schedules/clocks.txt"))?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
+    let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));
+    println!("{schedule}");
+    let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
+    let rust = languages::connect(&cluster, "rust").await?;
+    data_calls::run(&mut cluster, &schedule, &[rust]).await?;
+    cluster.finish_storm().await
 }

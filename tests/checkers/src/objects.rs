@@ -1,4 +1,4 @@
-//! Whether a counter, a queue or a lock behaved as one that is linearizable: the types of Redis, whose operations have no versions.
+//! Whether a counter, a queue, a lock or a key range behaved as one that is linearizable.
 //!
 //! Each object has a few ways not to, which are looked for one by one instead of searching for an order. An operation that surely was not
 //! applied is no part of a history. One whose outcome is unknown has no end, and may take effect at any time after its begin, or never.
@@ -6,6 +6,7 @@
 pub mod counter;
 pub mod lock;
 pub mod queue;
+pub mod range;
 
 /// An operation, with times of one clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

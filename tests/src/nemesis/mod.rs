@@ -5,6 +5,7 @@
 //!
 //! Not here: the load (workload), the network that is broken (network).
 
+pub mod data_calls;
 pub mod storm;
 mod recovery;
 mod large;

@@ -20,44 +20,44 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// A TTL or a lease that does not end by itself during a test.
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
+pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
 /// Part of every value that no file of an encrypted keyspace may hold.
-pub(super) const SECRET: &str = "plaintext-that-must-not-be-found";
+pub(crate) const SECRET: &str = "plaintext-that-must-not-be-found";
 
 /// Part of the refusal of a merge after which a snapshot would be unreadable.
-pub(super) const SNAPSHOT_PREVENTS_MERGE: &str = "reads a snapshot that only one of the shards still has";
+pub(crate) const SNAPSHOT_PREVENTS_MERGE: &str = "reads a snapshot that only one of the shards still has";
 
-pub(super) struct Site {
-    pub(super) cluster: Cluster,
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
     /// The operator's client.
-    pub(super) client: Client,
+    pub(crate) client: Client,
     directory: TempDir,
 }
 
 /// A user with one role and an API key.
-pub(super) struct User {
-    pub(super) client: Client,
-    pub(super) key_file: String,
+pub(crate) struct User {
+    pub(crate) client: Client,
+    pub(crate) key_file: String,
 }
 
 impl Site {
-    pub(super) async fn start(settings: Settings) -> Result<Self> {
+    pub(crate) async fn start(settings: Settings) -> Result<Self> {
         let cluster = Cluster::start(settings).await?;
         Ok(Self { client: cluster.client().await?, cluster, directory: tempfile::tempdir()? })
     }
 
-    pub(super) fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.directory.path().join(name).display().to_string()
     }
 
     /// The fingerprint by which clients trust a secure cluster.
-    pub(super) fn authority(&self) -> Result<String> {
+    pub(crate) fn authority(&self) -> Result<String> {
         Ok(self.cluster.secured().context("the cluster has no secret")?.fingerprint.to_string())
     }
 
     /// kvctl with the words of `line`, as a user or as the operator.
-    pub(super) fn command(&self, user: Option<&User>, line: &str) -> Result<Command> {
+    pub(crate) fn command(&self, user: Option<&User>, line: &str) -> Result<Command> {
         let arguments: Vec<&str> = line.split(' ').collect();
         let mut command = kvctl::command(&self.cluster.endpoints(), &arguments)?;
         if let Some(user) = user {
@@ -70,18 +70,18 @@ impl Site {
     }
 
     /// Runs kvctl as the operator, which must succeed. Returns its standard output.
-    pub(super) async fn run(&self, line: &str) -> Result<String> {
+    pub(crate) async fn run(&self, line: &str) -> Result<String> {
         self.run_as(None, line).await
     }
 
-    pub(super) async fn run_as(&self, user: Option<&User>, line: &str) -> Result<String> {
+    pub(crate) async fn run_as(&self, user: Option<&User>, line: &str) -> Result<String> {
         let ran = Ran::of(&mut self.command(user, line)?).await?;
         ensure!(ran.code == Some(0), "kvctl {line}: {ran:?}");
         Ok(ran.stdout)
     }
 
     /// Runs kvctl, which must fail with an error that contains `reason`.
-    pub(super) async fn refuses(&self, user: Option<&User>, line: &str, reason: &str) -> Result<()> {
+    pub(crate) async fn refuses(&self, user: Option<&User>, line: &str, reason: &str) -> Result<()> {
         let mut command = self.command(user, line)?;
         let ran = timeout(HANG_TIMEOUT, Ran::of(&mut command)).await.with_context(|| format!("kvctl {line}"))??;
         ensure!(ran.code != Some(0) && ran.stderr.contains(reason), "kvctl {line} lacks {reason:?}: {ran:?}");
@@ -89,14 +89,14 @@ impl Site {
     }
 
     /// Creates a keyspace with these options of kvctl.
-    pub(super) async fn keyspace(&self, name: &str, options: &str) -> Result<Keyspace> {
+    pub(crate) async fn keyspace(&self, name: &str, options: &str) -> Result<Keyspace> {
         self.run(&format!("keyspace create {name} {options}")).await?;
         self.cluster.ready().await?;
         Ok(self.client.keyspace(name))
     }
 
     /// Creates a user whose role has these grants, and waits until every node lets it use `keyspace`.
-    pub(super) async fn user(&self, name: &str, keyspace: &str, grants: &[&str]) -> Result<User> {
+    pub(crate) async fn user(&self, name: &str, keyspace: &str, grants: &[&str]) -> Result<User> {
         let key_file = self.path(&format!("{name}.key"));
         self.run(&format!("role create {name} --grant {}", grants.join(" --grant "))).await?;
         self.run(&format!("user create {name} --role {name} --no-password")).await?;
@@ -115,7 +115,7 @@ impl Site {
     }
 
     /// Splits every shard of a keyspace in two.
-    pub(super) async fn split_all(&self, keyspace: &str) -> Result<()> {
+    pub(crate) async fn split_all(&self, keyspace: &str) -> Result<()> {
         let mut admin = self.cluster.admin().await?;
         for shard in admin.shard_ids(keyspace).await? {
             admin.cut(shard, "").await.with_context(|| format!("splitting shard {shard}"))?;
@@ -124,7 +124,7 @@ impl Site {
     }
 
     /// Merges all shards of a keyspace into one.
-    pub(super) async fn merge_all(&self, keyspace: &str) -> Result<()> {
+    pub(crate) async fn merge_all(&self, keyspace: &str) -> Result<()> {
         let mut admin = self.cluster.admin().await?;
         while let [first, _, ..] = *admin.shard_ids(keyspace).await?.as_slice() {
             // Replication takes brief snapshots all the time.
@@ -140,7 +140,7 @@ impl Site {
     }
 
     /// Fails if a node's file holds [`SECRET`]. A value of an unencrypted keyspace shows that the search works.
-    pub(super) async fn has_no_plaintext(&self) -> Result<()> {
+    pub(crate) async fn has_no_plaintext(&self) -> Result<()> {
         const CONTROL: &str = "plaintext-of-no-tenant";
         self.client.put("control", CONTROL).await?;
         let mut has_control = false;
@@ -159,24 +159,24 @@ impl Site {
 }
 
 /// Fails with the errors of all scenarios that failed.
-pub(super) fn report(scenarios: impl IntoIterator<Item = Result<()>>) -> Result<()> {
+pub(crate) fn report(scenarios: impl IntoIterator<Item = Result<()>>) -> Result<()> {
     let failures: Vec<String> = scenarios.into_iter().filter_map(Result::err).map(|why| format!("{why:#}")).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
     Ok(())
 }
 
 /// Enough keys below a prefix that each of a few shards has several.
-pub(super) fn keys(prefix: &str) -> Vec<String> {
+pub(crate) fn keys(prefix: &str) -> Vec<String> {
     (0..choose(24, 240)).map(|number| format!("{prefix}{number:03}")).collect()
 }
 
 /// The keys below a prefix with their values.
-pub(super) async fn content(keyspace: &Keyspace, prefix: &str) -> Result<BTreeMap<Bytes, Bytes>> {
+pub(crate) async fn content(keyspace: &Keyspace, prefix: &str) -> Result<BTreeMap<Bytes, Bytes>> {
     let entries: Vec<Entry> = keyspace.scan().prefix(prefix).stream().try_collect().await?;
     Ok(entries.into_iter().map(|entry| (entry.key, entry.value)).collect())
 }
 
-pub(super) async fn await_deleted(keyspace: &Keyspace, prefix: &str) -> Result<()> {
+pub(crate) async fn await_deleted(keyspace: &Keyspace, prefix: &str) -> Result<()> {
     wait::until(&format!("the keys below {prefix} to be deleted"), HANG_TIMEOUT, || async {
         let left = content(keyspace, prefix).await?.len();
         ensure!(left == 0, "{left} are left");
@@ -186,7 +186,7 @@ pub(super) async fn await_deleted(keyspace: &Keyspace, prefix: &str) -> Result<(
 }
 
 /// The next `count` events of a watch.
-pub(super) async fn events(watch: &mut WatchStream, count: usize) -> Result<Vec<Event>> {
+pub(crate) async fn events(watch: &mut WatchStream, count: usize) -> Result<Vec<Event>> {
     let mut events = Vec::new();
     while events.len() < count {
         let next = timeout(HANG_TIMEOUT, watch.try_next()).await;
@@ -198,7 +198,7 @@ pub(super) async fn events(watch: &mut WatchStream, count: usize) -> Result<Vec<
 }
 
 /// Fails unless the next events of a watch are one for each key, with this value or, for None, a deletion.
-pub(super) async fn expect_events(watch: &mut WatchStream, keys: &[String], value: Option<&str>) -> Result<()> {
+pub(crate) async fn expect_events(watch: &mut WatchStream, keys: &[String], value: Option<&str>) -> Result<()> {
     let events = events(watch, keys.len()).await?;
     let is_expected = |key: &String| {
         events.iter().any(|event| event.key() == key && event.value().map(|value| &**value) == value.map(str::as_bytes))
@@ -208,23 +208,23 @@ pub(super) async fn expect_events(watch: &mut WatchStream, keys: &[String], valu
 }
 
 /// The message of an error that must occur.
-pub(super) fn refusal<T, E: Into<anyhow::Error>>(result: Result<T, E>) -> Result<String> {
+pub(crate) fn refusal<T, E: Into<anyhow::Error>>(result: Result<T, E>) -> Result<String> {
     Ok(format!("{:#}", result.err().context("the request was not refused")?.into()))
 }
 
 /// Runs a Redis command whose words are separated by spaces.
-pub(super) async fn execute(redis: &Redis, line: &str) -> Result<Reply> {
+pub(crate) async fn execute(redis: &Redis, line: &str) -> Result<Reply> {
     redis.execute(line.split(' ')).await.with_context(|| format!("{line:.40}"))
 }
 
 /// Creates a Redis list of many pages whose elements contain [`SECRET`]. Returns the elements.
-pub(super) async fn large_list(redis: &Redis, key: &str) -> Result<Vec<Reply>> {
+pub(crate) async fn large_list(redis: &Redis, key: &str) -> Result<Vec<Reply>> {
     let elements: Vec<String> = (0..choose(400, 4000)).map(|number| format!("{SECRET}{number:068}")).collect();
     execute(redis, &format!("RPUSH {key} {}", elements.join(" "))).await?;
     Ok(elements.into_iter().map(|element| Reply::Bulk(element.into())).collect())
 }
 
-pub(super) async fn expect_list(redis: &Redis, key: &str, elements: &[Reply]) -> Result<()> {
+pub(crate) async fn expect_list(redis: &Redis, key: &str, elements: &[Reply]) -> Result<()> {
     let found = execute(redis, &format!("LRANGE {key} 0 -1")).await?;
     ensure!(matches!(found, Reply::Array(found) if found == elements), "list {key} has other elements");
     Ok(())

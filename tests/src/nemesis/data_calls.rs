@@ -1,0 +1,289 @@
+//! A storm on counters, range deletions, counts, reverse scans and watches from a version, through the clients' drivers.
+//! Besides the schedule's faults, the shards of these keys split and merge all the time.
+//!
+//! Invariants: a range is abandoned after a failed call, because that call may still take effect.
+//!
+//! Not here: the rules (`kv_checkers::objects`); the storm on the other calls (storm).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::try_join_all;
+use kv_checkers::history::News;
+use kv_checkers::objects::range::{self, Batch, Deletion, Round};
+use kv_checkers::objects::{Timed, UNKNOWN, counter};
+use kv_checkers::verdict;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_spec::driver::{BROKEN, Failure};
+use kv_tier::{HANG_TIMEOUT, choose};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::schedule::Schedule;
+use super::storm;
+use crate::admin::Admin;
+use crate::cluster::Cluster;
+use crate::language::{Language, batch, decimal, with};
+use crate::node::NodeProcess;
+use crate::recorder::Recorder;
+use crate::{replicas, wait};
+
+/// Sorts after all ranges, so that splits move it.
+const COUNTER: &str = "~counter";
+/// The keys of a round's first write.
+const RANGE_KEYS: usize = 12;
+/// A keyspace with this many shards is not split further.
+const SHARDS_MAX: usize = 3;
+/// Between two increments, rounds or shard changes of one task.
+const STEP_INTERVAL: Duration = Duration::from_millis(30);
+/// After this time, the next shard change goes through another node.
+const RESHARD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The errors that no fault explains.
+const WRONG_REASONS: [&str; 5] = [BROKEN, "INTERNAL", "INVALID_REQUEST", "REFUSED", "POSITION_COLLECTED"];
+
+/// The fields of all driver responses and of their entries.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Response {
+    key: String,
+    #[serde(deserialize_with = "decimal")]
+    value: u64,
+    #[serde(deserialize_with = "decimal")]
+    version: u64,
+    count: usize,
+    deleted: usize,
+    atomic: bool,
+    entries: Vec<Response>,
+}
+
+/// The load on one keyspace.
+struct KeyspaceLoad {
+    name: &'static str,
+    kind: KeyspaceKind,
+    recorder: Recorder,
+    is_over: AtomicBool,
+    increments: Mutex<Vec<Timed<counter::Call>>>,
+    /// A key in the middle of a range that is in use. Empty in a hash keyspace, where the node chooses.
+    split_key: Mutex<String>,
+    /// How often each kind of work succeeded.
+    tally: Mutex<BTreeMap<String, usize>>,
+}
+
+/// Runs the schedule under this load, and fails on a violation or if a client achieved too little to be judged.
+pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<Language>]) -> Result<()> {
+    let loads = [
+        KeyspaceLoad::create(cluster, "hashed", KeyspaceKind::Hash).await?,
+        KeyspaceLoad::create(cluster, "sorted", KeyspaceKind::Range).await?,
+    ];
+    let addresses: Vec<String> = cluster.nodes().map(NodeProcess::address).collect();
+    let work = try_join_all(loads.iter().map(|load| load.run(languages, &addresses)));
+    let faults = async {
+        let faults = storm::weather(cluster, schedule).await?;
+        for load in &loads {
+            println!("{} during {faults} faults: {:?}", load.name, *load.tally.lock());
+        }
+        for load in &loads {
+            wait::until("enough work to judge", 2 * HANG_TIMEOUT, || async { load.has_enough(languages) }).await?;
+            load.is_over.store(true, Ordering::Relaxed);
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(work, faults)?;
+    for load in &loads {
+        let violations = counter::judge(&load.increments.lock());
+        ensure!(violations.is_empty(), "the counter of {}: {violations:?}", load.name);
+    }
+    for language in languages {
+        println!("{language}");
+        language.finish(&[]).await?;
+    }
+    let recorder = Recorder::new(schedule.seed);
+    replicas::check_all(cluster, &recorder).await?;
+    let compared = verdict::judge(&recorder.take());
+    ensure!(compared.violations.is_empty(), "{compared}");
+    Ok(())
+}
+
+/// Returns a client's failure if a fault can explain it, and fails otherwise.
+fn explained(error: anyhow::Error) -> Result<Failure> {
+    let failure: Failure = error.downcast()?;
+    ensure!(!WRONG_REASONS.contains(&failure.reason.as_str()), "{failure}");
+    Ok(failure)
+}
+
+impl KeyspaceLoad {
+    async fn create(cluster: &Cluster, name: &'static str, kind: KeyspaceKind) -> Result<Self> {
+        let request = CreateKeyspaceRequest {
+            name: name.to_owned(),
+            kind: kind.into(),
+            shards: 1,
+            retention_seconds: 3600,
+            ..CreateKeyspaceRequest::default()
+        };
+        cluster.admin().await?.create_keyspace(request).await?;
+        // A node needs keys to choose a split point.
+        let filler = cluster.client().await?.keyspace(name).batch();
+        (0..200).fold(filler, |filler, number| filler.put(format!("filler/{number}"), "0")).await?;
+        Ok(Self {
+            name,
+            kind,
+            recorder: Recorder::new(kv_tier::seed()),
+            is_over: AtomicBool::new(false),
+            increments: Mutex::default(),
+            split_key: Mutex::default(),
+            tally: Mutex::default(),
+        })
+    }
+
+    async fn run(&self, languages: &[Arc<Language>], addresses: &[String]) -> Result<()> {
+        let clients = languages.iter().map(|language| async move {
+            tokio::try_join!(self.increment(language), self.increment(language), self.use_ranges(language))
+                .with_context(|| format!("{} in keyspace {}", language.name(), self.name))
+        });
+        tokio::try_join!(try_join_all(clients), self.reshard(addresses))?;
+        Ok(())
+    }
+
+    async fn continues(&self) -> bool {
+        sleep(STEP_INTERVAL).await;
+        !self.is_over.load(Ordering::Relaxed)
+    }
+
+    fn note(&self, actor: &str, work: &str) {
+        *self.tally.lock().entry(format!("{actor} {work}")).or_default() += 1;
+    }
+
+    fn has_enough(&self, languages: &[Arc<Language>]) -> Result<()> {
+        let mut required = vec![("shard", "splits", choose(2, 4)), ("shard", "merges", choose(1, 3))];
+        for name in languages.iter().map(|language| language.name()) {
+            required.extend([(name, "increments", 100), (name, "atomic rounds", 10)]);
+        }
+        let tally = self.tally.lock();
+        for (actor, work, least) in required {
+            let done = tally.get(&format!("{actor} {work}")).copied().unwrap_or(0);
+            ensure!(done >= least, "only {done} {actor} {work} in keyspace {}", self.name);
+        }
+        Ok(())
+    }
+
+    async fn call(&self, language: &Language, op: &'static str, fields: Value) -> Result<Response> {
+        Ok(language.ask_client_as(op, with(fields, "keyspace", self.name)).await?)
+    }
+
+    /// The timeout outlasts most faults, because each unknown outcome could hide an increment that was applied twice.
+    async fn increment(&self, language: &Language) -> Result<()> {
+        let fields = json!({"key": COUNTER, "delta": "1", "timeout_ms": HANG_TIMEOUT.as_millis()});
+        while self.continues().await {
+            let invoke = self.recorder.now();
+            let (complete, value) = match self.call(language, "increment", fields.clone()).await {
+                Ok(response) => (self.recorder.now(), Some(response.value)),
+                Err(error) => match explained(error)?.outcome.as_str() {
+                    "NOT_APPLIED" => continue,
+                    _ => (UNKNOWN, None),
+                },
+            };
+            self.increments.lock().push(Timed { invoke, complete, what: counter::Call::Increment(value) });
+            self.note(language.name(), if value.is_some() { "increments" } else { "unknown increments" });
+        }
+        Ok(())
+    }
+
+    async fn use_ranges(&self, language: &Language) -> Result<()> {
+        let mut random = StdRng::seed_from_u64(kv_tier::seed());
+        let mut abandoned = 0;
+        while self.continues().await {
+            let prefix = format!("{}/{abandoned}/", language.name());
+            let write_delay = STEP_INTERVAL.mul_f64(random.random_range(0.0..1.0));
+            match self.round(language, &prefix, write_delay).await {
+                Ok(round) => {
+                    let violations = range::judge(&round);
+                    ensure!(violations.is_empty(), "{violations:?} in {round:?}");
+                    self.note(language.name(), if round.deletion.atomic { "atomic rounds" } else { "other rounds" });
+                }
+                Err(error) => {
+                    explained(error)?;
+                    abandoned += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn round(&self, language: &Language, prefix: &str, write_delay: Duration) -> Result<Round> {
+        let key = |number: usize| format!("{prefix}{number:02}");
+        let initial = self.write(language, (1..=RANGE_KEYS).map(key).collect()).await?;
+        let count = self.call(language, "count", json!({"prefix": prefix})).await?.count;
+        let reversed = if self.kind == KeyspaceKind::Range {
+            *self.split_key.lock() = key(RANGE_KEYS / 2);
+            Some(self.list(language, json!({"prefix": prefix, "reverse": true, "page_size": 4})).await?)
+        } else {
+            None
+        };
+        let write = async {
+            sleep(write_delay).await;
+            self.write(language, vec![key(0), key(RANGE_KEYS + 1)]).await
+        };
+        let (concurrent, deletion) = tokio::try_join!(write, self.delete(language, prefix))?;
+        let survivors = self.list(language, json!({"prefix": prefix})).await?;
+
+        let watch = language.fresh();
+        let start = json!({"watch": watch, "prefix": prefix, "after_version": initial.version.to_string()});
+        self.call(language, "watch", start).await?;
+        let cleanup = self.delete(language, prefix).await?;
+        let mut round = Round { initial, count, reversed, concurrent, deletion, survivors, cleanup, events: vec![] };
+        while round.events.len() < round.changes() {
+            // The checker reports the missing events.
+            let Ok(news) = timeout(HANG_TIMEOUT, language.next(&watch)).await else { break };
+            let News::Commit { changes } = news else { bail!("the watch ended with {news:?} in {round:?}") };
+            round.events.extend(changes);
+        }
+        language.stop(&watch).await?;
+        Ok(round)
+    }
+
+    async fn write(&self, language: &Language, keys: Vec<String>) -> Result<Batch> {
+        let entries: Vec<(String, String)> = keys.iter().map(|key| (key.clone(), "0".to_owned())).collect();
+        Ok(Batch { keys, version: self.call(language, "batch", batch(&entries)).await?.version })
+    }
+
+    async fn list(&self, language: &Language, fields: Value) -> Result<Vec<String>> {
+        Ok(self.call(language, "scan", fields).await?.entries.into_iter().map(|entry| entry.key).collect())
+    }
+
+    async fn delete(&self, language: &Language, prefix: &str) -> Result<Deletion> {
+        let fields = json!({"prefix": prefix, "timeout_ms": HANG_TIMEOUT.as_millis()});
+        let Response { deleted, atomic, version, .. } = self.call(language, "delete_range", fields).await?;
+        Ok(Deletion { deleted, atomic, version })
+    }
+
+    /// Ignores failures: the chosen node may be down, and the chosen shard may not hold the split key.
+    async fn reshard(&self, addresses: &[String]) -> Result<()> {
+        let mut random = StdRng::seed_from_u64(kv_tier::seed());
+        while self.continues().await {
+            let address = addresses.get(random.random_range(0..addresses.len())).context("a node")?;
+            if let Ok(Ok(change)) = timeout(RESHARD_TIMEOUT, self.change_a_shard(address, &mut random)).await {
+                self.note("shard", change);
+            }
+        }
+        Ok(())
+    }
+
+    async fn change_a_shard(&self, address: &str, random: &mut StdRng) -> Result<&'static str> {
+        let mut admin = Admin::to(address).await?;
+        let shards = admin.shard_ids(self.name).await?;
+        let shard = *shards.get(random.random_range(0..shards.len().max(1))).context("a shard")?;
+        let split_key = self.split_key.lock().clone();
+        if shards.len() < SHARDS_MAX && admin.cut(shard, &split_key).await.is_ok() {
+            return Ok("splits");
+        }
+        admin.join(shard).await?;
+        Ok("merges")
+    }
+}
