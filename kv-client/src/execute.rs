@@ -108,7 +108,8 @@ enum AttemptError {
 
 /// The node that an attempt went to.
 struct AttemptTarget {
-    shard: ShardId,
+    /// `None` if the request named no shard.
+    shard: Option<ShardId>,
     address: Arc<str>,
     /// `None` if the node only forwarded the request.
     node: Option<NodeId>,
@@ -270,8 +271,11 @@ impl Scope {
         let node = &choice.connection;
         let cluster = self.core.cluster_name();
         let failed = |error: CallFailure| {
-            let asked =
-                Some(AttemptTarget { shard: route.shard(), address: node.address().clone(), node: choice.node });
+            let asked = Some(AttemptTarget {
+                shard: names_shard.then(|| route.shard()),
+                address: node.address().clone(),
+                node: choice.node,
+            });
             AttemptError::Failed { error: reject_foreign_node(error, node), asked }
         };
         // A slow connection is not waited for if a connected node can be asked.
@@ -396,7 +400,7 @@ impl RetryState {
     fn note(&mut self, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
         match asked {
             Some(AttemptTarget { shard, address, .. }) => {
-                self.history.shard = Some(*shard);
+                self.history.shard = *shard;
                 self.history.note(address, error, core.pool.get(address).last_error());
             }
             None => self.history.note(&Arc::from("routes"), error, None),

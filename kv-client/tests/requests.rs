@@ -264,3 +264,50 @@ async fn a_foreign_cursor_and_impossible_pages_are_refused() {
     }
     assert!(client.scan().prefix("a").start("b").page(None).await.is_err());
 }
+
+#[tokio::test]
+async fn a_range_deletion_that_fails_midway_reports_its_count() {
+    let cluster = Fake::hashed(1, 2);
+    let client = cluster.client().await;
+    fill(&client, 5).await;
+    let refusal = ServiceError::Refused { why: "closed".to_owned(), force: String::new() };
+    cluster.script(1, [Act::Serve, Act::Serve, Act::Fail(refusal)]);
+    let failed = client.delete_prefix("key:").await.unwrap_err();
+    assert_eq!((failed.deleted, failed.outcome()), (2, kv_client::Outcome::Unknown));
+    assert!(failed.to_string().contains("at least 2"), "{failed}");
+    assert_eq!(client.delete_all().await.unwrap().deleted, 3);
+}
+
+#[tokio::test]
+async fn empty_bounds_and_version_zero_are_refused_without_a_request() {
+    let cluster = Fake::hashed(1, 1);
+    let client = cluster.client().await;
+    let errors = [
+        client.delete_prefix("").await.unwrap_err().error,
+        client.delete_range("", "").await.unwrap_err().error,
+        client.watch().after_version(kv_client::Timestamp(0)).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert_eq!((error.service().unwrap().reason(), error.attempts()), ("INVALID_REQUEST", 0));
+    }
+}
+
+#[tokio::test]
+async fn counts_and_reverse_pages_respect_the_options_of_the_scan() {
+    let cluster = Fake::ranged(2, &["key:0003"]);
+    let client = cluster.client().await;
+    fill(&client, 7).await;
+    let scan = client.scan().start(name(1)).end(name(6));
+    let first_shard = client.routes().await.unwrap().shards()[0].range().clone();
+    assert_eq!(scan.clone().count().await, Ok(5));
+    assert_eq!(scan.clone().limit(3).count().await, Ok(3));
+    assert_eq!(scan.clone().within(first_shard).count().await, Ok(2));
+
+    let reverse = scan.clone().reverse().page_size(3);
+    let first = reverse.clone().page(None).await.unwrap();
+    let second = reverse.clone().page(first.next).await.unwrap();
+    assert_eq!(keys_of(&[first.entries, second.entries].concat()), [5, 4, 3, 2, 1].map(name));
+    assert_eq!(second.next, None);
+    let forward = scan.page(None).await.unwrap().next;
+    assert_eq!(reverse.page(forward).await.unwrap_err().service(), Some(&ServiceError::CursorMismatch));
+}

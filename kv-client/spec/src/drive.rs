@@ -4,6 +4,7 @@
 //! Not here: controlling a driver from a test (driver).
 
 mod transaction;
+mod consumer;
 mod data;
 mod request;
 
@@ -13,16 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
 use kv_client::connection::Credentials;
 use kv_client::tls::Certified;
 use kv_client::tls::connector::{Connector, Trust};
-use kv_client::{Client, Commit, Keyspace, Lease, Lock, LockMode, WatchPosition, WatchStream};
+use kv_client::{Client, Election, Keyspace, Leader, Lease, Lock, LockMode, WatchPosition, WatchStream};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::request::{Request, entry, given, text, wait_failure};
+use self::consumer::GroupMember;
+use self::request::{Latin, Request, events, given, text, wait_failure};
 use self::transaction::Running;
 use crate::driver::{Answer, Failure};
 
@@ -74,18 +77,25 @@ impl<T> Named<T> {
     }
 }
 
+/// The stream of `watch` or `observe`.
+enum Subscription {
+    Changes(WatchStream),
+    Leaders(BoxStream<'static, kv_client::Result<Option<Leader>>>),
+}
+
 #[derive(Default)]
 struct DriverObjects {
     clients: Named<Client>,
     transactions: Named<Running>,
-    watches: Named<(tokio::sync::Mutex<Option<WatchStream>>, CancellationToken)>,
+    watches: Named<(tokio::sync::Mutex<Option<Subscription>>, CancellationToken)>,
     leases: Named<Lease>,
     locks: Named<Lock>,
+    consumers: Named<GroupMember>,
 }
 
 impl DriverObjects {
     async fn obey(&self, request: &Request) -> Answer {
-        let Request { client, txn, watch, lease, lock, .. } = request;
+        let Request { client, txn, watch, lease, lock, consumer, .. } = request;
         match request.op.as_str() {
             "connect" => return self.connect(request).await,
             "close" => self.clients.get(client.as_ref())?.close().await,
@@ -96,7 +106,7 @@ impl DriverObjects {
             }
             _ if txn.is_some() => return self.transactions.get(txn.as_ref())?.obey(request).await,
             "watch" => return self.watch(request).await,
-            "next" => return self.next(request).await,
+            "next" | "next_leader" => return self.next(request).await,
             "stop" => {
                 let watch = self.watches.get(watch.as_ref())?;
                 watch.1.cancel();
@@ -111,6 +121,22 @@ impl DriverObjects {
             "lock" => return self.lock(request).await,
             "release" => self.locks.take(lock.as_ref())?.release().await?,
             "claims" => return self.claims(request).await,
+            "campaign" => {
+                let value = given(request.value.as_ref().and_then(Latin::utf8))?;
+                let elected = self.election(request)?.campaign(value).await.map_err(wait_failure)?;
+                let answer = json!({"token": elected.token().0.to_string()});
+                return self.locks.add(lock.as_ref(), elected).map(|()| answer);
+            }
+            "leader" => return Ok(leader(self.election(request)?.leader().await?)),
+            "observe" => self.subscribe(request, Subscription::Leaders(self.election(request)?.observe()))?,
+            "consume" => {
+                let member = GroupMember::join(&self.keyspace(request)?, request).await?;
+                self.consumers.add(consumer.as_ref(), member)?;
+            }
+            "receive" => return self.consumers.get(consumer.as_ref())?.receive().await,
+            "acknowledge" => self.consumers.get(consumer.as_ref())?.acknowledge().await?,
+            "leave" => self.consumers.get(consumer.as_ref())?.leave().await,
+            "version" => return Ok(json!({"version": kv_client::VERSION})),
             "lost" if lock.is_some() => self.locks.get(lock.as_ref())?.lost().await,
             "lost" => self.leases.get(lease.as_ref())?.lost().await,
             _ => {
@@ -124,6 +150,15 @@ impl DriverObjects {
 
     fn keyspace(&self, request: &Request) -> Answer<Keyspace> {
         Ok(self.clients.get(request.client.as_ref())?.keyspace(request.keyspace.as_deref().unwrap_or("default")))
+    }
+
+    fn election(&self, request: &Request) -> Answer<Election> {
+        let election = self.keyspace(request)?.election(given(request.name.as_ref())?);
+        Ok(request.ttl().into_iter().fold(election, Election::ttl))
+    }
+
+    fn subscribe(&self, request: &Request, stream: Subscription) -> Answer<()> {
+        self.watches.add(request.watch.as_ref(), (Some(stream).into(), CancellationToken::new()))
     }
 
     async fn connect(&self, request: &Request) -> Answer {
@@ -144,7 +179,7 @@ impl DriverObjects {
         }
         let password = request.user.as_ref().zip(request.password.as_ref());
         let password = password.map(|(user, password)| Credentials::password(user, password));
-        let bearer = request.bearer.as_ref().map(Credentials::bearer);
+        let bearer = request.bearer.as_ref().map(Credentials::token);
         let token_file = request.token_file.as_ref().map(Credentials::token_file);
         builder = builder.credentials(bearer.or(token_file).or(password).unwrap_or_default());
         let client = builder.build().await.map_err(|error| {
@@ -171,17 +206,28 @@ impl DriverObjects {
             let bytes: Option<Vec<u8>> = (0..after.len()).step_by(2).map(byte).collect();
             watch = watch.after(given(bytes.and_then(WatchPosition::from_bytes))?);
         }
+        watch = request.after_version.into_iter().fold(watch, |watch, version| watch.after_version(version.0));
         let stream = watch.await?;
         let answer = json!({"position": position(&stream)});
-        self.watches.add(request.watch.as_ref(), (Some(stream).into(), CancellationToken::new())).map(|()| answer)
+        self.subscribe(request, Subscription::Changes(stream)).map(|()| answer)
     }
 
     async fn next(&self, request: &Request) -> Answer {
         let (stream, stopped) = &*self.watches.get(request.watch.as_ref())?;
         let mut stream = stream.lock().await;
-        let Some(stream) = stream.as_mut() else { return Ok(json!({"events": null})) };
-        let commit = stopped.run_until_cancelled(stream.try_next()).await.transpose().map_err(wait_failure)?.flatten();
-        Ok(json!({"events": commit.as_ref().map(events), "position": position(stream)}))
+        Ok(match stream.as_mut() {
+            Some(Subscription::Changes(stream)) => {
+                let commit = stopped.run_until_cancelled(stream.try_next()).await.transpose().map_err(wait_failure)?;
+                let events = commit.flatten().map(|commit| events(&commit.events, &commit.previous));
+                json!({"events": events, "position": position(stream)})
+            }
+            Some(Subscription::Leaders(stream)) => {
+                let next = stopped.run_until_cancelled(stream.try_next()).await.transpose().map_err(wait_failure)?;
+                leader(next.flatten().flatten())
+            }
+            None if request.op == "next_leader" => leader(None),
+            None => json!({"events": null}),
+        })
     }
 
     async fn lock(&self, request: &Request) -> Answer {
@@ -219,12 +265,7 @@ fn position(stream: &WatchStream) -> String {
     stream.position().to_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn events(commit: &Commit) -> Vec<Value> {
-    let event = |(place, event): (usize, &kv_client::Event)| {
-        let value = event.value().map(|value| text(value));
-        let previous = commit.previous.get(place).cloned().flatten();
-        let version = event.version().0.to_string();
-        json!({"key": text(event.key()), "value": value, "version": version, "previous": previous.map(entry)})
-    };
-    commit.events.iter().enumerate().map(event).collect()
+fn leader(leader: Option<Leader>) -> Value {
+    let fields = |leader: Leader| json!({"value": text(leader.value.as_bytes()), "token": leader.token.0.to_string()});
+    json!({"leader": leader.map(fields)})
 }

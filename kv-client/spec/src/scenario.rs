@@ -4,6 +4,7 @@
 //! - `connect [nN]` creates the client, with one node or all nodes as endpoints.
 //! - `put KEY VALUE`, `get KEY`, `add KEY` (a transactional increment) and `scan` send a request, and print its calls
 //!   and its result. `timeout=MS` sets the timeout, and `calls=no` prints only the result.
+//! - `increment KEY DELTA`, `delete_range PREFIX [dry_run=yes]`, `count PREFIX` and `scan reverse=yes` do the same.
 //! - `start put KEY VALUE` waits only until the call arrives, and `finish` waits for its result.
 //! - `applied` prints the number of applied writes, and `seen` the `seen_timestamp` of the last call.
 //!
@@ -97,6 +98,12 @@ fn text(value: &Value, pointer: &str) -> Option<String> {
     Some(value.pointer(pointer)?.as_str()?.to_owned())
 }
 
+/// Formats fields of a result as `name=JSON`.
+fn listed(result: &Value, names: &[&str]) -> String {
+    let field = |name: &&str| format!("{name}={}", result.get(*name).unwrap_or(&Value::Null));
+    names.iter().map(field).collect::<Vec<_>>().join(" ")
+}
+
 fn result(answer: Answer<String>) -> String {
     answer.unwrap_or_else(|failure| format!("error {} {}", failure.outcome, failure.reason))
 }
@@ -109,7 +116,7 @@ impl Player<'_> {
                 self.connect(words.at(1).ok().map(node).transpose()?).await?;
                 String::new()
             }
-            "put" | "get" | "add" | "scan" => {
+            "put" | "get" | "add" | "scan" | "increment" | "delete_range" | "count" => {
                 let result = result(self.request(&words).await?);
                 let mut lines = self.stage.sent(0).await?;
                 // How often a node is polled until another one is found alive again depends on time.
@@ -175,10 +182,28 @@ impl Player<'_> {
                     text(&found, "/entry/value").map_or("absent".to_owned(), |value| format!("value {value}"))
                 })
             }
-            "scan" => self.driver.ask("scan", json!({"client": client, "page_size": 2})).await.map(|found| {
-                let entries = found.get("entries").and_then(Value::as_array).into_iter().flatten();
-                format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
-            }),
+            "scan" => {
+                let fields = json!({"client": client, "page_size": 2, "reverse": words.option("reverse").is_some()});
+                self.driver.ask("scan", fields).await.map(|found| {
+                    let entries = found.get("entries").and_then(Value::as_array).into_iter().flatten();
+                    format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
+                })
+            }
+            "increment" => {
+                let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "delta": words.at(2)?});
+                let result = self.driver.ask("increment", fields).await;
+                result.map(|result| format!("value {}", text(&result, "/value").unwrap_or_default()))
+            }
+            "delete_range" => {
+                let dry_run = words.option("dry_run").is_some();
+                let fields = json!({"client": client, "timeout_ms": timeout, "prefix": key?, "dry_run": dry_run});
+                let result = self.driver.ask("delete_range", fields).await;
+                result.map(|result| listed(&result, &["deleted", "atomic", "version"]))
+            }
+            "count" => {
+                let result = self.driver.ask("count", json!({"client": client, "prefix": key?})).await;
+                result.map(|result| listed(&result, &["count"]))
+            }
             "add" => self.add(key?).await,
             other => bail!("{other:?} is no request"),
         })

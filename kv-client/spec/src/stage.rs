@@ -79,7 +79,12 @@ impl Stage {
         let subject = || node(words.at(1)?);
         match words.at(0)? {
             "nodes" => {
-                let fake = Fake::hashed(words.at(1)?.parse()?, words.option("shards").unwrap_or("1").parse()?);
+                let nodes = words.at(1)?.parse()?;
+                let fake = if words.option("kind") == Some("range") {
+                    Fake::ranged(nodes, &["m"])
+                } else {
+                    Fake::hashed(nodes, words.option("shards").unwrap_or("1").parse()?)
+                };
                 let endpoints = fake.addresses();
                 *self = Self { fake: Some(fake), ..Self::default() };
                 return Ok(json!({"endpoints": endpoints}));
@@ -94,6 +99,7 @@ impl Stage {
             "hide" => self.fake()?.hide(subject()?),
             "restart" => self.fake()?.restart(subject()?),
             "reverse" => self.fake()?.with(|inner| inner.reverse = true),
+            "older" => self.fake()?.with(|inner| inner.store.is_older_build = true),
             "split" => self.split(words.at(1)?.parse()?)?,
             other => bail!("{other:?} is no command"),
         }
@@ -124,7 +130,11 @@ impl Stage {
 
     /// Formats a call, omitting fields that have their usual values.
     fn describe(&mut self, sent: &Sent) -> String {
-        let mut line = format!("send n{} {} shard={} epoch={}", sent.node, sent.kind, sent.shard, sent.epoch);
+        // A request that names no shard may go to any node.
+        let mut line = match sent.shard {
+            0 => format!("send {}", sent.kind),
+            shard => format!("send n{} {} shard={shard} epoch={}", sent.node, sent.kind, sent.epoch),
+        };
         let mut add = |word: String| write!(line, " {word}").expect("writing to text");
         if let Some((client, sequence)) = &sent.session {
             if !self.clients.contains(client) {
@@ -139,7 +149,7 @@ impl Stage {
         if sent.began != 0 {
             add(format!("began={}", sent.began));
         }
-        if sent.onward {
+        if sent.onward && sent.shard != 0 {
             add("forward".to_owned());
         }
         line

@@ -69,6 +69,12 @@ fn progress(deleted: u64) -> String {
 }
 
 impl DeleteRangeError {
+    /// Creates the error of a deletion that failed after deleting this many keys.
+    #[must_use]
+    pub fn new(deleted: u64, error: Error) -> Self {
+        Self { deleted, error: if deleted == 0 { error } else { error.with_outcome(Outcome::Unknown) } }
+    }
+
     /// Returns [`Outcome::NotApplied`] only if no key was or will be deleted.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
@@ -153,10 +159,7 @@ impl DeleteRange {
     }
 
     fn failure(&self, error: Error, deleted: u64) -> DeleteRangeError {
-        if self.dry_run || deleted == 0 {
-            return DeleteRangeError { deleted: 0, error };
-        }
-        DeleteRangeError { deleted, error: error.with_outcome(Outcome::Unknown) }
+        DeleteRangeError::new(if self.dry_run { 0 } else { deleted }, error)
     }
 }
 

@@ -206,7 +206,7 @@ impl Scan {
     }
 
     /// Counts the keys, up to the limit if one is set. The nodes count, so no keys are transferred unless the scan uses
-    /// [`Scan::within`]. Like a scan, a count is atomic only in a snapshot.
+    /// [`Scan::within`]. Like a scan, a count is atomic only in a snapshot. Requires feature level 14.
     ///
     /// # Errors
     /// If the scan is invalid, or a request fails.

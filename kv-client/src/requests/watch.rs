@@ -5,6 +5,7 @@
 //!
 //! Not here: the server side (kv-node's `watch`).
 
+mod commit;
 mod search;
 
 use std::collections::VecDeque;
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
@@ -36,6 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+pub use self::commit::{Commit, Event};
 use self::search::{Search, is_behind, next_attempt_timeout, timed_out};
 use crate::connection::{CallFailure, ConnectionError, NodePool};
 use crate::data::{Data, Entry};
@@ -118,63 +119,6 @@ impl WatchPosition {
         };
         !self.0.iter().any(is_before)
     }
-}
-
-/// A change of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The key was written.
-    Put(Entry),
-    /// The key was deleted or has expired.
-    Deleted {
-        /// The key.
-        key: Bytes,
-        /// The commit timestamp of the deletion.
-        version: Timestamp,
-    },
-}
-
-impl Event {
-    /// Returns the changed key.
-    #[must_use]
-    pub fn key(&self) -> &Bytes {
-        match self {
-            Self::Put(entry) => &entry.key,
-            Self::Deleted { key, .. } => key,
-        }
-    }
-
-    /// Returns the commit timestamp of the change.
-    #[must_use]
-    pub fn version(&self) -> Timestamp {
-        match self {
-            Self::Put(entry) => entry.version,
-            Self::Deleted { version, .. } => *version,
-        }
-    }
-
-    /// Returns the new value, or `None` for a deletion.
-    #[must_use]
-    pub fn value(&self) -> Option<&Bytes> {
-        match self {
-            Self::Put(entry) => Some(&entry.value),
-            Self::Deleted { .. } => None,
-        }
-    }
-}
-
-/// The changes that one request made to the watched keys of one shard.
-///
-/// A watch that catches up after two shards were merged gets requests with the same timestamp in both as one commit.
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct Commit {
-    /// One event per changed key.
-    pub events: Vec<Event>,
-    /// With [`Watch::previous`], each key's previous entry, or `None` if the key did not exist.
-    pub previous: Vec<Option<Entry>>,
-    /// The events as wire messages, with all their metadata.
-    pub changes: Vec<pb::KeyChange>,
 }
 
 impl Watch {

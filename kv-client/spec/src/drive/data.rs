@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kv_client::{Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, TimeToLive};
-use serde_json::{Value, json};
+use kv_client::{Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, Scan, TimeToLive};
+use serde_json::json;
 
 use super::request::{Condition, Expected, Operation, Request, entry, given};
 use crate::driver::{Answer, Failure};
@@ -29,14 +29,21 @@ pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<Lease
             let found = with!(keys.batch_get(&request.keys).consistency(read), timeout = timeout).await?;
             json!({"entries": found.into_iter().map(|found| found.map(entry)).collect::<Vec<_>>()})
         }
-        "scan" => scan(keys, request).await?,
+        "scan" => json!({"entries": scan(keys, request).stream().map_ok(entry).try_collect::<Vec<_>>().await?}),
+        "count" => json!({"count": scan(keys, request).count().await?}),
+        "delete_range" => delete_range(keys, request).await?,
+        "increment" => {
+            let delta = given(request.delta.as_ref().and_then(|delta| delta.parse().ok()))?;
+            let result = with!(keys.increment(key?, delta), ttl = request.ttl(), timeout = timeout).await?;
+            json!({"value": result.value.to_string(), "version": result.version.0.to_string()})
+        }
         "put" => {
             let put = keys.put(key?, given(request.value.as_ref())?);
             json!({"version": with!(put, ttl = request.ttl(), lease = lease, timeout = timeout).await?.0.to_string()})
         }
         "delete" => {
             let deleted = with!(keys.delete(key?), timeout = timeout).await?;
-            json!({"version": deleted.version.0.to_string(), "deleted": deleted.existed})
+            json!({"version": deleted.version.0.to_string(), "deleted": deleted.deleted()})
         }
         "compare_and_set" => compare_and_set(keys, request).await?,
         "batch" => batch(guard.map_or(keys.batch(), |lock| lock.guard(keys.batch())), request).await?,
@@ -57,12 +64,23 @@ pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<Lease
     })
 }
 
-async fn scan(keys: &Keyspace, request: &Request) -> Answer {
+fn scan(keys: &Keyspace, request: &Request) -> Scan {
     let scan = if request.keys_only { keys.scan().keys_only() } else { keys.scan() };
     let scan = with!(scan, prefix = &request.prefix, start = &request.start, end = &request.end);
     let scan = with!(scan, limit = request.limit, page_size = request.page_size, timeout = request.timeout());
-    let entries: Vec<Value> = scan.consistency(request.consistency()).stream().map_ok(entry).try_collect().await?;
-    Ok(json!({"entries": entries}))
+    let scan = if request.reverse { scan.reverse() } else { scan };
+    scan.consistency(request.consistency())
+}
+
+async fn delete_range(keys: &Keyspace, request: &Request) -> Answer {
+    let delete = match &request.prefix {
+        Some(prefix) => keys.delete_prefix(prefix),
+        None if request.all => keys.delete_all(),
+        None => keys.delete_range(&request.start.clone().unwrap_or_default(), &request.end.clone().unwrap_or_default()),
+    };
+    let delete = if request.dry_run { delete.dry_run() } else { delete };
+    let result = with!(delete, timeout = request.timeout()).await.map_err(|failed| failed.error)?;
+    Ok(json!({"deleted": result.deleted, "atomic": result.atomic, "version": result.version.0.to_string()}))
 }
 
 async fn compare_and_set(keys: &Keyspace, request: &Request) -> Answer {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_client::connection::ConnectionError;
-use kv_client::{Consistency, Data, Entry, Error, Timestamp};
+use kv_client::{Consistency, Data, Entry, Error, Event, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,6 +20,7 @@ pub(super) struct Request {
     pub(super) watch: Option<String>,
     pub(super) lease: Option<String>,
     pub(super) lock: Option<String>,
+    pub(super) consumer: Option<String>,
     pub(super) guard: Option<String>,
     pub(super) endpoints: Vec<String>,
     pub(super) cluster_id: Option<String>,
@@ -46,7 +47,13 @@ pub(super) struct Request {
     pub(super) limit: Option<usize>,
     pub(super) page_size: Option<usize>,
     pub(super) keys_only: bool,
+    pub(super) reverse: bool,
+    pub(super) all: bool,
+    pub(super) dry_run: bool,
+    pub(super) delta: Option<String>,
+    pub(super) partitions: Option<u16>,
     pub(super) previous: bool,
+    pub(super) after_version: Option<Decimal>,
     pub(super) after: Option<String>,
     read: Option<Read>,
     pub(super) condition: Option<Condition>,
@@ -118,6 +125,13 @@ impl Request {
     }
 }
 
+impl Latin {
+    /// Returns the bytes as UTF-8 text, if they are valid.
+    pub(super) fn utf8(&self) -> Option<&str> {
+        std::str::from_utf8(&self.0).ok()
+    }
+}
+
 impl TryFrom<String> for Latin {
     type Error = std::char::TryFromCharError;
 
@@ -171,4 +185,14 @@ pub(super) fn text(bytes: &[u8]) -> String {
 
 pub(super) fn entry(entry: Entry) -> Value {
     json!({"key": text(&entry.key), "value": text(&entry.value), "version": entry.version.0.to_string()})
+}
+
+pub(super) fn events(events: &[Event], previous: &[Option<Entry>]) -> Vec<Value> {
+    let event = |(place, event): (usize, &Event)| {
+        let value = event.value().map(|value| text(value));
+        let previous = previous.get(place).cloned().flatten();
+        let version = event.version().0.to_string();
+        json!({"key": text(event.key()), "value": value, "version": version, "previous": previous.map(entry)})
+    };
+    events.iter().enumerate().map(event).collect()
 }

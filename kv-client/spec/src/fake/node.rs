@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use kv_client::admin::pb::admin_service_server::AdminServiceServer;
 use kv_proto::errors::ServiceError;
+use kv_proto::keys::keyspace_range;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::kv_service_server::{KvService, KvServiceServer};
@@ -17,7 +18,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Act, KEYSPACE, Sent, State, not_leader, stale_route};
+use super::{Act, KEYSPACE, Sent, Shard, State, not_leader, stale_route};
 
 /// The retry delay while a shard elects a new leader.
 const SOON: Duration = Duration::from_millis(5);
@@ -74,6 +75,8 @@ fn parts(call: &Call) -> (&'static str, pb::RequestHeader) {
         Call::Participate(request) => ("participate", &request.header),
         Call::TakeSnapshot(request) => ("take_snapshot", &request.header),
         Call::TakeTurn(request) => ("take_turn", &request.header),
+        Call::DeleteRange(request) => ("delete_range", &request.header),
+        Call::Increment(request) => ("increment", &request.header),
         Call::Transact(request) => ("transact", &request.header),
     };
     (kind, header.clone().unwrap())
@@ -89,6 +92,8 @@ fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
     match &mut reply {
         Reply::Get(response) => response.header = header,
         Reply::Put(response) => response.header = header,
+        Reply::Increment(response) => response.header = header,
+        Reply::DeleteRange(response) => response.header = header,
         Reply::Delete(_)
         | Reply::CompareAndSet(_)
         | Reply::BatchGet(_)
@@ -127,7 +132,10 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
             named,
             onward,
         });
-        let Some(shard) = inner.shard(header.shard_id).cloned() else {
+        assert!(kind != "delete_range" || header.shard_id == 0, "a range deletion names no shard");
+        // Any node serves a request that names no shard, as if it led one shard with all keys.
+        let whole = || Shard { id: 0, epoch: 0, range: keyspace_range(KEYSPACE), leader: node, told: node };
+        let Some(shard) = inner.shard(header.shard_id).cloned().or_else(|| (header.shard_id == 0).then(whole)) else {
             return failure(&ServiceError::ShardNotFound { shard: header.shard_id.into() });
         };
         match inner.scripts.get_mut(&node).and_then(std::collections::VecDeque::pop_front) {
@@ -250,6 +258,17 @@ impl KvService for Node {
     }
 
     async fn batch_write(&self, _: Request<pb::BatchWriteRequest>) -> Result<Response<pb::BatchWriteResponse>, Status> {
+        Err(Status::unimplemented("only pipelined"))
+    }
+
+    async fn delete_range(
+        &self,
+        _: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("only pipelined"))
+    }
+
+    async fn increment(&self, _: Request<pb::IncrementRequest>) -> Result<Response<pb::IncrementResponse>, Status> {
         Err(Status::unimplemented("only pipelined"))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::v1 as pb;
@@ -13,6 +14,9 @@ use kv_proto::pb::v1::pipeline_reply::Response as Reply;
 use kv_proto::pb::v1::write_operation::Operation;
 
 use super::KEYSPACE;
+
+/// The keys in one step of a range deletion or one page of a count: few, so that tests need several.
+const STEP_KEYS: usize = 2;
 
 /// A value, its version and its time to live, which does not pass here.
 type Row = (Bytes, u64, Option<u64>);
@@ -33,6 +37,8 @@ pub struct Store {
     pub clock: u64,
     /// Writes that were applied, not answered from a session.
     pub applied: usize,
+    /// Whether scans ignore `reverse` and `count_only`, like nodes before feature level 14.
+    pub is_older_build: bool,
 }
 
 fn layout(hashed: bool) -> Layout {
@@ -91,11 +97,16 @@ impl Store {
             }
             // It may span shards.
             Call::BatchWrite(request) => self.batch(request, |key| keys::encode(KEYSPACE, layout(hashed), key)),
+            Call::Increment(request) => self.increment(encode(&request.key), &request),
+            Call::DeleteRange(request) => Reply::DeleteRange(self.delete_range(hashed, range, request)),
+            Call::Scan(request) if hashed && request.reverse => {
+                Reply::Failure(ServiceError::invalid("reverse", "needs a range keyspace").to_failure())
+            }
             Call::Scan(request) => Reply::Scan(self.scan(hashed, range, &request)),
             Call::Participate(_) => unreachable!("clients send no steps of transactions"),
             Call::TakeSnapshot(_) => {
                 let why = "this node keeps no snapshots".to_owned();
-                Reply::Failure(kv_proto::errors::ServiceError::Refused { why, force: String::new() }.to_failure())
+                Reply::Failure(ServiceError::Refused { why, force: String::new() }.to_failure())
             }
             Call::Transact(_) => unreachable!("no test sends it here"),
             Call::TakeTurn(_) => Reply::TakeTurn(pb::TakeTurnResponse::default()),
@@ -135,29 +146,81 @@ impl Store {
         Reply::BatchWrite(pb::BatchWriteResponse { succeeded: true, commit_timestamp, deleted, ..Default::default() })
     }
 
+    fn increment(&mut self, encoded: Bytes, request: &pb::IncrementRequest) -> Reply {
+        let (before, ttl) = match self.entries.get(&encoded) {
+            Some((value, _, ttl)) => (String::from_utf8_lossy(value).parse::<i64>().ok(), *ttl),
+            None => (Some(0), ttl_ms(request.expiry)),
+        };
+        let Some(value) = before.and_then(|before| before.checked_add(request.delta)) else {
+            let why = "the value is not an integer, or would overflow".to_owned();
+            return Reply::Failure(ServiceError::Refused { why, force: String::new() }.to_failure());
+        };
+        let commit_timestamp = self.tick();
+        self.entries.insert(encoded, (value.to_string().into(), commit_timestamp, ttl));
+        Reply::Increment(pb::IncrementResponse { header: None, commit_timestamp, value })
+    }
+
+    /// Even steps only list, and odd steps delete. The cursor is the number of the step.
+    fn delete_range(
+        &mut self,
+        hashed: bool,
+        range: &KeyRange,
+        request: pb::DeleteRangeRequest,
+    ) -> pb::DeleteRangeResponse {
+        let step: usize = String::from_utf8_lossy(&request.cursor).parse().unwrap_or(0);
+        let next = Bytes::from((step + 1).to_string());
+        let bounds =
+            pb::ScanRequest { start: request.start, end: request.end, prefix: request.prefix, ..Default::default() };
+        assert_eq!(request.all, bounds == pb::ScanRequest::default(), "all is set if and only if there are no bounds");
+        if step.is_multiple_of(2) {
+            return pb::DeleteRangeResponse { cursor: next, ..Default::default() };
+        }
+        let counted = if request.dry_run { step / 2 * STEP_KEYS } else { 0 };
+        let mut listed: Vec<_> = self.matching(hashed, range, &bounds).into_iter().skip(counted).collect();
+        let is_last = listed.len() <= STEP_KEYS;
+        listed.truncate(STEP_KEYS);
+        let commits = !request.dry_run && !listed.is_empty();
+        if commits {
+            self.entries.retain(|encoded, _| !listed.contains(encoded));
+        }
+        pb::DeleteRangeResponse {
+            header: None,
+            deleted: listed.len() as u64,
+            commit_timestamp: if commits { self.tick() } else { 0 },
+            cursor: if is_last { Bytes::new() } else { next },
+            atomic: is_last && step == 1,
+        }
+    }
+
+    /// Returns the encoded keys in `range` that lie within a scan's bounds.
+    fn matching(&self, hashed: bool, range: &KeyRange, scan: &pb::ScanRequest) -> Vec<Bytes> {
+        let is_within = |encoded: &&Bytes| {
+            let key = keys::decode(layout(hashed), encoded).unwrap();
+            key >= scan.start && (scan.end.is_empty() || key < scan.end) && key.starts_with(&scan.prefix)
+        };
+        self.entries.keys().filter(|encoded| range.contains(encoded)).filter(is_within).cloned().collect()
+    }
+
     fn scan(&self, hashed: bool, range: &KeyRange, request: &pb::ScanRequest) -> pb::ScanResponse {
         assert!((1..=10_000).contains(&request.page_size));
-        let from = request.cursor.clone().max(range.start().clone());
-        let mut response = pb::ScanResponse::default();
-        for (encoded, (value, commit_timestamp, ttl_ms)) in self.entries.range(from..) {
-            if !range.contains(encoded) {
-                break;
-            }
-            let key = keys::decode(layout(hashed), encoded).unwrap();
-            let within = key >= request.start && (request.end.is_empty() || key < request.end);
-            if !within || !key.starts_with(&request.prefix) {
-                continue;
-            }
-            if response.entries.len() == request.page_size as usize {
-                response.cursor = encoded.clone();
-                break;
-            }
-            let value = if request.keys_only { Bytes::new() } else { value.clone() };
-            let commit_timestamp = *commit_timestamp;
-            let ttl_ms = *ttl_ms;
-            response.entries.push(pb::KeyValue { key, value, commit_timestamp, ttl_ms, ..pb::KeyValue::default() });
+        let reverse = request.reverse && !self.is_older_build;
+        let count_only = request.count_only && !self.is_older_build;
+        let mut listed = self.matching(hashed, range, request);
+        if reverse {
+            listed.retain(|encoded| request.cursor.is_empty() || *encoded <= request.cursor);
+            listed.reverse();
+        } else {
+            listed.retain(|encoded| *encoded >= request.cursor);
         }
-        response
+        let size = if count_only { STEP_KEYS } else { request.page_size as usize };
+        let cursor = listed.get(size).cloned().unwrap_or_default();
+        listed.truncate(size);
+        let entry = |encoded: &Bytes| {
+            let entry = self.get(encoded, &keys::decode(layout(hashed), encoded).unwrap()).unwrap();
+            if request.keys_only { pb::KeyValue { value: Bytes::new(), ..entry } } else { entry }
+        };
+        let entries = if count_only { Vec::new() } else { listed.iter().map(entry).collect() };
+        pb::ScanResponse { header: None, entries, cursor, count: count_only.then_some(listed.len() as u64), reverse }
     }
 
     fn tick(&mut self) -> u64 {
