@@ -464,3 +464,13 @@ async fn cluster_secret_runs_before_the_files_that_variables_name_exist() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_redis_read_is_not_reported_as_a_possible_write() {
+    // The fake node has no Redis service, and the resulting gRPC error states no outcome.
+    let fake = Fake::start().await;
+    let read = run(&fake, &["redis", "hgetall", "h"]).await;
+    assert!(![0, 4].contains(&read.code) && !read.err.contains("applied"), "{read:?}");
+    let write = run(&fake, &["redis", "hset", "h", "f", "1"]).await;
+    assert!(write.err.contains("applied"), "{write:?}");
+}

@@ -1,7 +1,10 @@
 //! JSON documents for keys, values and change events.
 
 use kv_proto::ids::LeaseId;
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::prefix_end;
 use kv_proto::pb::v1::{KeyChange, KeyValue};
+use kv_proto::redis_rows::HEADS_END;
 use kv_proto::timestamp::Timestamp;
 
 use crate::document::document;
@@ -41,4 +44,15 @@ document! {
         previous: Option<EntryView> =
             with_previous.then(|| change.previous.as_ref().map(|before| EntryView::of(before, with_value))),
     }
+}
+
+/// Narrows a prefix, or else a range, to the rows of a Redis database that are users' keys. `None` if none can match.
+#[must_use]
+pub fn redis_key_range(prefix: &[u8], start: &[u8], end: &[u8]) -> Option<KeyRange> {
+    let bounds = if prefix.is_empty() {
+        KeyRange::new(start.to_vec(), end.to_vec())
+    } else {
+        KeyRange::new(prefix.to_vec(), prefix_end(prefix).unwrap_or_default())
+    };
+    bounds?.intersection(&KeyRange::new("", HEADS_END)?)
 }

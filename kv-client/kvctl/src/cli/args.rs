@@ -16,7 +16,7 @@ use clap_complete::Shell;
 use crate::cli::help;
 use crate::commands::backup;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
-use crate::commands::data::{batch, cas, consumer, expiry, lease, lock, put_get_del, redis, scan, txn, watch};
+use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
 use crate::commands::diagnose::{bench, doctor, slow, status};
 use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
 use crate::commands::transfer::{export, import, mirror, replicate};
@@ -124,10 +124,12 @@ Exit codes:
 pub(crate) enum Command {
     /// Write a key
     Put(put_get_del::PutArgs),
-    /// Read a key
+    /// Read a key, or the keys with a prefix
     Get(put_get_del::GetArgs),
-    /// Delete keys
+    /// Delete keys, a prefix or a range
     Del(put_get_del::DelArgs),
+    /// Atomically add to a counter
+    Incr(incr::IncrArgs),
     /// Write or delete a key if a condition holds (compare-and-set)
     Cas(cas::CasArgs),
     /// Show a key's remaining time to live (TTL)
@@ -136,7 +138,7 @@ pub(crate) enum Command {
     Expire(expiry::ExpireArgs),
     /// Remove a key's TTL
     Persist(expiry::KeyArgs),
-    /// List keys by prefix, range or pattern
+    /// List or count keys by prefix, range or pattern
     Scan(scan::ScanArgs),
     /// Run a Redis command, list Redis keys, or check compatibility
     Redis(redis::RedisArgs),
@@ -413,6 +415,8 @@ mod tests {
     fn every_command_that_the_manual_names_parses() {
         let lines = "\
             put a b|put a --value-file f|put a -|get a|get a --out f|del a b c|cas a --expect x --set y
+            del --prefix a --yes|del --start a --end b --dry-run|del --end b|del --all -y|get --prefix a|incr a|incr a -5 --ttl 1m
+            scan --count --match a*|scan --reverse -n 3|watch --prefix a --list|watch a --after-version 7
             cas a --absent --set y|cas a --version 7 --delete|cas a --exists --set y|scan|scan --prefix u --limit 5
             watch|watch a|watch --prefix u -n 3 --idle 1s --keys-only|watch a --from x|scan --start a --end b --keys-only --cursor abc|batch f|batch - --atomic|keyspace list
             keyspace create users --range --split m --replicas 3|keyspace create u --shards 12 --retention 1h
@@ -463,6 +467,19 @@ mod tests {
             "cas a --absent --set y --delete",
             "scan --prefix a --start b",
             "scan --limit 0",
+            "scan --count --cursor c",
+            "get",
+            "get a --prefix b",
+            "get --prefix a --out f",
+            "del",
+            "del --yes",
+            "del a --prefix b",
+            "del a --dry-run",
+            "del --prefix a --end b",
+            "del --all --start a",
+            "incr a 1.5",
+            "watch --list --from x",
+            "watch --after-version 0",
             "export f --prefix a --start b",
             "import f --value-column b",
             "import f --separator ab",

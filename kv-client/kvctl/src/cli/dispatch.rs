@@ -40,6 +40,7 @@ impl Context {
             Command::Put(args) => self.put(args).await,
             Command::Get(args) => self.get(args).await,
             Command::Del(args) => self.del(args).await,
+            Command::Incr(args) => self.incr(args).await,
             Command::Cas(args) => self.cas(args).await,
             Command::Ttl(args) => self.ttl(args).await,
             Command::Expire(args) => self.expire(args).await,

@@ -9,7 +9,10 @@ use clap::Command;
 
 /// The heading of each group, and its commands in display order.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("KEYS AND VALUES", &["put", "get", "del", "cas", "ttl", "expire", "persist", "scan", "batch", "txn", "redis"]),
+    (
+        "KEYS AND VALUES",
+        &["put", "get", "del", "incr", "cas", "ttl", "expire", "persist", "scan", "batch", "txn", "redis"],
+    ),
     ("WATCHES AND COORDINATION", &["watch", "consumer", "lock", "elect", "lease"]),
     ("IMPORT AND EXPORT", &["import", "export", "mirror"]),
     ("BACKUP AND DISASTER RECOVERY", &["backup", "replicate"]),

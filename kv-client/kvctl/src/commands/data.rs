@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 pub(crate) mod txn;
 pub(crate) mod cas;
+pub(crate) mod incr;
 pub(crate) mod expiry;
 pub(crate) mod scan;
 pub(crate) mod consumer;
@@ -10,5 +11,6 @@ pub(crate) mod watch;
 pub(crate) mod lock;
 pub(crate) mod lease;
 pub(crate) mod put_get_del;
+mod delete_range;
 pub(crate) mod redis;
 pub(crate) mod job;

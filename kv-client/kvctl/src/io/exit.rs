@@ -480,7 +480,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
             "snapshot reads need a keyspace with retention and a timestamp within the retention period"
         }
         ServiceError::PositionCollected { .. } => {
-            "omit --from to watch from now on, then scan for the current values; `keyspace update NAME \
+            "omit --from or --after-version, and add --list for the current values; `keyspace update NAME \
              --retention 1h` retains changes for longer than a minute"
         }
         ServiceError::Conflict { .. } => "the state changed concurrently: check it, then repeat the command",

@@ -191,7 +191,14 @@ impl Fake {
                 Reply::TakeSnapshot(pb::TakeSnapshotResponse { header, snapshot_timestamp })
             }
             Call::TakeTurn(_) => Reply::TakeTurn(pb::TakeTurnResponse { header }),
-            Call::Transact(_) => return Err(ServiceError::invalid("operations", "no test sends it here")),
+            Call::DeleteRange(delete) => {
+                let deleted = state.data.keys().filter(|key| key.starts_with(&delete.prefix)).count() as u64;
+                state.data.retain(|key, _| delete.dry_run || !key.starts_with(&delete.prefix));
+                Reply::DeleteRange(pb::DeleteRangeResponse { header, deleted, atomic: true, ..Default::default() })
+            }
+            Call::Transact(_) | Call::Increment(_) => {
+                return Err(ServiceError::invalid("operations", "no test sends it here"));
+            }
             Call::Participate(_) => return Err(ServiceError::invalid("step", "is not for clients")),
             Call::Scan(scan) => {
                 // A cursor belongs to the snapshot that was read.
@@ -210,7 +217,7 @@ impl Fake {
                 let entries =
                     entries.map(|e| if scan.keys_only { pb::KeyValue { value: Bytes::new(), ..e } } else { e });
                 let cursor = keys.get(size).map_or_else(Bytes::new, |next| [&snapshot, &next[..]].concat().into());
-                Reply::Scan(pb::ScanResponse { header, entries: entries.collect(), cursor })
+                Reply::Scan(pb::ScanResponse { header, entries: entries.collect(), cursor, ..Default::default() })
             }
             Call::BatchGet(get) => {
                 let entries = get.keys.iter().filter_map(|key| entry(&state, key)).collect();
@@ -369,6 +376,17 @@ impl KvService for Fake {
     async fn batch_write(&self, _: Request<pb::BatchWriteRequest>) -> Result<Response<pb::BatchWriteResponse>, Status> {
         unknown("batch write")
     }
+    async fn delete_range(
+        &self,
+        _: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        unknown("delete range")
+    }
+
+    async fn increment(&self, _: Request<pb::IncrementRequest>) -> Result<Response<pb::IncrementResponse>, Status> {
+        unknown("increment")
+    }
+
     async fn transact(&self, _: Request<pb::TransactRequest>) -> Result<Response<pb::TransactResponse>, Status> {
         unknown("transact")
     }

@@ -211,3 +211,25 @@ async fn tab_completes_a_word_and_goes_on_behind_it() {
     terminal.press("comp\tba\t\r").await;
     terminal.reads("_kvctl()").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_deletion_shows_its_count_and_needs_confirmation() {
+    let fake = Fake::start().await;
+    for key in ["tmp/1", "tmp/2", "user"] {
+        assert_eq!(crate::run(&fake, &["put", key, "1"]).await.code, 0);
+    }
+    let piped = crate::run_with(&fake, &["del", "--prefix", "tmp/"], b"yes\n").await;
+    assert!(piped.code == 2 && piped.err.contains("--yes"), "{piped:?}");
+    for (answer, expected, says, left) in [
+        ("no\r", 1, "nothing was deleted", "3\n"),
+        (CTRL_C, 130, "nothing was deleted", "3\n"),
+        ("yes\r", 0, "2 keys deleted", "1\n"),
+    ] {
+        let mut terminal = Terminal::start(fake.address(), &["del", "--prefix", "tmp/"]);
+        terminal.reads("Delete 2 keys with prefix tmp/ in keyspace default? Type yes: ").await;
+        terminal.press(answer).await;
+        let (code, shown) = terminal.ends().await;
+        assert!(code == expected && shown.contains(says), "{code}: {shown}");
+        assert_eq!(crate::run(&fake, &["scan", "--count"]).await.text(), left);
+    }
+}

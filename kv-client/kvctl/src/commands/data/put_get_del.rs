@@ -2,7 +2,7 @@
 //!
 //! Invariants: values go to pipes and files byte for byte; on a terminal, anything but plain text is escaped.
 //!
-//! Not here: conditional writes (`cas`), bulk reads and writes (`scan`, `batch`).
+//! Not here: conditional writes (`cas`), bulk reads and writes (`scan`, `batch`, `delete_range`).
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use kv_view::human;
 use serde_json::{Map, Value, json};
 use tokio::io::AsyncWriteExt as _;
 
+use crate::commands::data::delete_range::RangeArgs;
 use crate::context::Context;
 use crate::context::signals::Session;
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -35,9 +36,14 @@ pub(crate) struct PutArgs {
 
 /// Arguments of `get`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(override_usage = "kvctl get [OPTIONS] <KEY>\n       kvctl get [OPTIONS] --prefix <PREFIX>")]
 pub(crate) struct GetArgs {
     /// The key, in --key-encoding
-    key: String,
+    #[arg(required_unless_present = "prefix")]
+    key: Option<String>,
+    /// List the keys with this prefix and their values, like scan --prefix
+    #[arg(long, short, conflicts_with_all = ["key", "out"])]
+    prefix: Option<String>,
     /// Write the value to this file, byte for byte; `-` for standard output
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -45,10 +51,16 @@ pub(crate) struct GetArgs {
 
 /// Arguments of `del`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(
+    override_usage = "kvctl del [OPTIONS] <KEY>...\n       kvctl del [OPTIONS] <--prefix P | --start A --end B | --all>"
+)]
 pub(crate) struct DelArgs {
     /// The keys, in --key-encoding
-    #[arg(required = true, value_name = "KEY")]
+    #[arg(value_name = "KEY", required_unless_present_any = ["prefix", "start", "end", "all"])]
+    #[arg(conflicts_with_all = ["prefix", "start", "end", "all", "dry_run"])]
     keys: Vec<String>,
+    #[command(flatten)]
+    range: RangeArgs,
 }
 
 /// Writes a file, which only its owner can read if it is new.
@@ -83,7 +95,8 @@ impl Context {
 
     /// Runs `get`.
     pub(crate) async fn get(&self, args: &GetArgs) -> Result<Exit, Failure> {
-        let key = self.key(&args.key)?;
+        let Some(key) = &args.key else { return self.get_prefix(args.prefix.clone()).await };
+        let key = self.key(key)?;
         let shown = self.show_key(&key);
         let get = self.here().get(key).consistency(self.consistency().await?);
         let found = get.with_ttl().await.map_err(|error| error.read(&format!("get {shown}")))?;
@@ -171,6 +184,9 @@ impl Context {
 
     /// Runs `del`.
     pub(crate) async fn del(&self, args: &DelArgs) -> Result<Exit, Failure> {
+        if args.keys.is_empty() {
+            return self.del_range(&args.range).await;
+        }
         let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
         keys.iter().try_for_each(|key| self.check_row_write(key, None)).map_err(Failure::usage)?;
         let is_database = database(&self.global.keyspace).is_some();

@@ -18,17 +18,19 @@ mod replies;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::{Redis, RedisError};
+use kv_client::{Redis, RedisError, Reply};
 use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
 use serde_json::json;
 
 pub(crate) use self::address::is_url;
 use self::kind::RedisType;
-use self::replies::{DATABASES, failure, read_failure};
+use self::replies::{DATABASES, Words, failure, read_failure, refused, words};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
+use crate::io::lifetime::millis;
 use crate::io::values::{self, Encoding};
 
 /// Prefixes of the Redis errors that count as usage errors.
@@ -103,6 +105,25 @@ impl Context {
             self.output.show(json!({ "reply": printed::json(&reply) }), |_| printed::formatted(&reply))?;
         }
         Ok(Exit::Ok)
+    }
+
+    /// Adds to a Redis string, and returns its new value. `ttl` applies only if the key is new.
+    pub(crate) async fn redis_increment(
+        &self,
+        database: u32,
+        key: &[u8],
+        delta: i64,
+        ttl: Option<Duration>,
+        doing: &str,
+    ) -> Result<i64, Failure> {
+        let create: Option<Words> = ttl.map(|ttl| words!["SET", key, "0", "NX", "PX", millis(ttl).to_string()]);
+        let commands = create.into_iter().chain([words!["INCRBY", key, delta.to_string()]]);
+        let replies = self.writing(doing, self.client.redis(database).transaction(commands)).await;
+        match replies.map_err(|error| failure(&error, doing))?.pop() {
+            Some(Reply::Integer(value)) => Ok(value),
+            Some(Reply::Error(text)) => Err(refused(&text).doing(doing)),
+            Some(_) | None => Err(refused("ERR INCRBY returned no integer").doing(doing)),
+        }
     }
 
     /// Returns the placeholder to show for a value that only Redis commands can read.

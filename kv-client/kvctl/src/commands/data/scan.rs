@@ -1,4 +1,4 @@
-//! `kvctl scan`: lists keys by prefix, range or pattern, one page at a time.
+//! `kvctl scan`: lists or counts keys by prefix, range or pattern, one page at a time.
 //!
 //! Invariants: memory use stays at about one page for any scan, because even JSON output is streamed.
 //!
@@ -7,7 +7,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::{Consistency, Cursor, Entry, Scan, TimeToLive};
-use serde_json::Value;
+use kv_proto::redis_rows::database;
+use kv_view::entries::redis_key_range;
+use serde_json::{Value, json};
 
 use crate::commands::data::put_get_del::{timed_json, written};
 use crate::context::Context;
@@ -15,7 +17,7 @@ use crate::context::options::ConsistencyArg;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::json::JSON_FORMAT;
 use crate::io::lifetime;
-use crate::io::output::{Grid, Text};
+use crate::io::output::{Format, Grid, Text};
 use crate::io::values;
 use kv_view::human::{self, NOTHING};
 
@@ -29,7 +31,7 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 const VALUE_CHARS_MAX: usize = 60;
 
 /// Arguments of `scan`.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ScanArgs {
     /// Key prefix, in --key-encoding
     #[arg(long, short, conflicts_with_all = ["start", "end"])]
@@ -53,6 +55,12 @@ pub(crate) struct ScanArgs {
     /// Omit values
     #[arg(long)]
     keys_only: bool,
+    /// List in descending order; needs a range keyspace
+    #[arg(long)]
+    reverse: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "cursor"])]
+    count: bool,
 }
 
 /// Buffers entries so that they are printed with common column widths.
@@ -74,6 +82,9 @@ struct RowBuffer {
 impl Context {
     /// Runs `scan`.
     pub(crate) async fn scan(&self, args: &ScanArgs) -> Result<Exit, Failure> {
+        if args.count {
+            return self.count_keys(args).await;
+        }
         let mut left = args.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
         let mut cursor = args.cursor.as_deref().map(decode_cursor).transpose()?;
         let scan = self.bounded_scan(args)?;
@@ -137,6 +148,31 @@ impl Context {
         Ok(Exit::Ok)
     }
 
+    /// Runs `get --prefix`.
+    pub(super) async fn get_prefix(&self, prefix: Option<String>) -> Result<Exit, Failure> {
+        if self.global.output == Some(Format::Value) {
+            return Err(Failure::usage("-o value applies only to a single key: use table or json"));
+        }
+        self.scan(&ScanArgs { prefix, ..ScanArgs::default() }).await
+    }
+
+    async fn count_keys(&self, args: &ScanArgs) -> Result<Exit, Failure> {
+        let scan = self.bounded_scan(args)?.consistency(self.consistency().await?);
+        let scan = if database(&self.global.keyspace).is_some() {
+            let bound = |text: &Option<String>| self.key(text.as_deref().unwrap_or_default());
+            let range = redis_key_range(&bound(&args.prefix)?, &bound(&args.start)?, &bound(&args.end)?);
+            range.map(|range| scan.prefix("").start(range.start()).end(range.end()))
+        } else {
+            Some(scan)
+        };
+        let count = match scan {
+            Some(scan) => scan.count().await.map_err(|error| error.read("count"))?,
+            None => 0,
+        };
+        self.output.show(json!({ "count": count }), |_| count.to_string())?;
+        Ok(Exit::Ok)
+    }
+
     fn bounded_scan(&self, args: &ScanArgs) -> Result<Scan, Failure> {
         let mut scan = self.here().scan();
         if let Some(prefix) = &args.prefix {
@@ -152,6 +188,9 @@ impl Context {
         }
         if let Some(end) = &args.end {
             scan = scan.end(self.key(end)?);
+        }
+        if args.reverse {
+            scan = scan.reverse();
         }
         Ok(if args.keys_only { scan.keys_only() } else { scan })
     }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::TryStreamExt as _;
-use kv_client::{Entry, Event, Watch, WatchPosition};
+use kv_client::{Entry, Event, Snapshot, Timestamp, Watch, WatchPosition};
+use kv_proto::redis_rows::is_internal;
 use serde_json::{Map, Value, json};
 
 use crate::commands::data::put_get_del::entry_json;
-use crate::context::Context;
-use crate::context::signals;
+use crate::context::{Context, SNAPSHOT_PIN_DURATION, signals};
 use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::json::document as document_of;
@@ -37,6 +37,12 @@ pub(crate) struct WatchArgs {
     /// Resume from the position that an earlier watch of the same keys printed
     #[arg(long, value_name = "POSITION")]
     from: Option<String>,
+    /// Start with the first change after this version or snapshot timestamp
+    #[arg(long, value_name = "VERSION", conflicts_with = "from", value_parser = clap::value_parser!(u64).range(1..))]
+    after_version: Option<u64>,
+    /// First print the existing keys as puts, then their changes, with no gap and no duplicate
+    #[arg(long, conflicts_with_all = ["from", "after_version"])]
+    list: bool,
     /// Exit after this many changes
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -84,7 +90,11 @@ fn interrupted(error: &kv_client::Error) -> Failure {
 impl Context {
     /// Runs `watch`.
     pub(crate) async fn watch(&self, args: &WatchArgs) -> Result<Exit, Failure> {
-        let mut changes = self.watched(args)?.await.map_err(|error| error.read("watch"))?;
+        let mut watch = self.watched(args)?;
+        if args.list {
+            watch = watch.after_version(self.unless_stopped(self.list_watched(args)).await?.timestamp());
+        }
+        let mut changes = watch.await.map_err(|error| error.read("watch"))?;
         if self.output.is_json() {
             // Print the starting position, so that a script can resume from it.
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
@@ -120,6 +130,26 @@ impl Context {
         Ok(exit)
     }
 
+    /// Prints the watched keys as of a new snapshot, and returns that snapshot.
+    async fn list_watched(&self, args: &WatchArgs) -> Result<Snapshot, Failure> {
+        let failed = |error: kv_client::Error| error.read("list the keys");
+        let snapshot = self.here().snapshot().keep(SNAPSHOT_PIN_DURATION).await.map_err(failed)?;
+        // A watch cannot resume within the listing, so these documents have no position.
+        let show = |entry| self.show_changes(&[Event::Put(entry)], &[], args.keys_only, ("position", Value::Null));
+        if let Some(key) = &args.watched {
+            snapshot.get(self.key(key)?).await.map_err(failed)?.map_or(Ok(()), show)?;
+            return Ok(snapshot);
+        }
+        let scan = snapshot.scan().prefix(self.key(args.prefix.as_deref().unwrap_or_default())?);
+        let mut entries = if args.keys_only { scan.keys_only().stream() } else { scan.stream() };
+        while let Some(entry) = entries.try_next().await.map_err(failed)? {
+            if !is_internal(&entry.key) {
+                show(entry)?;
+            }
+        }
+        Ok(snapshot)
+    }
+
     fn watched(&self, args: &WatchArgs) -> Result<Watch, Failure> {
         let mut watch = self.here().watch();
         if let Some(key) = &args.watched {
@@ -130,6 +160,9 @@ impl Context {
         }
         if let Some(from) = &args.from {
             watch = watch.after(position(from)?);
+        }
+        if let Some(version) = args.after_version {
+            watch = watch.after_version(Timestamp(version));
         }
         watch = match args.only {
             Some(ChangeKind::Put) => watch.only_puts(),
@@ -175,13 +208,15 @@ impl Context {
         }
         let style = self.output.style;
         let mut text = String::new();
-        for (at, event) in events.iter().enumerate() {
+        for (at, event) in events.iter().enumerate().filter(|(_, event)| !self.is_hidden_row(event.key())) {
             let mut line = match event {
                 Event::Put(entry) if keys_only => {
                     format!("{}  {}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
                 Event::Put(entry) => {
-                    let value = self.global.value_encoding.show(&entry.value);
+                    let value = self
+                        .redis_placeholder(&entry.value)
+                        .unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
                     format!("{}  {}  {value}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
                 Event::Deleted { key, .. } => format!("{}  {}", style.paint("del", Tone::Warn), self.show_key(key)),

@@ -1,0 +1,166 @@
+//! `kvctl del --prefix`, `--start`, `--end` and `--all`: deletes a range of keys after confirmation.
+//!
+//! Invariants: an empty argument, as from an unset shell variable, never widens the range; an error says how many keys
+//! were already deleted.
+//!
+//! Not here: deleting single keys (`put_get_del`).
+
+use std::io::IsTerminal as _;
+
+use bytes::Bytes;
+use kv_backup::redis_values::release_pages;
+use kv_client::{BatchResult, DeleteRangeError, RangeDeleted, Scan};
+use kv_proto::redis_rows::database;
+use kv_view::entries::redis_key_range;
+use kv_view::human;
+use serde_json::{Map, Value, json};
+
+use crate::context::Context;
+use crate::io::exit::{Exit, Explain as _, Failure};
+
+/// The options of `del` that select and confirm a range.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct RangeArgs {
+    /// Delete the keys with this prefix, in --key-encoding
+    #[arg(long, short, conflicts_with_all = ["start", "end", "all"])]
+    prefix: Option<String>,
+    /// Start of the range to delete, inclusive
+    #[arg(long)]
+    start: Option<String>,
+    /// End of the range to delete, exclusive
+    #[arg(long)]
+    end: Option<String>,
+    /// Delete every key of the keyspace
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    all: bool,
+    /// Do not prompt for confirmation of a range
+    #[arg(long, short)]
+    yes: bool,
+    /// Count the keys of the range instead of deleting them
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The decoded bounds, which are all empty for `--all`.
+struct RangeBounds {
+    prefix: Bytes,
+    start: Bytes,
+    end: Bytes,
+}
+
+impl Context {
+    /// Runs `del` for a range.
+    pub(super) async fn del_range(&self, args: &RangeArgs) -> Result<Exit, Failure> {
+        let bounds = self.range_bounds(args)?;
+        let range = self.describe_bounds(&bounds);
+        let doing = format!("delete the keys {range}");
+        let preview = async || self.delete_within(&bounds, true).await.map_err(|failed| failed.error.read(&doing));
+        let result = if args.dry_run {
+            preview().await?
+        } else {
+            if !args.yes {
+                // Without a terminal the confirmation fails, so counting would only delay the error.
+                let found = if std::io::stdin().is_terminal() { preview().await?.deleted } else { 0 };
+                self.confirm(&format!("Delete {} {range}? Type yes:", key_count(found))).await?;
+            }
+            let deleted = self.writing(&doing, self.delete_within(&bounds, false)).await;
+            deleted.map_err(|failed| deletion_failure(&failed, &doing))?
+        };
+        let version = (result.version.0 != 0).then(|| result.version.0.to_string());
+        let mut json = json!({ "deleted": result.deleted, "atomic": result.atomic, "version": version });
+        if let (true, Value::Object(fields)) = (args.dry_run, &mut json) {
+            fields.insert("dry_run".into(), true.into());
+        }
+        let verb = if args.dry_run { "would be deleted" } else { "deleted" };
+        let caveat = if result.atomic || result.deleted == 0 { "" } else { ", not atomically" };
+        self.output.show(json, |_| format!("{} {verb}{caveat}", key_count(result.deleted)))?;
+        Ok(Exit::Ok)
+    }
+
+    fn range_bounds(&self, args: &RangeArgs) -> Result<RangeBounds, Failure> {
+        let bound = |option: &str, text: Option<&str>| match text.map(|text| self.key(text)).transpose()? {
+            Some(key) if key.is_empty() => {
+                Err(Failure::usage(format!("{option} is empty")).advise("to delete every key, use --all"))
+            }
+            key => Ok(key.unwrap_or_default()),
+        };
+        if !args.all && args.prefix.is_none() && args.start.is_none() && args.end.is_none() {
+            return Err(Failure::usage("name the keys with --prefix, --start, --end or --all"));
+        }
+        let start = bound("--start", args.start.as_deref())?;
+        let end = bound("--end", args.end.as_deref())?;
+        if !end.is_empty() && end <= start {
+            return Err(Failure::usage("--end must come after --start"));
+        }
+        Ok(RangeBounds { prefix: bound("--prefix", args.prefix.as_deref())?, start, end })
+    }
+
+    fn describe_bounds(&self, bounds: &RangeBounds) -> String {
+        let parts = [("with prefix", &bounds.prefix), ("from", &bounds.start), ("before", &bounds.end)];
+        let given = parts.into_iter().filter(|(_, key)| !key.is_empty());
+        let mut words: Vec<_> = given.map(|(label, key)| format!("{label} {}", self.show_key(key))).collect();
+        words.push(format!("in keyspace {}", self.global.keyspace));
+        words.join(" ")
+    }
+
+    async fn delete_within(&self, bounds: &RangeBounds, dry_run: bool) -> Result<RangeDeleted, DeleteRangeError> {
+        let RangeBounds { prefix, start, end } = bounds;
+        let keyspace = self.here();
+        if database(keyspace.name()).is_some() {
+            let mut total = RangeDeleted::default();
+            let Some(range) = redis_key_range(prefix, start, end) else { return Ok(total) };
+            let scan = keyspace.scan().start(range.start()).end(range.end());
+            let done = self.delete_redis_keys(scan, dry_run, &mut total).await;
+            return done.map(|()| total).map_err(|error| DeleteRangeError::new(total.deleted, error));
+        }
+        let delete = if !prefix.is_empty() {
+            keyspace.delete_prefix(prefix)
+        } else if start.is_empty() && end.is_empty() {
+            keyspace.delete_all()
+        } else {
+            keyspace.delete_range(start, end)
+        };
+        if dry_run { delete.dry_run().await } else { delete.await }
+    }
+
+    /// Deletes whole Redis values page by page, because nodes refuse a range deletion in a Redis database.
+    async fn delete_redis_keys(&self, scan: Scan, dry_run: bool, total: &mut RangeDeleted) -> kv_client::Result<()> {
+        if dry_run {
+            total.deleted = scan.count().await?;
+            return Ok(());
+        }
+        let keyspace = self.here();
+        let mut cursor = None;
+        loop {
+            let page = scan.clone().page(cursor).await?;
+            let batch = page.entries.iter().fold(keyspace.batch(), |batch, head| batch.delete(&head.key));
+            if !page.entries.is_empty()
+                && let BatchResult::Applied { version, deleted } = batch.await?
+            {
+                total.deleted += u64::from(deleted);
+                total.version = version;
+            }
+            for head in &page.entries {
+                // If this fails, the hourly sweep finds the pages.
+                let _ = release_pages(&keyspace, head).await;
+            }
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn key_count(count: u64) -> String {
+    human::count(usize::try_from(count).unwrap_or(usize::MAX), "key")
+}
+
+fn deletion_failure(failed: &DeleteRangeError, doing: &str) -> Failure {
+    let details = Map::from_iter([("deleted".to_owned(), Value::from(failed.deleted))]);
+    let failure = failed.error.write(doing).with_details(details);
+    if failed.deleted == 0 {
+        return failure;
+    }
+    failure.advise(format!("at least {} already deleted: repeat the command for the rest", key_count(failed.deleted)))
+}
