@@ -116,6 +116,16 @@ impl Call {
         self.head.headers.get(name).map(|value| value.to_str().unwrap_or_default().trim())
     }
 
+    /// Ends a request of many steps at its deadline. Each step would otherwise still get a minimal timeout.
+    pub(crate) fn check_deadline(&self) -> Result<(), Problem> {
+        if Instant::now() >= self.deadline {
+            return Err(
+                ServiceError::DeadlineExceeded { stage: "read".to_owned(), outcome: Outcome::NotApplied }.into()
+            );
+        }
+        Ok(())
+    }
+
     fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
     }

@@ -10,12 +10,13 @@ use serde::Serialize;
 use tonic::Code;
 
 /// Maps gRPC field names to their REST names in validation errors.
-const RENAMED: [(&str, &str); 7] = [
+const RENAMED: [(&str, &str); 8] = [
     ("header.keyspace", "keyspace"),
     ("page_size", "limit"),
     ("expiry.after_ms", "ttl"),
     ("new_value", "value"),
     ("condition.key", "key"),
+    ("start.after_timestamp", "after_version"),
     ("start.after", "from"),
     ("start.", ""),
 ];
@@ -48,6 +49,9 @@ pub(crate) struct Details {
     /// For CONDITION_FAILED: the key's current state, or null if it does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) current: Option<Option<EntryView>>,
+    /// For a range deletion that failed midway: at least this many keys were deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<u64>,
 }
 
 /// Error reasons that have no gRPC equivalent.
@@ -113,6 +117,16 @@ impl Problem {
         problem.0.retry_after_ms = explained.error.retry_after().and_then(|after| after.as_millis().try_into().ok());
         problem.0.fields = fields;
         problem
+    }
+
+    /// Adds the progress of a range deletion to the error of its failed step.
+    pub(crate) fn after_deleting(mut self, deleted: u64) -> Self {
+        if deleted > 0 {
+            self.0.deleted = Some(deleted);
+            self.0.outcome = Outcome::Unknown.to_string();
+            self.0.detail += &format!(" (keys already deleted: at least {deleted}; repeat the request for the rest)");
+        }
+        self
     }
 
     pub(crate) fn status(&self) -> StatusCode {

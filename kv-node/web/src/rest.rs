@@ -4,6 +4,8 @@
 
 pub(crate) mod openapi;
 pub(crate) mod keys;
+mod ranges;
+mod counters;
 mod batches;
 mod watch;
 mod keyspaces;
@@ -32,7 +34,7 @@ use crate::problem::{Problem, Reason};
 /// All routes, grouped by their heading in the API reference.
 static ROUTES: LazyLock<[(&str, Vec<Route>); 10]> = LazyLock::new(|| {
     [
-        ("Keys", keys::routes()),
+        ("Keys", keys::routes().into_iter().chain(ranges::routes()).chain(counters::routes()).collect()),
         ("Batches", batches::routes()),
         ("Watch", watch::routes()),
         ("Keyspaces", keyspaces::routes()),

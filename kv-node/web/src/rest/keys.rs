@@ -86,6 +86,9 @@ inputs! {
         cursor: String,
         #[serde(default)]
         keys_only: bool,
+        /// Return the keys in descending order. Requires a range keyspace.
+        #[serde(default)]
+        reverse: bool,
         /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
         consistency: Option<String>,
     }
@@ -299,6 +302,7 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<Page> {
         pattern: input.pattern.into(),
         page_size: input.limit.unwrap_or(100).try_into().unwrap_or(i32::MAX),
         keys_only: input.keys_only,
+        reverse: input.reverse,
         read: fields::consistency(input.consistency)?,
         ..Default::default()
     };

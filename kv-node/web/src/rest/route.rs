@@ -160,6 +160,7 @@ fn deserialization_problem(error: serde_path_to_error::Error<serde_json::Error>)
     let words = [
         ("u64", "a non-negative integer"),
         ("u32", "an integer from 0 to 4294967295"),
+        ("i64", "a signed 64-bit integer"),
         ("f64", "a number"),
         ("a sequence", "a list"),
     ];

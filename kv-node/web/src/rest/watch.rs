@@ -42,7 +42,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/keyspaces/{keyspace}/watch", watch_keys, "Watch", "Watch for changes, as server-sent events")
             .with_headers(&[(
                 "Last-Event-ID",
-                "Resume after this event. EventSource sends it on reconnect, and it overrides from.",
+                "Resume after this event. EventSource sends it on reconnect, and it overrides from and after_version.",
             )]),
     ]
 }
@@ -57,6 +57,8 @@ inputs! {
         prefix_base64: Option<String>,
         /// Resume after this position. By default the watch starts now.
         from: Option<String>,
+        /// Start with the first change after this version or snapshot.
+        after_version: Option<String>,
         /// Close the stream after the commit that reaches this number of changes.
         limit: Option<u64>,
         #[serde(default)]
@@ -114,9 +116,14 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
     };
     let Watch { keys_only, previous, .. } = input;
     let after = call.header("last-event-id").or(input.from.as_deref()).map(position).transpose()?;
-    let is_new = after.is_none();
+    let after_version = input.after_version.map(|text| fields::version("after_version", &text)).transpose()?;
+    if after_version.is_some_and(|version| version == 0 || input.from.is_some()) {
+        return Err(invalid("after_version", "must be above 0, and cannot be combined with from"));
+    }
+    let starts_now = after.is_none() && after_version.is_none();
     let start = pb::StartWatch {
         header: Some(pb::RequestHeader { keyspace: input.keyspace, ..Default::default() }),
+        after_timestamp: after_version.filter(|_| after.is_none()).unwrap_or(0),
         after: after.unwrap_or_default(),
         without_puts: matches!(input.only, Some(Only::Delete)),
         without_deletes: matches!(input.only, Some(Only::Put)),
@@ -126,9 +133,9 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         slots: None,
     };
     let (messages, mut positions) = begin(&call, start.clone(), call.deadline).await?;
-    let start = pb::StartWatch { after: Vec::new(), ..start };
+    let start = pb::StartWatch { after: Vec::new(), after_timestamp: 0, ..start };
     let mut begins_after = Timestamp(0);
-    if is_new && event_id::needs_barrier(&positions) {
+    if starts_now && event_id::needs_barrier(&positions) {
         // If the barrier fails, ids are long until a later one succeeds.
         begins_after =
             run_barrier(&call, start.clone(), event_id::highest(&positions).next()).await.unwrap_or_default();

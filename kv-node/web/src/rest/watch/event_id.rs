@@ -57,7 +57,7 @@ struct PackedParts {
 
 /// Encodes a position in the full form.
 pub(super) fn full(position: &Positions) -> String {
-    URL_SAFE_NO_PAD.encode(WatchStarted { positions: position.to_pb() }.encode_to_vec())
+    URL_SAFE_NO_PAD.encode(WatchStarted { positions: position.to_pb(), after_timestamp: 0 }.encode_to_vec())
 }
 
 /// Reads either form. None if the text is damaged.
