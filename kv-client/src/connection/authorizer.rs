@@ -28,7 +28,7 @@ impl<'a> Authorizer<'a> {
 
     /// The request of the next attempt over this channel.
     pub(crate) async fn request<T>(&mut self, channel: &Channel, message: T) -> Result<Request<T>, Status> {
-        self.sent = self.credentials.token(channel).await?;
+        self.sent = self.credentials.current_token(channel).await?;
         let mut request = Request::new(message);
         if let Some(token) = &self.sent {
             token.add_to(&mut request);

@@ -125,7 +125,7 @@ impl Credentials {
         let token = match self.source() {
             // The caller may have no pool that keeps the token fresh.
             Some(source) => Some(source.fresh_token().await.map_err(unauthenticated)?),
-            None => self.token(channel).await?,
+            None => self.current_token(channel).await?,
         };
         if let Some(token) = token {
             token.add_to(request);
@@ -134,7 +134,7 @@ impl Credentials {
     }
 
     /// The token for a request over this channel; None without credentials.
-    pub(super) async fn token(&self, channel: &Channel) -> Result<Option<Arc<Token>>, Status> {
+    pub(super) async fn current_token(&self, channel: &Channel) -> Result<Option<Arc<Token>>, Status> {
         let Some(proof) = &self.0 else { return Ok(None) };
         Ok(Some(match &**proof {
             CredentialSource::Text(text) => Token::new(text).map_err(Status::unauthenticated)?,

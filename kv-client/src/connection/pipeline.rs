@@ -292,7 +292,7 @@ impl Link {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let mut request = Request::new(gather);
-        let (token, denied) = match credentials.token(&channel).await {
+        let (token, denied) = match credentials.current_token(&channel).await {
             // The node is healthy, so open the stream and fail each call with this error.
             Err(status) if status.code() == Code::Unauthenticated => {
                 (None, Some((Explained::from_status(&status), Instant::now())))
