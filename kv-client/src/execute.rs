@@ -44,6 +44,12 @@ pub(crate) enum Target<'a> {
     Near(&'a Bytes),
 }
 
+impl Target<'_> {
+    fn names_shard(self) -> bool {
+        !matches!(self, Self::Near(_))
+    }
+}
+
 /// One request.
 pub(crate) struct Operation<'a> {
     pub(crate) target: Target<'a>,
@@ -108,8 +114,7 @@ enum AttemptError {
 
 /// The node that an attempt went to.
 struct AttemptTarget {
-    /// `None` if the request named no shard.
-    shard: Option<ShardId>,
+    shard: ShardId,
     address: Arc<str>,
     /// `None` if the node only forwarded the request.
     node: Option<NodeId>,
@@ -176,7 +181,7 @@ impl Scope {
             if operation.kind == Kind::Write && asked.is_some() && error.outcome() == Outcome::Unknown {
                 state.outcome = Outcome::Unknown;
             }
-            state.note(&error, asked.as_ref(), &self.core);
+            state.note(operation.target, &error, asked.as_ref(), &self.core);
             if let CallFailure::Service(received) = &error
                 && let ServiceError::Yielded { began, .. } = received.error
             {
@@ -248,7 +253,7 @@ impl Scope {
             .then(|| state.write.get_or_insert_with(|| self.sequencer(operation.target, &route).begin()).session());
         let began = state.began;
         let seen_timestamp = if operation.kind == Kind::Write { self.core.seen() } else { 0 };
-        let names_shard = !matches!(operation.target, Target::Near(_));
+        let names_shard = operation.target.names_shard();
         let message = |cluster| {
             let shard_id = if names_shard { route.shard().0 } else { 0 };
             let epoch = if names_shard { route.epoch().0 } else { 0 };
@@ -271,11 +276,8 @@ impl Scope {
         let node = &choice.connection;
         let cluster = self.core.cluster_name();
         let failed = |error: CallFailure| {
-            let asked = Some(AttemptTarget {
-                shard: names_shard.then(|| route.shard()),
-                address: node.address().clone(),
-                node: choice.node,
-            });
+            let asked =
+                Some(AttemptTarget { shard: route.shard(), address: node.address().clone(), node: choice.node });
             AttemptError::Failed { error: reject_foreign_node(error, node), asked }
         };
         // A slow connection is not waited for if a connected node can be asked.
@@ -397,10 +399,10 @@ impl From<CallFailure> for AttemptError {
 }
 
 impl RetryState {
-    fn note(&mut self, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
+    fn note(&mut self, target: Target<'_>, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
         match asked {
             Some(AttemptTarget { shard, address, .. }) => {
-                self.history.shard = *shard;
+                self.history.shard = target.names_shard().then_some(*shard);
                 self.history.note(address, error, core.pool.get(address).last_error());
             }
             None => self.history.note(&Arc::from("routes"), error, None),

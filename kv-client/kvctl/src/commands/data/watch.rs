@@ -116,7 +116,8 @@ impl Context {
                 }
             };
             let Some(commit) = next.map_err(|error| interrupted(&error))? else { break };
-            left = left.saturating_sub(u64::try_from(commit.events.len()).unwrap_or(u64::MAX));
+            let shown = commit.events.iter().filter(|event| !self.is_hidden_row(event.key())).count();
+            left = left.saturating_sub(u64::try_from(shown).unwrap_or(u64::MAX));
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
             self.show_changes(&commit.events, &commit.previous, args.keys_only, ("position", position.into()))?;
         }
