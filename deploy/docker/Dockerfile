@@ -1,9 +1,32 @@
-# Packages prebuilt binaries, because the profile-guided build runs a cluster and takes 15 minutes:
+# Builds the image from source:
 #
-#   scripts/dist
-#   docker build --tag kv --file deploy/docker/Dockerfile target/production
+#   docker build --tag kv --file deploy/docker/Dockerfile .
+#
+# With target/production as the context, it packages the faster, profile-guided binaries of scripts/dist instead.
+FROM rust:1.95-bookworm AS build
+
+WORKDIR /src
+COPY . .
+# The commit for --version, because the context has no .git.
+ARG KV_COMMIT=""
+# The caches keep the crates and the compiled RocksDB between builds.
+RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,target=/root/.cache/kv,sharing=locked \
+    if [ -f Cargo.toml ]; then \
+        scripts/install \
+        && cargo fetch --locked \
+        && rocksdb="$(scripts/rocksdb --production)" \
+        && eval "$rocksdb" \
+        && cargo build --profile dist --locked -p kv-node -p kvctl \
+        && install -D -t /out target/dist/kv-node target/dist/kvctl \
+        && rm -r target; \
+    else \
+        install -D -t /out kv-node kvctl; \
+    fi
+
 FROM debian:12-slim
 
+# The health check and the scripts of the Helm chart need curl.
 # Backups to S3 need the CA certificates. They are not pinned, so that the image gets the latest list.
 # hadolint ignore=DL3008
 RUN apt-get update \
@@ -12,7 +35,7 @@ RUN apt-get update \
     && useradd --uid 10001 --user-group --home-dir /var/lib/kv --shell /usr/sbin/nologin kv \
     && install -d -o kv -g kv -m 0700 /var/lib/kv
 
-COPY kv-node kvctl /usr/local/bin/
+COPY --from=build /out/ /usr/local/bin/
 
 ENV KV_DATA_DIR=/var/lib/kv/node
 ENV KV_LISTEN=0.0.0.0:7001
