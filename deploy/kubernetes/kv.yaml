@@ -1,4 +1,15 @@
-# A secure three-node cluster. It needs the Secret `kv` and your image. See docs/deployment.md.
+# Generated from deploy/helm/kv by scripts/manifests (0f1e53651b569bf6).
+# A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kv
+  labels: { app.kubernetes.io/name: kv }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app.kubernetes.io/name: kv }
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,8 +23,9 @@ spec:
   ports:
     - { name: grpc, port: 7001 }
     - { name: http, port: 7101 }
+    - { name: redis, port: 6379 }
 ---
-# The clients' initial endpoint. Clients then connect directly to shard leaders.
+# The clients' initial endpoint. gRPC clients then connect directly to shard leaders.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,16 +35,8 @@ spec:
   selector: { app.kubernetes.io/name: kv }
   ports:
     - { name: grpc, port: 7001 }
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: kv
-  labels: { app.kubernetes.io/name: kv }
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app.kubernetes.io/name: kv }
+    - { name: http, port: 7101 }
+    - { name: redis, port: 6379 }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -48,20 +52,23 @@ spec:
     matchLabels: { app.kubernetes.io/name: kv }
   template:
     metadata:
-      labels: { app.kubernetes.io/name: kv }
+      labels:
+        app.kubernetes.io/name: kv
     spec:
-      # Longer than shutdown_timeout, so that leader transfers can finish.
-      terminationGracePeriodSeconds: 30
       # Service links would add KV_* variables, the prefix of the node's settings.
       enableServiceLinks: false
-      automountServiceAccountToken: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      # Longer than shutdown_timeout, so that leader transfers can finish.
+      terminationGracePeriodSeconds: 30
+      serviceAccountName: default
+      automountServiceAccountToken: false
       affinity:
         # Two replicas on one machine fail together.
         podAntiAffinity:
@@ -78,6 +85,10 @@ spec:
       containers:
         - name: kv-node
           image: registry.example/kv:0.1.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
           env:
             - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -88,17 +99,25 @@ spec:
             # Set as a variable so that kvctl in the pod also uses it.
             - name: KV_CLUSTER_SECRET_FILE
               value: /etc/kv/secret
+            # Newer settings are variables, which an older image ignores. It would refuse unknown flags.
+            - name: KV_TLS_NAMES
+              value: kv,kv.$(NAMESPACE),kv.$(NAMESPACE).svc,kv.$(NAMESPACE).svc.cluster.local,kv-nodes.$(NAMESPACE).svc,kv-nodes.$(NAMESPACE).svc.cluster.local,$(POD).kv-nodes.$(NAMESPACE).svc,$(POD).kv-nodes.$(NAMESPACE).svc.cluster.local
+            # Kubernetes 1.35 and later copy this label from the machine. Without the label, no zone is set.
+            - name: KV_ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
           args:
             - --advertise=$(POD).$(DOMAIN):7001
             - --http-advertise=$(POD).$(DOMAIN):7101
+            - --redis-listen=0.0.0.0:6379
             - --bootstrap
             - --join=kv-0.$(DOMAIN):7001,kv-1.$(DOMAIN):7001,kv-2.$(DOMAIN):7001
             - --memory-budget=1GiB
             - --worker-threads=1
-            - --log-format=json
+            - "--log-format=json"
           ports:
             - { name: grpc, containerPort: 7001 }
             - { name: http, containerPort: 7101 }
+            - { name: redis, containerPort: 6379 }
           livenessProbe:
             httpGet: { path: /livez, port: http }
             timeoutSeconds: 5
@@ -114,10 +133,6 @@ spec:
             requests: { cpu: "1", memory: 1536Mi }
             # The memory budget, plus 25%, plus headroom for a scheduled backup.
             limits: { memory: 1536Mi }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/kv }
             - { name: secret, mountPath: /etc/kv, readOnly: true }

@@ -9,8 +9,14 @@ BENCH_ETCD_VERSION=3.7.5
 # The psql that the mirror is compared with.
 PSQL_VERSION=18.6
 KEYCLOAK_VERSION=26.4.0
+HELM_VERSION=4.2.0
+# The Go modules that define the custom resources of the Helm chart.
+PROMETHEUS_OPERATOR_MODULE=github.com/prometheus-operator/prometheus-operator@v0.85.0
+CERT_MANAGER_MODULE=github.com/cert-manager/cert-manager@v1.19.1
+CRD_DIRECTORY="$TOOLS/crds-${PROMETHEUS_OPERATOR_MODULE#*@}-${CERT_MANAGER_MODULE#*@}"
 # Packages of conda-forge, as NAME-VERSION, whose programs the tests find on the PATH.
 SERVERS_ON_PATH=(kubernetes-server-1.34.3 etcd-3.4.16 minio-server-2025.01.20.14.49.07 seaweedfs-4.18 rclone-1.73.3)
+SERVERS_ON_PATH+=(kubernetes-client-1.34.3 "kubernetes-helm-$HELM_VERSION" docker-compose-5.5.1)
 
 # install_conda NAME VERSION: conda-forge's package, into $TOOLS/NAME-VERSION.
 install_conda() {
@@ -35,6 +41,18 @@ install_keycloak() {
         tar --extract --strip-components=1 --file "$archive" && rm "$archive" && touch installed)
 }
 
+install_crds() {
+    local modules
+    [[ ! -f "$CRD_DIRECTORY/installed" ]] || return 0
+    command -v go >/dev/null || return 1
+    modules="$(go env GOMODCACHE)"
+    mkdir -p "$CRD_DIRECTORY"
+    GOWORK=off go -C "$CRD_DIRECTORY" mod download "$PROMETHEUS_OPERATOR_MODULE" "$CERT_MANAGER_MODULE" &&
+        install -m 0644 -t "$CRD_DIRECTORY" "$modules/$CERT_MANAGER_MODULE/deploy/crds/cert-manager.io_certificates.yaml" \
+            "$modules/$PROMETHEUS_OPERATOR_MODULE"/example/prometheus-operator-crd/*_{podmonitors,prometheusrules}.yaml &&
+        touch "$CRD_DIRECTORY/installed"
+}
+
 # A server that cannot be installed is left out. The tests that need it report that.
 install_servers() {
     local package
@@ -45,6 +63,7 @@ install_servers() {
         install_conda "${package%-*}" "${package##*-}" || true
     done
     install_keycloak || true
+    install_crds || true
 }
 
 # Installs the servers of the Redis benchmark, and adds them to the PATH. The benchmark reports a missing one.
@@ -81,6 +100,7 @@ export_servers() {
     for package in "${SERVERS_ON_PATH[@]}" "keycloak-$KEYCLOAK_VERSION"; do
         PATH+=":$TOOLS/$package/bin"
     done
+    export KUBERNETES_CRDS="${KUBERNETES_CRDS:-$CRD_DIRECTORY}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

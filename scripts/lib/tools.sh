@@ -93,7 +93,7 @@ install_gate_tools() {
 
 install_long_tier_tools() {
     local package
-    install_in_ci chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd
+    install_in_ci chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd ip:iproute2 curl:curl groff:groff-base
     for package in prometheus prometheus-redis-exporter libnss-wrapper; do
         unpack "$package" || true
     done

@@ -4,6 +4,8 @@ import json
 import os
 import re
 import shlex
+import socket
+import ssl
 import subprocess
 import tempfile
 import time
@@ -16,7 +18,7 @@ from typing import Any
 
 import yaml
 
-from ports import GRPC_PORT, HTTP_PORT
+from ports import GRPC_PORT, HTTP_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
 from tiers import HANG_SECONDS, choose, limit
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -33,11 +35,14 @@ GATE_SETTINGS = {
     "KV_KEEPALIVE_TIMEOUT": f"{HANG_SECONDS}s",
     "KV_SHUTDOWN_TIMEOUT": f"{HANG_SECONDS}s",
 }
+ZONE_LABEL = "topology.kubernetes.io/zone"
+
+Json = dict[str, Any]
 
 
-def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
+def run(*command: str | Path, env: Mapping[str, str] | None = None, stdin: str | None = None) -> str:
     """What a command prints, which has to succeed."""
-    ran = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
+    ran = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=300, check=False)
     assert ran.returncode == 0, f"{command} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}"
     return ran.stdout
 
@@ -136,17 +141,42 @@ def load(nodes: Sequence[Node]) -> None:
     assert total["count"] > 0 and total["failed"] == 0, total
 
 
+def placements(nodes: Sequence[Node]) -> list[tuple[str, float]]:
+    """The zone and weight of each active node, in the order of their addresses."""
+    listed = json.loads(kvctl(nodes, "-o", "json", "node", "list"))["nodes"]
+    listed.sort(key=lambda one: one["address"])
+    return [(one["zone"], one["weight"]) for one in listed if one["state"] == "active"]
+
+
+def redis_ping(node: Node, port: int, ca_pem: str, name: str) -> bytes:
+    """The reply to an anonymous PING over TLS, by a client that verifies the host name."""
+    with (
+        socket.create_connection((node.host, port), HANG_SECONDS) as connection,
+        ssl.create_default_context(cadata=ca_pem).wrap_socket(connection, server_hostname=name) as tls,
+    ):
+        tls.sendall(b"PING\r\n")
+        return tls.recv(1024)
+
+
 def with_own_ports(text: str) -> str:
     """Replaces the default ports, which the files of deploy/ name, with those of this process."""
-    return re.sub(r":(7001|7101)\b", lambda port: f":{GRPC_PORT if port[1] == '7001' else HTTP_PORT}", text)
+    own = {"7001": GRPC_PORT, "7101": HTTP_PORT, "6379": REDIS_PORT, "6380": REDIS_CLUSTER_PORT}
+    return re.sub(r":(\d+)\b", lambda port: f":{own.get(port[1], port[1])}", text)
 
 
-def contained(node: Node) -> Node:
+def with_own_addresses(text: str, host: str) -> str:
+    """Replaces the addresses in a container's settings with those of the process at `host` and its peers."""
+    text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
+    return re.sub(r"0\.0\.0\.0|127\.0\.0\.1", host, with_own_ports(text))
+
+
+def contained(node: Node, with_own_paths: Callable[[str], str] | None = None) -> Node:
     """Gives a node the variables of the image, and this machine's addresses and folders for those of its container."""
 
     def here(text: str) -> str:
-        text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
-        text = re.sub(r"0\.0\.0\.0|127\.0\.0\.1", node.host, with_own_ports(text))
+        text = with_own_addresses(text, node.host)
+        if with_own_paths:
+            return with_own_paths(text)
         return text.replace("/var/lib/kv", str(node.folder / node.host)).replace("/etc/kv", str(node.folder))
 
     image = dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))
@@ -156,27 +186,45 @@ def contained(node: Node) -> Node:
     return node
 
 
-def stateful_set() -> dict[str, Any]:
+def stateful_set() -> Json:
     objects = yaml.safe_load_all((DEPLOY / "kubernetes/kv.yaml").read_text())
     return dict(next(one["spec"] for one in objects if one["kind"] == "StatefulSet"))
 
 
-def pod(folder: Path, ordinal: int) -> Node:
-    spec = stateful_set()["template"]["spec"]
-    (container,) = spec["containers"]
-    fields = {"metadata.name": f"kv-{ordinal}", "metadata.namespace": "test"}
+def expanded(text: str, env: Mapping[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], text)
+
+
+def variables(manifest: Json, container: Json) -> dict[str, str]:
+    """The variables of one of a pod's containers, with the values of the downward API."""
+    fields = {
+        "metadata.name": manifest["metadata"]["name"],
+        "metadata.namespace": manifest["metadata"]["namespace"],
+        f"metadata.labels['{ZONE_LABEL}']": manifest["metadata"]["labels"].get(ZONE_LABEL, ""),
+        "spec.nodeName": manifest["spec"].get("nodeName"),
+    }
     env: dict[str, str] = {}
-
-    def expanded(text: str) -> str:
-        return re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], text)
-
     for one in container["env"]:
-        env[one["name"]] = expanded(one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]])
+        env[one["name"]] = expanded(one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]], env)
+    return env
+
+
+def node_of(folder: Path, manifest: Json) -> Node:
+    """The node that a pod runs, still with the addresses and paths of its container."""
+    (container,) = manifest["spec"]["containers"]
+    env = variables(manifest, container)
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     gets = [container[probe]["httpGet"] for probe in ("livenessProbe", "readinessProbe")]
     probes = [f"http://127.0.0.1:{ports[one['port']]}{one['path']}" for one in gets]
-    arguments = list(map(expanded, container["args"]))
-    return contained(Node(f"{NET}.1{ordinal}", folder, arguments, env, probes, spec["terminationGracePeriodSeconds"]))
+    arguments = [expanded(argument, env) for argument in container["args"]]
+    host = f"{NET}.1{manifest['metadata']['name'][-1]}"
+    return Node(host, folder, arguments, env, probes, manifest["spec"]["terminationGracePeriodSeconds"])
+
+
+def pod(folder: Path, ordinal: int) -> Node:
+    """A pod of the plain manifest."""
+    metadata = {"name": f"kv-{ordinal}", "namespace": "test", "labels": {ZONE_LABEL: f"zone-{ordinal}"}}
+    return contained(node_of(folder, stateful_set()["template"] | {"metadata": metadata}))
 
 
 def pods(folder: Path) -> list[Node]:

@@ -1,9 +1,11 @@
 """Each way to start nodes passes its checker, and real nodes run as it says."""
 
+import gzip
 import json
 import os
 import re
 import shutil
+import ssl
 import sys
 import tempfile
 import unittest
@@ -19,15 +21,17 @@ from containers import (
     cluster_of,
     kvctl,
     load,
+    placements,
     plain,
     pod,
     pods,
+    redis_ping,
     run,
     services,
     until,
     with_own_ports,
 )
-from ports import GRPC_PORT, HTTP_PORT
+from ports import GRPC_PORT, HTTP_PORT, REDIS_PORT
 from tiers import long_tier
 
 TOOLS = Path(sys.executable).parent
@@ -85,6 +89,44 @@ class Starts(unittest.TestCase):
     def test_the_dockerfile_and_the_manifests_are_valid(self) -> None:
         run(TOOLS / "hadolint", DEPLOY / "docker/Dockerfile")
         run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes/kv.yaml")
+        run(ROOT / "scripts/manifests", "--check")
+
+    def test_pods_have_their_zones_and_serve_redis_under_the_name_of_the_service(self) -> None:
+        with cluster_of(pods) as nodes:
+            self.assertEqual(placements(nodes), [("zone-0", 1), ("zone-1", 1), ("zone-2", 1)])
+            ca = kvctl(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate")
+            for node, name in zip(nodes, ("kv", "kv.test.svc", "kv.test.svc.cluster.local"), strict=True):
+                self.assertIn(b"NOAUTH", redis_ping(node, REDIS_PORT, ca, name))
+            with self.assertRaises(ssl.SSLCertVerificationError):
+                redis_ping(nodes[0], REDIS_PORT, ca, "kv.other.svc")
+
+    @long_tier("restarts and replaces nodes")
+    def test_zone_and_weight_settings_apply_at_each_start_and_to_a_replaced_pod(self) -> None:
+        with cluster_of(pods) as nodes:
+            first = nodes[0]
+            kvctl(nodes, "node", "set", "1", "--zone", "manual", "--weight", "3")
+            load(nodes)
+            self.assertEqual(placements(nodes)[0], ("manual", 3))
+            first.stop()
+            first.start()
+            until(lambda: self.assertEqual(placements(nodes)[0], ("zone-0", 3)))
+            first.stop()
+            shutil.rmtree(first.env["KV_DATA_DIR"])
+            first.env |= {"KV_ZONE": "zone-3", "KV_WEIGHT": "0.5"}
+            first.start()
+            until(lambda: self.assertEqual(placements(nodes), [("zone-3", 0.5), ("zone-1", 1), ("zone-2", 1)]))
+
+    @long_tier("needs Docker Compose")
+    @unittest.skipUnless(shutil.which("docker-compose"), "needs docker-compose")
+    def test_compose_publishes_only_on_loopback_and_limits_memory(self) -> None:
+        config = json.loads(run("docker-compose", "--file", DEPLOY / "docker/compose.yaml", "config", "--format=json"))
+        build = config["services"]["kv-1"]["build"]
+        self.assertEqual(Path(build["context"], build["dockerfile"]), DEPLOY / "docker/Dockerfile")
+        for service in config["services"].values():
+            published = {port["target"]: port["host_ip"] for port in service["ports"]}
+            self.assertEqual(published, dict.fromkeys((7001, 7101, 6379), "127.0.0.1"))
+            budget = int(service["environment"]["KV_MEMORY_BUDGET"].removesuffix("MiB")) << 20
+            self.assertGreater(int(service["mem_limit"]), 1.25 * budget)
 
     @long_tier("six restarts under load, in which no request may time out")
     def test_pods_are_replaced_under_load_and_one_more_joins(self) -> None:
@@ -103,6 +145,8 @@ class Starts(unittest.TestCase):
         for make in (services, machines):
             with cluster_of(make) as nodes:
                 self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
+                if make is services:
+                    self.assertEqual(run("redis-cli", "-h", nodes[0].host, "-p", str(REDIS_PORT), "ping"), "PONG\n")
 
     @long_tier("needs nss_wrapper")
     @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")
@@ -120,7 +164,7 @@ class Starts(unittest.TestCase):
             self.assertEqual(kvctl(nodes, "get", "greeting").strip(), "hello")
 
     @long_tier("packs the optimised programs")
-    @unittest.skipUnless(shutil.which("dpkg-shlibdeps") and shutil.which("systemd-analyze"), "needs Debian's tools")
+    @unittest.skipUnless(all(map(shutil.which, ("dpkg-shlibdeps", "systemd-analyze", "groff"))), "needs Debian's tools")
     def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
         folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         archive, package, _ = run(ROOT / "scripts/release", folder).splitlines()
@@ -133,3 +177,27 @@ class Starts(unittest.TestCase):
         run("systemd-analyze", "verify", "--recursive-errors=no", unit)
         (command,) = re.findall(r"ExecStart=(.*)", unit.read_text())
         self.assertIn('data_dir = "/var/lib/kv/node"', run(*command.split(), "config"))
+        self.check_help(folder / "usr/share")
+        self.check_links(folder / "usr/share/doc/kv")
+        protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{folder}/usr/include", f"-o{folder}/schema"]
+        run(
+            *protoc, "kv/v1/kv.proto", "kv/admin/v1/admin.proto", "kv/access/v1/access.proto", "kv/redis/v1/redis.proto"
+        )
+
+    def check_help(self, share: Path) -> None:
+        for page, text in (("kv-node", "KV_ZONE"), ("kvctl", "KV_ENDPOINTS"), ("kvctl-node-set", "--weight")):
+            source = gzip.decompress((share / f"man/man1/{page}.1.gz").read_bytes()).decode()
+            self.assertIn(text, run("groff", "-man", "-Tascii", "-P-cbou", "-rHY=0", stdin=source))
+        for program in ("kv-node", "kvctl"):
+            run("bash", "-ec", f"source {share}/bash-completion/completions/{program}; complete -p {program}")
+            self.assertIn(f"#compdef {program}", (share / f"zsh/vendor-completions/_{program}").read_text())
+            self.assertIn(f"complete -c {program}", (share / f"fish/vendor_completions.d/{program}.fish").read_text())
+
+    def check_links(self, manual: Path) -> None:
+        links = [
+            page.parent / link
+            for page in manual.rglob("*.md")
+            for link in re.findall(r"\]\(([^\s):#]+)[#)]", re.sub(r"(?ms)^```.*?^```", "", page.read_text()))
+        ]
+        self.assertIn(manual / "docs/../kv-proto/proto/kv/v1/kv.proto", links)
+        self.assertEqual([link for link in links if not link.exists()], [])

@@ -156,7 +156,9 @@ def keycloak(directory: Path, program: str) -> Json:
     return {"version": version, "issuer": discovery["issuer"], "jwks": jwks, "tokens": tokens}
 
 
-def kubernetes(directory: Path, program: str, etcd: str) -> Json:
+@contextmanager
+def api_server(directory: Path, program: str, etcd: str, *flags: str) -> Iterator[tuple[int, Path]]:
+    """Runs a Kubernetes API server whose administrator has the token SECRET. Yields its port and its CA."""
     key, users, ca = directory / "signing.key", directory / "users.csv", directory / "apiserver.crt"
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     users.write_text(f"{SECRET},admin,1,system:masters\n")
@@ -182,8 +184,14 @@ def kubernetes(directory: Path, program: str, etcd: str) -> Json:
         f"--service-account-key-file={key}",
         f"--service-account-signing-key-file={key}",
         "--service-cluster-ip-range=10.96.0.0/24",
+        *flags,
     ]
+    with running(store_command, directory / "etcd.log"), running(command, directory / "apiserver.log") as check:
+        when_ready(check, lambda: call(f"https://127.0.0.1:{port}/api/v1/namespaces/default", SECRET, ca=ca))
+        yield port, ca
 
+
+def kubernetes(directory: Path, program: str, etcd: str) -> Json:
     def api(path: str, body: Json | None = None) -> Json:
         return call(f"https://127.0.0.1:{port}{path}", SECRET, body, ca)
 
@@ -191,8 +199,7 @@ def kubernetes(directory: Path, program: str, etcd: str) -> Json:
         request = {"spec": spec | {"expirationSeconds": TOKEN_SECONDS}}
         return str(api("/api/v1/namespaces/shop/serviceaccounts/web/token", request)["status"]["token"])
 
-    with running(store_command, directory / "etcd.log"), running(command, directory / "apiserver.log") as check:
-        when_ready(check, lambda: api("/api/v1/namespaces/default"))
+    with api_server(directory, program, etcd) as (port, ca):
         api("/api/v1/namespaces", {"metadata": {"name": "shop"}})
         api("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "web"}})
         pod = {"serviceAccountName": "web", "containers": [{"name": "web", "image": "web"}]}

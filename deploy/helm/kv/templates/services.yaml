@@ -1,0 +1,27 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "kv.name" . }}-nodes
+  labels: {{ include "kv.labels" . }}
+spec:
+  clusterIP: None
+  # Nodes become ready only after they have found each other by these names.
+  publishNotReadyAddresses: true
+  selector: {{ include "kv.labels" . }}
+  ports:
+    {{- range $name, $port := include "kv.ports" . | fromYaml }}
+    - { name: {{ $name }}, port: {{ $port }} }
+    {{- end }}
+---
+# The clients' initial endpoint. gRPC clients then connect directly to shard leaders.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "kv.name" . }}
+  labels: {{ include "kv.labels" . }}
+spec:
+  selector: {{ include "kv.labels" . }}
+  ports:
+    {{- range $name, $port := include "kv.ports" . | fromYaml }}
+    - { name: {{ $name }}, port: {{ $port }} }
+    {{- end }}

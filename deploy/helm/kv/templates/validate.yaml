@@ -1,0 +1,30 @@
+{{- /* Reports together all errors that values.schema.json cannot express or explain. Renders nothing. */}}
+{{- $errors := list }}
+{{- $name := include "kv.name" . }}
+{{- /* A pod's revision label is the StatefulSet's name and 11 more characters, and may have 63. */}}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) }}
+{{- $errors = append $errors (printf "the name %q must begin with a letter and have at most 52 of a-z, 0-9 and '-': set fullnameOverride" $name) }}
+{{- end }}
+{{- if lt (include "kv.mebibytes" .Values.memory.budget | int) 128 }}
+{{- $errors = append $errors "memory.budget must be at least 128Mi" }}
+{{- end }}
+{{- if and .Values.tls.certManager.enabled (not .Values.tls.certManager.issuerRef.name) }}
+{{- $errors = append $errors "tls.certManager.issuerRef.name is required: name an issuer that can sign cluster-internal names" }}
+{{- end }}
+{{- if hasKey .Values.podLabels "app.kubernetes.io/name" }}
+{{- $errors = append $errors "podLabels cannot change app.kubernetes.io/name, which selects the pods: set fullnameOverride" }}
+{{- end }}
+{{- $remedies := dict "memory_budget" "set memory.budget" "tls_names" "set tls.extraNames" "redis_listen" "set redis.enabled" "redis_cluster_listen" "set redis.clusterEnabled" "cluster_secret_file" "set clusterSecretName" }}
+{{- range list "data_dir" "listen" "advertise" "http_listen" "http_advertise" "bootstrap" "join" }}
+{{- $_ := set $remedies . "remove it" }}
+{{- end }}
+{{- range $key, $_ := .Values.settings }}
+{{- if hasKey $remedies $key }}
+{{- $errors = append $errors (printf "settings.%s is managed by the chart: %s" $key (get $remedies $key)) }}
+{{- else if not (regexMatch "^[a-z_]+$" $key) }}
+{{- $errors = append $errors (printf "settings.%s is not the name of a setting: write %s" $key (snakecase $key)) }}
+{{- end }}
+{{- end }}
+{{- with $errors }}
+{{- fail (print "invalid values:\n- " (join "\n- " .)) }}
+{{- end }}

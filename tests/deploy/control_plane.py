@@ -1,0 +1,184 @@
+"""A real Kubernetes API server on loopback, and a stand-in for the kubelet that runs containers as processes."""
+
+import base64
+import ctypes
+import json
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from containers import (
+    BINARIES,
+    NET,
+    ROOT,
+    ZONE_LABEL,
+    Json,
+    Node,
+    contained,
+    node_of,
+    run,
+    until,
+    variables,
+    with_own_addresses,
+)
+
+sys.path.append(str(ROOT / "tests/identity"))
+
+from record_tokens import SECRET, api_server
+
+CRDS = Path(os.environ.get("KUBERNETES_CRDS", "/nonexistent"))
+CLONE_NEWNET = 0x4000_0000
+# An address that is reserved for documentation.
+REMOTE_ADDRESS = "192.0.2.1"
+
+
+@contextmanager
+def private_network() -> Iterator[None]:
+    """Moves this thread and its new children to a network namespace with only a loopback device. Needs root.
+
+    Connections to the nodes come from REMOTE_ADDRESS there, because nodes serve metrics to local callers without a key.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    with Path("/proc/thread-self/ns/net").open("rb") as original:
+        if libc.unshare(CLONE_NEWNET) != 0:
+            raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+        try:
+            run("ip", "link", "set", "lo", "up")
+            run("ip", "address", "add", REMOTE_ADDRESS, "dev", "lo")
+            run("ip", "route", "add", "local", f"{NET}.0/24", "dev", "lo", "src", REMOTE_ADDRESS, "table", "local")
+            yield
+        finally:
+            if libc.setns(original.fileno(), CLONE_NEWNET) != 0:
+                raise OSError(ctypes.get_errno(), "cannot leave the network namespace")
+
+
+@dataclass
+class ControlPlane:
+    """The administrator's access to the namespace `test`."""
+
+    directory: Path
+    port: int
+    ca: Path
+
+    @property
+    def kubeconfig(self) -> Path:
+        return self.directory / "kubeconfig"
+
+    def call(self, program: str, *arguments: str | Path, body: Json | None = None) -> str:
+        """Runs kubectl or helm, without the user's configuration."""
+        env = {"PATH": os.environ["PATH"], "HOME": str(self.directory)}
+        return run(program, f"--kubeconfig={self.kubeconfig}", *arguments, env=env, stdin=json.dumps(body))
+
+    def get(self, kind: str, name: str) -> Json:
+        return dict(json.loads(self.call("kubectl", "get", kind, name, "--output=json")))
+
+    def create(self, body: Json) -> Json:
+        created = self.call("kubectl", "create", "--filename=-", "--output=json", body={"apiVersion": "v1"} | body)
+        return dict(json.loads(created))
+
+    def secret(self, name: str) -> dict[str, str]:
+        return {key: base64.b64decode(text).decode() for key, text in self.get("secret", name).get("data", {}).items()}
+
+    def schedule(self, workload: Json, name: str, machine: int) -> Json:
+        """Creates a pod of a StatefulSet or Job, and binds it to a machine as the scheduler does."""
+        template = workload["spec"]["template"]
+        claims = workload["spec"].get("volumeClaimTemplates", [])
+        volumes = template["spec"]["volumes"] + [{"name": one["metadata"]["name"], "emptyDir": {}} for one in claims]
+        metadata = template["metadata"] | {"name": name}
+        self.create({"kind": "Pod", "metadata": metadata, "spec": template["spec"] | {"volumes": volumes}})
+        binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": f"machine-{machine}"}}
+        self.call(
+            "kubectl", "create", f"--raw=/api/v1/namespaces/test/pods/{name}/binding", "--filename=-", body=binding
+        )
+        return self.get("pod", name)
+
+
+@contextmanager
+def control_plane() -> Iterator[ControlPlane]:
+    """Has three machines in three zones and the chart's custom resources, and admits only restricted pods."""
+    with (
+        tempfile.TemporaryDirectory(prefix="kv-test-") as name,
+        # The default from Kubernetes 1.35 on.
+        api_server(Path(name), "kube-apiserver", "etcd", "--feature-gates=PodTopologyLabelsAdmission=true") as (
+            port,
+            ca,
+        ),
+    ):
+        plane = ControlPlane(Path(name), port, ca)
+        server = {"server": f"https://127.0.0.1:{port}", "certificate-authority": str(ca)}
+        config = {
+            "clusters": [{"name": "test", "cluster": server}],
+            "users": [{"name": "test", "user": {"token": SECRET}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "test"}}],
+            "current-context": "test",
+        }
+        plane.kubeconfig.write_text(json.dumps(config))
+        until(lambda: plane.call("kubectl", "get", "--raw=/readyz"))
+        restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
+        plane.create({"kind": "Namespace", "metadata": {"name": "test", "labels": restricted}})
+        plane.call("kubectl", "create", "configmap", "kube-root-ca.crt", f"--from-file=ca.crt={ca}")
+        for number in range(3):
+            metadata = {"name": f"machine-{number}", "labels": {ZONE_LABEL: f"zone-{number}"}}
+            plane.create({"kind": "Node", "metadata": metadata})
+        plane.call("kubectl", "create", "--filename", CRDS)
+        until(lambda: plane.call("kubectl", "get", "podmonitors,prometheusrules,certificates"))
+        yield plane
+
+
+class Container:
+    """One container of a scheduled pod. Its mount paths are replaced with directories that hold the volumes' files."""
+
+    def __init__(self, plane: ControlPlane, pod: Json, spec: Json) -> None:
+        """Fills the volumes from the API server."""
+        self.plane = plane
+        self.pod = pod
+        self.spec = spec
+        root = plane.directory / pod["metadata"]["name"]
+        self.mounts = {mount["mountPath"]: root / mount["name"] for mount in spec["volumeMounts"]}
+        volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
+        for directory in self.mounts.values():
+            directory.mkdir(parents=True, exist_ok=True)
+            for name, text in self.files(volumes[directory.name]).items():
+                (directory / name).write_text(self.with_own_paths(text))
+
+    def with_own_paths(self, text: str) -> str:
+        return re.sub(f"({'|'.join(self.mounts)})(?![\\w-])", lambda path: str(self.mounts[path[0]]), text)
+
+    def files(self, volume: Json) -> dict[str, str]:
+        match volume:
+            case {"secret": {"secretName": name}}:
+                return self.plane.secret(name)
+            case {"configMap": {"name": name}}:
+                return dict(self.plane.get("configmap", name)["data"])
+            case {"projected": {"sources": sources}}:
+                return {name: text for source in sources for name, text in self.files(source).items()}
+            case {"serviceAccountToken": token}:
+                audience = [f"--audience={token['audience']}"] if "audience" in token else []
+                account = self.pod["spec"]["serviceAccountName"]
+                return {token["path"]: self.plane.call("kubectl", "create", "token", account, *audience).strip()}
+        return {}
+
+    def run(self) -> str:
+        """Runs the container's command, which has to succeed."""
+        own = variables(self.pod, self.spec)
+        env = {name: self.with_own_paths(with_own_addresses(text, "127.0.0.1")) for name, text in own.items()}
+        env["PATH"] = f"{BINARIES}:{os.environ['PATH']}"
+        env["KUBERNETES_SERVICE_HOST"] = "127.0.0.1"
+        env["KUBERNETES_SERVICE_PORT"] = str(self.plane.port)
+        return run(*map(self.with_own_paths, self.spec["command"]), env=env)
+
+
+def prepare_node(plane: ControlPlane, directory: Path, ordinal: int) -> Node:
+    """Schedules a pod of the StatefulSet `kv`, runs its init containers, and publishes its address."""
+    pod = plane.schedule(plane.get("statefulset", "kv"), f"kv-{ordinal}", ordinal)
+    for spec in pod["spec"].get("initContainers", []):
+        Container(plane, pod, spec).run()
+    node = contained(node_of(directory, pod), Container(plane, pod, pod["spec"]["containers"][0]).with_own_paths)
+    status = json.dumps({"status": {"phase": "Running", "podIP": node.host}})
+    plane.call("kubectl", "patch", "pod", f"kv-{ordinal}", "--subresource=status", "--patch", status)
+    return node
