@@ -61,7 +61,7 @@ impl Watch {
 async fn next(responses: &mut Streaming<WatchResponse>) -> Result<Response> {
     let response = timeout(HANG_TIMEOUT, responses.message()).await??.and_then(|message| message.response);
     if let Some(Response::Ended(failure)) = response {
-        let Explained { error, cause } = Explained::from_failure(failure);
+        let Explained { error, cause, .. } = Explained::from_failure(failure);
         bail!("{}: {error}: {cause}", error.reason());
     }
     response.context("the stream ended")
