@@ -6,6 +6,7 @@ package kv
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"strconv"
 	"strings"
@@ -34,20 +35,56 @@ func lockKey(name string) string {
 	return "lock:{" + name + "}"
 }
 
-func claimKeys(name string) Keys {
-	return Prefix(lockKey(name) + ":")
+// claimKeys selects the claims below a lock's base key.
+func claimKeys(base string) Keys {
+	return Prefix(base + ":")
 }
 
 // Claims returns the holders and waiters of a lock in queue order.
 func (c *Client) Claims(ctx context.Context, name string) ([]Claim, error) {
-	var entries []Entry
-	for entry, err := range c.Scan(ctx, claimKeys(name)) {
-		if err != nil {
-			return nil, err
-		}
-		entries = append(entries, entry)
+	return c.claims(ctx, lockKey(name))
+}
+
+func (c *Client) claims(ctx context.Context, base string) ([]Claim, error) {
+	entries, err := c.scanAll(ctx, claimKeys(base))
+	if err != nil {
+		return nil, err
 	}
 	return readClaims(entries), nil
+}
+
+// followClaims calls visit with a lock's claims, now and after each change, until it returns false. It outlasts outages.
+func (c *Client) followClaims(ctx context.Context, base string, visit func([]Claim) bool) error {
+	for {
+		err := c.watchClaims(ctx, base, func(Event) bool { return true }, visit)
+		if transient := errors.Is(err, ErrDeadlineExceeded) || errors.Is(err, ErrPositionCollected); !transient || ctx.Err() != nil {
+			return err
+		}
+		c.scope.Pool.Sleep(ctx, lookPause)
+	}
+}
+
+// watchClaims calls visit with a lock's claims, now and after each relevant event, until it returns false or a request
+// fails.
+func (c *Client) watchClaims(ctx context.Context, base string, relevant func(Event) bool, visit func([]Claim) bool) error {
+	// Watch before reading, so that no change is missed.
+	changes, err := c.Watch(ctx, claimKeys(base), KeysOnly())
+	if err != nil {
+		return err
+	}
+	defer changes.Close()
+	for {
+		if claims, err := c.claims(ctx, base); err != nil || !visit(claims) {
+			return err
+		}
+		for changed := false; !changed; {
+			commit, err := changes.Next(ctx)
+			if err != nil {
+				return err
+			}
+			changed = slices.ContainsFunc(commit.Events, relevant)
+		}
+	}
 }
 
 func readClaims(entries []Entry) []Claim {

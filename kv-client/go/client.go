@@ -1,4 +1,5 @@
-// Package kv is the Go client for the kv store: reads, writes, transactions, watches, leases and locks.
+// Package kv is the Go client for the kv store: reads, writes, transactions, watches, leases, locks, elections and
+// consumer groups.
 //
 // A [Client] routes each request to its shard's leader, follows elections and splits, and retries until the request
 // succeeds or times out. A write is never applied twice, however often it is retried.
@@ -19,10 +20,15 @@ import (
 	"example.com/kv/internal/pb"
 )
 
+// LibraryVersion is the version of this client library.
+const LibraryVersion = "0.1.0"
+
 // Client accesses one keyspace of a cluster. It is safe for concurrent use. A program needs only one, because
 // concurrent calls are batched over shared connections.
 type Client struct {
 	scope *execute.Scope
+	// ownsConnections is false for a handle from Keyspace.
+	ownsConnections bool
 }
 
 // Connect creates a client and waits until it has reached the cluster. Each endpoint is a node's host:port, or a
@@ -45,16 +51,16 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Client{execute.NewCore(s.Options).Keyspace(execute.DefaultKeyspace)}, nil
+	return &Client{scope: execute.NewCore(s.Options).Keyspace(execute.DefaultKeyspace), ownsConnections: true}, nil
 }
 
-// Keyspace returns a client for another keyspace, which need not exist yet. The two clients share their connections,
-// and closing either closes both.
+// Keyspace returns a handle for another keyspace, which need not exist yet. The handle uses this client's connections,
+// and works until the client from [Connect] or [New] is closed.
 func (c *Client) Keyspace(name string) *Client {
 	if name == "" {
 		name = execute.DefaultKeyspace
 	}
-	return &Client{c.scope.Keyspace(name)}
+	return &Client{scope: c.scope.Keyspace(name)}
 }
 
 // ClusterID returns the cluster's id, or "" if it is not known yet.
@@ -63,9 +69,11 @@ func (c *Client) ClusterID() string {
 }
 
 // Close fails pending calls with [ErrClosed], and waits for all connections and goroutines to end. Leases and locks
-// that are still held are left to expire. Close is idempotent.
+// that are still held are left to expire. Close is idempotent. On a handle from [Client.Keyspace], it does nothing.
 func (c *Client) Close() {
-	c.scope.Pool.Close()
+	if c.ownsConnections {
+		c.scope.Pool.Close()
+	}
 }
 
 // String names the keyspace and the endpoints.

@@ -72,7 +72,7 @@ const (
 	ErrCancelled Reason = fault.Cancelled
 	// ErrUnreachable means that Connect found no node, or that a watch found only servers of an unknown CA.
 	ErrUnreachable Reason = fault.NoNode
-	// ErrClosed means that the client, the watcher or the run of a transaction has ended.
+	// ErrClosed means that the client, the watcher, the consumer or the run of a transaction has ended.
 	ErrClosed Reason = fault.ClientClosed
 	// ErrLockHeld means that the lock was not acquired within the WaitAtMost duration.
 	ErrLockHeld Reason = "LOCK_HELD"
@@ -84,6 +84,7 @@ const (
 	ErrKeyspaceNotFound    Reason = fault.KeyspaceNotFound
 	ErrKeyspaceClosed      Reason = "KEYSPACE_CLOSED"
 	ErrNotFound            Reason = "NOT_FOUND"
+	ErrRefused             Reason = "REFUSED"
 	ErrClusterMismatch     Reason = fault.ClusterMismatch
 	ErrUnauthenticated     Reason = fault.Unauthenticated
 	ErrPermissionDenied    Reason = "PERMISSION_DENIED"
@@ -115,6 +116,11 @@ func refused(f *fault.Fault) error {
 
 func invalid(field, format string, arguments ...any) error {
 	return refused(fault.Invalid(field, format, arguments...))
+}
+
+// unsupported is the error for an option that an older node has ignored.
+func unsupported(feature string) error {
+	return foreseen(ErrRefused, "the node does not support "+feature+": upgrade the cluster to feature level 14")
 }
 
 func unexpected(kind execute.Kind) error {

@@ -123,6 +123,9 @@ func (k *kept) renew(ctx context.Context, ttl time.Duration, sent time.Time) {
 		exists, err := k.client.expire(renewal, k.key, renewed(ttl))
 		cancel()
 		if err != nil {
+			if ctx.Err() == nil {
+				k.client.scope.Logger().Warn("kv: renewing a lease or lock failed", "key", k.key, "error", err)
+			}
 			continue
 		}
 		if !exists {

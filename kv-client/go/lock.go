@@ -6,6 +6,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -85,6 +86,7 @@ func WaitAtMost(wait time.Duration) LockOption {
 // concurrent use.
 type Lock struct {
 	name  string
+	base  string
 	token Version
 	kept  *kept
 }
@@ -101,10 +103,24 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	if name == "" {
 		return nil, invalid("name", "is empty")
 	}
-	key, sent := fmt.Sprintf("%s:%016x", lockKey(name), rand.Uint64()), time.Now()
+	lock, err := c.claim(ctx, name, lockKey(name), request)
+	if err != nil {
+		return nil, err
+	}
+	if err := lock.await(ctx, request.wait); err != nil {
+		lock.kept.end()
+		c.withdraw(lock.kept.key)
+		return nil, err
+	}
+	return lock, nil
+}
+
+// claim appends a claim to the queue below a base key and starts renewing it. The lock may not be held yet.
+func (c *Client) claim(ctx context.Context, name, base string, request lockRequest) (*Lock, error) {
+	key, sent := fmt.Sprintf("%s:%016x", base, rand.Uint64()), time.Now()
 	// All write the first key, so that whoever comes later has a higher version, also where claims lie in several shards.
 	result, err := c.Batch(ctx,
-		Put(lockKey(name), nil, TTL(request.ttl)),
+		Put(base, nil, TTL(request.ttl)),
 		Put(key, fmt.Appendf(nil, "%s %s", request.mode, request.owner), renewed(request.ttl)),
 	)
 	if err != nil {
@@ -113,13 +129,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 		}
 		return nil, err
 	}
-	lock := &Lock{name, result.Version, c.keep(key, request.ttl, sent)}
-	if err := lock.await(ctx, request.wait); err != nil {
-		lock.kept.end()
-		c.withdraw(key)
-		return nil, err
-	}
-	return lock, nil
+	return &Lock{name, base, result.Version, c.keep(key, request.ttl, sent)}, nil
 }
 
 // withdraw deletes a claim, and goes on with that after its caller has left. If it fails the claim expires.
@@ -162,33 +172,30 @@ func (l *Lock) await(ctx context.Context, wait time.Duration) error {
 
 // follow returns once the lock is held, or something fails.
 func (l *Lock) follow(ctx context.Context) error {
-	// From before the look, so that nothing is missed in between.
-	changes, err := l.kept.client.Watch(ctx, claimKeys(l.name), KeysOnly())
-	if err != nil {
-		return err
-	}
-	defer changes.Close()
-	for {
-		if holds, err := l.holds(ctx); holds || err != nil {
-			return err
-		}
-		// Nothing but the end of others' claims brings the turn.
-		for ends := false; !ends; {
-			commit, err := changes.Next(ctx)
-			if err != nil {
-				return err
-			}
-			ends = slices.ContainsFunc(commit.Events, func(event Event) bool { return event.Deleted })
-		}
-	}
+	var expired error
+	// Only the deletion of another claim can pass the lock on.
+	err := l.kept.client.watchClaims(ctx, l.base, func(event Event) bool { return event.Deleted }, func(claims []Claim) bool {
+		var holds bool
+		holds, expired = l.holdsAmong(claims)
+		return !holds && expired == nil
+	})
+	return cmp.Or(err, expired)
 }
 
 func (l *Lock) holds(ctx context.Context) (bool, error) {
-	claims, err := l.kept.client.Claims(ctx, l.name)
+	claims, err := l.kept.client.claims(ctx, l.base)
 	if err != nil {
 		return false, err
 	}
-	own := slices.IndexFunc(claims, func(claim Claim) bool { return claim.key == l.kept.key })
+	return l.holdsAmong(claims)
+}
+
+func (l *Lock) owns(claim Claim) bool {
+	return claim.key == l.kept.key
+}
+
+func (l *Lock) holdsAmong(claims []Claim) (bool, error) {
+	own := slices.IndexFunc(claims, l.owns)
 	if own < 0 {
 		return false, foreseen(ErrNotFound, fmt.Sprintf("the claim of the lock %q expired while it waited", l.name))
 	}

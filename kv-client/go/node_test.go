@@ -30,6 +30,11 @@ type node struct {
 	logins, revoked atomic.Int64
 	// seen is the seen_timestamp of the last put.
 	seen atomic.Uint64
+	// scripted holds the replies to the next calls.
+	scripted chan *pb.PipelineReply
+	lastCall atomic.Pointer[pb.PipelineCall]
+	// ignoresAfterTimestamp imitates an older node.
+	ignoresAfterTimestamp atomic.Bool
 }
 
 type watch struct {
@@ -40,6 +45,7 @@ type watch struct {
 
 func startNode(t *testing.T, cluster string, options ...grpc.ServerOption) *node {
 	n := &node{Listener: must(net.Listen("tcp", "127.0.0.1:0")), cluster: cluster, watches: make(chan *watch, 16)}
+	n.scripted = make(chan *pb.PipelineReply, 16)
 	server := grpc.NewServer(append(options, grpc.UnknownServiceHandler(n.serve))...)
 	served := begin(func() error { return server.Serve(n) })
 	t.Cleanup(func() {
@@ -110,7 +116,10 @@ func (n *node) pipeline(stream grpc.ServerStream) error {
 		var response pb.PipelineResponse
 		for _, call := range request.GetCalls() {
 			reply := &pb.PipelineReply{Id: call.GetId(), Response: &pb.PipelineReply_Get{Get: new(pb.GetResponse)}}
-			if token != 0 && token <= n.revoked.Load() {
+			n.lastCall.Store(call)
+			if len(n.scripted) > 0 {
+				reply.Response = (<-n.scripted).Response
+			} else if token != 0 && token <= n.revoked.Load() {
 				reply.Response = &pb.PipelineReply_Failure{Failure: failure(codes.Unauthenticated, "UNAUTHENTICATED")}
 			} else if call.GetPut() != nil {
 				n.seen.Store(call.GetPut().GetHeader().GetSeenTimestamp())
@@ -131,6 +140,9 @@ func (n *node) watch(stream grpc.ServerStream) error {
 	}
 	w := &watch{request.GetStart(), make(chan *pb.WatchResponse, 16)}
 	started := &pb.WatchStarted{Positions: w.GetAfter()}
+	if !n.ignoresAfterTimestamp.Load() {
+		started.AfterTimestamp = w.GetAfterTimestamp()
+	}
 	if len(started.Positions) == 0 {
 		started.Positions = []*pb.WatchPosition{{Place: 1}}
 	}

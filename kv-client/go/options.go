@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"log/slog"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -27,6 +28,7 @@ type settings struct {
 
 func configure(endpoints []string, options []Option) (*settings, error) {
 	s := new(settings)
+	s.Logger = slog.New(slog.DiscardHandler)
 	s.Timeout, s.AttemptTimeout, s.ConnectTimeout = 5*time.Second, 2*time.Second, time.Second
 	s.PingAfter, s.PingTimeout = 500*time.Millisecond, time.Second
 	for _, option := range options {
@@ -152,8 +154,13 @@ func WithClientCertificate(certificatePEM, keyPEM []byte) Option {
 	}
 }
 
-// WithBearer authenticates with an API key from `kvctl api-key create`, or with a login token.
+// WithBearer is an alias of [WithToken].
 func WithBearer(keyOrToken string) Option {
+	return WithToken(keyOrToken)
+}
+
+// WithToken authenticates with an API key from `kvctl api-key create`, or with a login token.
+func WithToken(keyOrToken string) Option {
 	return func(s *settings) error {
 		text := strings.TrimSpace(keyOrToken)
 		if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {

@@ -1,4 +1,4 @@
-// Paginated range scans across shards.
+// Paginated range scans and counts across shards.
 //
 // Invariant: a key that exists throughout the scan is returned exactly once, even if shards split or merge.
 
@@ -20,7 +20,7 @@ const (
 	pageSizeMax     = 10_000
 )
 
-// ScanOption configures [Client.Scan]: a [ReadMode], [Limit], [PageSize] or [KeysOnly].
+// ScanOption configures [Client.Scan]: a [ReadMode], [Limit], [PageSize], [Reverse] or [KeysOnly].
 type ScanOption interface {
 	applyToScan(*scan)
 }
@@ -44,6 +44,14 @@ func KeysOnly() ScanOrWatchOption {
 	return keysOnly{}
 }
 
+type reverse struct{}
+
+// Reverse returns keys in descending order. It requires a range keyspace.
+func Reverse() ScanOption {
+	return reverse{}
+}
+
+func (reverse) applyToScan(s *scan)    { s.reverse = true }
 func (m ReadMode) applyToScan(s *scan) { s.mode = m }
 func (n Limit) applyToScan(s *scan)    { s.limit = int(n) }
 func (n PageSize) applyToScan(s *scan) { s.pageSize = int(n) }
@@ -55,6 +63,8 @@ type scan struct {
 	mode            ReadMode
 	limit, pageSize int
 	keysOnly        bool
+	reverse         bool
+	countOnly       bool
 	// reserve holds the keys for a transaction.
 	reserve uint64
 
@@ -93,6 +103,36 @@ func (c *Client) Scan(ctx context.Context, of Keys, options ...ScanOption) iter.
 	}
 }
 
+func (c *Client) scanAll(ctx context.Context, of Keys) ([]Entry, error) {
+	var entries []Entry
+	for entry, err := range c.Scan(ctx, of) {
+		if err != nil {
+			return nil, err
+		}
+		entries = append(entries, entry)
+	}
+	return entries, nil
+}
+
+// Count returns the number of keys without transferring them. It may take several requests, so use [At] for a
+// consistent count.
+func (c *Client) Count(ctx context.Context, of Keys, mode ...ReadMode) (int64, error) {
+	s := scan{client: c, of: of, mode: lastMode(mode), limit: math.MaxInt, pageSize: pageSizeMax, keysOnly: true, countOnly: true}
+	if err := s.begin(ctx); err != nil {
+		return 0, err
+	}
+	var count int64
+	for !s.done {
+		page, err := s.pageOfAllShards(ctx)
+		if err != nil {
+			return 0, err
+		}
+		// An older node returns the entries instead of their count.
+		count += int64(page.GetCount()) + int64(len(page.GetEntries()))
+	}
+	return count, nil
+}
+
 func (s *scan) begin(ctx context.Context) error {
 	if s.pageSize < 1 || s.pageSize > pageSizeMax {
 		return invalid("page_size", "must be between 1 and %d, is %d", pageSizeMax, s.pageSize)
@@ -115,8 +155,27 @@ func (s *scan) begin(ctx context.Context) error {
 	return nil
 }
 
+// pageOfAllShards reads the next page, and leaves it to the node to go from shard to shard.
+func (s *scan) pageOfAllShards(ctx context.Context) (*pb.ScanResponse, error) {
+	target := execute.Target{Key: s.left.Start, Encoded: true, AllShards: true}
+	page, err := ask(ctx, s.client, s.mode.kind(), target, (*pb.PipelineReply).GetScan, s.message)
+	if err != nil {
+		return nil, err
+	}
+	if s.reverse && !page.GetReverse() {
+		return nil, unsupported("reverse scans")
+	}
+	s.cursor = page.GetCursor()
+	s.done = len(s.cursor) == 0
+	return page, nil
+}
+
 // page reads the next one, which may be empty before the end.
 func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
+	if s.reverse {
+		page, err := s.pageOfAllShards(ctx)
+		return page.GetEntries(), err
+	}
 	target := execute.Target{Key: s.left.Start, Encoded: true}
 	reply, route, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message)
 	if failure != nil {
@@ -144,6 +203,7 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 func (s *scan) message(header *pb.RequestHeader) *pb.PipelineCall {
 	header.Reserve = s.reserve
 	request := &pb.ScanRequest{Header: header, Cursor: s.cursor, KeysOnly: s.keysOnly, Read: s.mode.message()}
+	request.Reverse, request.CountOnly = s.reverse, s.countOnly
 	request.PageSize = int32(min(s.pageSize, s.limit))
 	if s.of.form == formPrefix {
 		request.Prefix = []byte(s.of.first)

@@ -36,7 +36,7 @@ type Event struct {
 // Position is a watch's resume position. It can be stored, and a client in any language can resume from it.
 type Position []byte
 
-// WatchOption configures [Client.Watch]: [After], [Previous] or [KeysOnly].
+// WatchOption configures [Client.Watch]: [After], [AfterVersion], [Previous] or [KeysOnly].
 type WatchOption interface {
 	applyToWatch(*Watcher) error
 }
@@ -71,6 +71,18 @@ func After(position Position) WatchOption {
 	})
 }
 
+// AfterVersion delivers exactly the changes that committed after a version or a timestamp from [Client.Snapshot]. A
+// scan with [At] and a watch after the same snapshot leave no gap and no duplicate.
+func AfterVersion(version Version) WatchOption {
+	return watchOption(func(w *Watcher) error {
+		if version == 0 {
+			return invalid("after_version", "must be a version or a snapshot's timestamp, is 0")
+		}
+		w.afterVersion = version
+		return nil
+	})
+}
+
 // Watcher delivers changes one commit at a time. If its node fails, it retries indefinitely to resume on another. It
 // fails with [ErrPositionCollected] if the changes that it missed have been compacted: start a new watch, then read the
 // keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with [ErrUnreachable] if
@@ -81,6 +93,8 @@ type Watcher struct {
 	client             *Client
 	of                 Keys
 	keysOnly, previous bool
+	afterVersion       Version
+	slots              *pb.SlotRange
 	// life ends with Close, or with the client.
 	life context.Context
 	stop context.CancelFunc
@@ -122,9 +136,19 @@ func (c *Client) Watch(ctx context.Context, of Keys, options ...WatchOption) (*W
 			return nil, err
 		}
 	}
-	stream, failure := c.scope.StartWatch(ctx, w.message())
+	// Only the first request names the version. A resumed watch has a position.
+	start := w.message()
+	start.AfterTimestamp = uint64(w.afterVersion)
+	if start.AfterTimestamp != 0 && len(start.After) > 0 {
+		return nil, invalid("after_version", "cannot be combined with After")
+	}
+	stream, failure := c.scope.StartWatch(ctx, start)
 	if failure != nil {
 		return nil, failed(failure)
+	}
+	if stream.Started.GetAfterTimestamp() != start.AfterTimestamp {
+		stream.Stop()
+		return nil, unsupported("watches after a version")
 	}
 	w.life, w.stop = context.WithCancel(c.scope.Pool.Context())
 	w.started(stream)
@@ -132,7 +156,7 @@ func (c *Client) Watch(ctx context.Context, of Keys, options ...WatchOption) (*W
 }
 
 func (w *Watcher) message() *pb.StartWatch {
-	start := &pb.StartWatch{After: w.positions.Messages(), KeysOnly: w.keysOnly, Previous: w.previous}
+	start := &pb.StartWatch{After: w.positions.Messages(), KeysOnly: w.keysOnly, Previous: w.previous, Slots: w.slots}
 	switch {
 	case w.of.form == formKey:
 		start.Keys = &pb.StartWatch_Key{Key: []byte(w.of.first)}
@@ -146,7 +170,7 @@ func (w *Watcher) message() *pb.StartWatch {
 
 func (w *Watcher) started(stream *execute.Stream) {
 	w.stream = stream
-	if positions, ok := keys.PositionsOf(stream.Started); ok {
+	if positions, ok := keys.PositionsOf(stream.Started.GetPositions()); ok {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.positions = positions

@@ -68,6 +68,27 @@ func (c *Client) Delete(ctx context.Context, key string) (Result, error) {
 	return result, err
 }
 
+// Incremented is a counter's state after an increment.
+type Incremented struct {
+	Value   int64
+	Version Version
+}
+
+// Increment adds to a counter exactly once, without conflicting with concurrent increments. A counter is a decimal
+// 64-bit integer, and a missing key counts as 0. Any other value or an overflow fails with [ErrRefused]. The expiry
+// applies only if the call creates the key.
+func (c *Client) Increment(ctx context.Context, key string, delta int64, expiry ...Expiry) (Incremented, error) {
+	until := lastExpiry(expiry)
+	if until.err != nil {
+		return Incremented{}, until.err
+	}
+	response, err := ask(ctx, c, execute.Write, execute.Target{Key: key}, (*pb.PipelineReply).GetIncrement, func(header *pb.RequestHeader) *pb.PipelineCall {
+		request := &pb.IncrementRequest{Header: header, Key: []byte(key), Delta: delta, Expiry: until.message}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_Increment{Increment: request}}
+	})
+	return Incremented{response.GetValue(), Version(response.GetCommitTimestamp())}, err
+}
+
 // CompareAndSet writes the condition's key if the condition holds.
 func (c *Client) CompareAndSet(ctx context.Context, condition Condition, value []byte, expiry ...Expiry) (Result, error) {
 	if value == nil {

@@ -28,11 +28,15 @@ func (t *text) UnmarshalText(told []byte) error {
 }
 
 func (t text) MarshalText() ([]byte, error) {
+	return []byte(t.String()), nil
+}
+
+func (t text) String() string {
 	characters := make([]rune, len(t))
 	for i := range len(t) {
 		characters[i] = rune(t[i])
 	}
-	return []byte(string(characters)), nil
+	return string(characters)
 }
 
 type millis int64
@@ -75,6 +79,12 @@ type command struct {
 	After              *string
 	Name, Mode         string
 	Owner              *kv.Owner
+	Reverse, All       bool
+	DryRun             bool        `json:"dry_run"`
+	Delta              int64       `json:",string"`
+	AfterVersion       *kv.Version `json:"after_version,string"`
+	Consumer           string
+	Partitions         *int
 	Wait               *millis `json:"wait_ms"`
 }
 
@@ -186,6 +196,17 @@ func shown(entry *kv.Entry) object {
 		return nil
 	}
 	return object{"key": text(entry.Key), "value": text(entry.Value), "version": decimal(entry.Version)}
+}
+
+func shownEvents(events []kv.Event) (all []object) {
+	for _, event := range events {
+		one := shown(&event.Entry)
+		if one["previous"] = shown(event.Previous); event.Deleted {
+			one["value"] = nil
+		}
+		all = append(all, one)
+	}
+	return all
 }
 
 func shownResult(result kv.Result) object {

@@ -51,6 +51,9 @@ type driver struct {
 	clients      named[*kv.Client]
 	transactions named[*transaction]
 	watchers     named[*kv.Watcher]
+	observers    named[func() (object, error)]
+	stops        named[func()]
+	members      named[*member]
 	leases       named[*kv.Lease]
 	locks        named[*kv.Lock]
 }

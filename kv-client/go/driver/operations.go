@@ -24,6 +24,11 @@ func (d *driver) do(ctx context.Context, c *command) (object, error) {
 	case "close":
 		d.clients.get(c.Client).Close()
 		return nil, nil
+	case "version":
+		return object{"version": kv.LibraryVersion}, nil
+	case "observe":
+		d.observe(ctx, c)
+		return nil, nil
 	case "begin":
 		return d.begin(ctx, c)
 	}
@@ -38,7 +43,7 @@ func (d *driver) do(ctx context.Context, c *command) (object, error) {
 	case "next":
 		return next(ctx, d.watchers.get(c.Watch))
 	case "stop":
-		d.watchers.get(c.Watch).Close()
+		d.stops.get(c.Watch)()
 		return nil, nil
 	case "lease":
 		lease, err := d.client(c).Lease(ctx, c.TTL.duration())
@@ -49,7 +54,7 @@ func (d *driver) do(ctx context.Context, c *command) (object, error) {
 		return object{"lease_id": lease.ID().String()}, nil
 	case "revoke":
 		return nil, d.leases.get(c.Lease).Revoke(ctx)
-	case "lock":
+	case "lock", "campaign":
 		return d.lock(ctx, c)
 	case "release":
 		return nil, d.locks.get(c.Lock).Release(ctx)
@@ -60,6 +65,18 @@ func (d *driver) do(ctx context.Context, c *command) (object, error) {
 			all = append(all, object{"owner": claim.Owner, "mode": claim.Mode, "token": decimal(claim.Token), "holds": claim.Holds})
 		}
 		return object{"claims": all}, err
+	case "leader":
+		return shownLeader(d.client(c).Election(c.Name).Leader(ctx))
+	case "next_leader":
+		return d.observers.get(c.Watch)()
+	case "consume":
+		return nil, d.consume(ctx, c)
+	case "receive":
+		return d.members.get(c.Consumer).receive(ctx)
+	case "acknowledge":
+		return nil, d.members.get(c.Consumer).delivery.Load().Acknowledge(ctx)
+	case "leave":
+		return nil, d.members.get(c.Consumer).Leave(ctx)
 	case "lost":
 		return nil, d.lost(ctx, c)
 	default:
@@ -107,6 +124,19 @@ func (d *driver) data(ctx context.Context, client *kv.Client, c *command) (objec
 		return object{"entries": all}, err
 	case "scan":
 		return scan(ctx, client, c)
+	case "count":
+		keys, err := c.keys()
+		if err != nil {
+			return nil, err
+		}
+		count, err := client.Count(ctx, keys, c.Read.mode())
+		return object{"count": count}, err
+	case "delete_range":
+		result, err := deleteRange(ctx, client, c)
+		return object{"deleted": result.Deleted, "atomic": result.Atomic, "version": decimal(result.Version)}, err
+	case "increment":
+		counter, err := client.Increment(ctx, c.key(), c.Delta, d.expiry(c))
+		return object{"value": fmt.Sprint(counter.Value), "version": decimal(counter.Version)}, err
 	case "put":
 		version, err := client.Put(ctx, c.key(), c.value(), d.expiry(c))
 		return object{"version": decimal(version)}, err
@@ -144,6 +174,25 @@ func (d *driver) data(ctx context.Context, client *kv.Client, c *command) (objec
 	}
 }
 
+func deleteRange(ctx context.Context, client *kv.Client, c *command) (kv.RangeDeleted, error) {
+	var options []kv.DeleteOption
+	if c.DryRun {
+		options = append(options, kv.DryRun())
+	}
+	switch keys, err := c.keys(); {
+	case err != nil:
+		return kv.RangeDeleted{}, err
+	case c.All && keys != kv.All():
+		return kv.RangeDeleted{}, unsayable("all: cannot be combined with bounds")
+	case c.All:
+		return client.DeleteAll(ctx, options...)
+	case c.Prefix != nil:
+		return client.DeletePrefix(ctx, string(*c.Prefix), options...)
+	default:
+		return client.DeleteRange(ctx, string(c.Start), string(c.End), options...)
+	}
+}
+
 func scan(ctx context.Context, client *kv.Client, c *command) (object, error) {
 	keys, err := c.keys()
 	if err != nil {
@@ -152,6 +201,9 @@ func scan(ctx context.Context, client *kv.Client, c *command) (object, error) {
 	options := []kv.ScanOption{c.Read.mode()}
 	if c.Limit != nil {
 		options = append(options, *c.Limit)
+	}
+	if c.Reverse {
+		options = append(options, kv.Reverse())
 	}
 	if c.PageSize != nil {
 		options = append(options, *c.PageSize)
@@ -204,6 +256,9 @@ func (d *driver) watch(ctx context.Context, c *command) (object, error) {
 	if c.Previous {
 		options = append(options, kv.Previous())
 	}
+	if c.AfterVersion != nil {
+		options = append(options, kv.AfterVersion(*c.AfterVersion))
+	}
 	if c.After != nil {
 		position, err := hex.DecodeString(*c.After)
 		if err != nil {
@@ -216,6 +271,7 @@ func (d *driver) watch(ctx context.Context, c *command) (object, error) {
 		return nil, err
 	}
 	d.watchers.put(c.Watch, watcher)
+	d.stops.put(c.Watch, watcher.Close)
 	return object{"position": hex.EncodeToString(watcher.Position())}, nil
 }
 
@@ -225,13 +281,7 @@ func next(ctx context.Context, watcher *kv.Watcher) (object, error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, event := range commit.Events {
-			told := shown(&event.Entry)
-			if told["previous"] = shown(event.Previous); event.Deleted {
-				told["value"] = nil
-			}
-			events = append(events, told)
-		}
+		events = shownEvents(commit.Events)
 		break
 	}
 	return object{"events": events, "position": hex.EncodeToString(watcher.Position())}, nil
@@ -254,7 +304,13 @@ func (d *driver) lock(ctx context.Context, c *command) (object, error) {
 	if c.Wait != nil {
 		options = append(options, kv.WaitAtMost(c.Wait.duration()))
 	}
-	lock, err := d.client(c).Lock(ctx, c.Name, options...)
+	var lock *kv.Lock
+	var err error
+	if c.Op == "campaign" {
+		lock, err = d.client(c).Election(c.Name).Campaign(ctx, c.Value.String(), options...)
+	} else {
+		lock, err = d.client(c).Lock(ctx, c.Name, options...)
+	}
 	if errors.Is(err, kv.ErrLockHeld) {
 		return object{"token": nil}, nil
 	} else if err != nil {

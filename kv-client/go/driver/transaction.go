@@ -90,6 +90,9 @@ func (d *driver) inTransaction(c *command) (object, error) {
 		if err != nil {
 			return nil, err
 		}
+		if c.Reverse {
+			return nil, unsayable("reverse: a transaction scans in ascending order")
+		}
 		var limit []kv.Limit
 		if c.Limit != nil {
 			limit = append(limit, *c.Limit)

@@ -5,6 +5,7 @@ package execute
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -13,6 +14,7 @@ import (
 	"example.com/kv/internal/budget"
 	"example.com/kv/internal/connection"
 	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
 	"example.com/kv/internal/routes"
 	"example.com/kv/internal/session"
 )
@@ -35,7 +37,13 @@ type Options struct {
 	Timeout, AttemptTimeout time.Duration
 	// Cluster is empty if the first answer is to tell.
 	Cluster string
+	Logger  *slog.Logger
+	Hooks   []Hook
 }
+
+// Hook is called before a request's first attempt. It returns the trace context to send, if any, and a function to call
+// after the last attempt.
+type Hook func(ctx context.Context, operation, keyspace string) (*pb.TraceContext, func(attempts int, failure *Failure))
 
 // Core is one client.
 type Core struct {
@@ -86,6 +94,11 @@ func (c *Core) Keyspace(name string) *Scope {
 		}
 	}
 	return scope
+}
+
+// Logger returns the application's logger, or one that discards everything.
+func (c *Core) Logger() *slog.Logger {
+	return c.options.Logger
 }
 
 // Endpoints are the addresses that the client was given.

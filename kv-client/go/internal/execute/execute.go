@@ -6,6 +6,7 @@
 package execute
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -38,6 +39,8 @@ type Target struct {
 	Encoded bool
 	// Others are further keys. Those of a read must lie in the same shard.
 	Others []string
+	// AllShards lets the node visit the shards itself. Key then only chooses the node.
+	AllShards bool
 }
 
 // Message makes a request around a header, which each attempt fills in.
@@ -65,18 +68,37 @@ func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message M
 	header := &pb.RequestHeader{Keyspace: s.wireName()}
 	r := request{Scope: s, course: s.newCourse(ctx), kind: kind, target: target, call: message(header), header: header}
 	r.turn = rand.IntN(1 << 16)
+	finishes := make([]func(int, *Failure), len(s.options.Hooks))
+	for i, hook := range s.options.Hooks {
+		trace, finish := hook(ctx, r.operation(), s.Name)
+		header.Trace, finishes[i] = cmp.Or(trace, header.Trace), finish
+	}
+	reply, route, failure := r.run(ctx)
+	for _, finish := range slices.Backward(finishes) {
+		finish(r.attempts, failure)
+	}
+	return reply, route, failure
+}
+
+// operation returns the call's name in the protocol.
+func (r *request) operation() string {
+	call := r.call.ProtoReflect()
+	return string(call.WhichOneof(call.Descriptor().Oneofs().ByName("request")).Name())
+}
+
+func (r *request) run(ctx context.Context) (*pb.PipelineReply, *routes.Route, *Failure) {
 	defer r.finishWrite()
 	for {
-		if failure := r.over(ctx, s.Core); failure != nil {
+		if failure := r.over(ctx, r.Core); failure != nil {
 			return nil, nil, failure
 		}
 		r.attempts++
-		deadline := within(r.deadline, s.options.AttemptTimeout)
+		deadline := within(r.deadline, r.options.AttemptTimeout)
 		route, asked, f := r.aim(ctx, deadline)
 		if f == nil {
 			var reply *pb.PipelineReply
 			if reply, f = r.send(ctx, route, asked, deadline); f == nil {
-				s.budget.Earn()
+				r.budget.Earn()
 				return reply, route, nil
 			}
 		}
@@ -152,7 +174,10 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 	header := r.header
 	header.ClusterId, header.ShardId, header.Epoch = r.Cluster(), route.Shard, route.Epoch
 	header.WrongNode = pb.WrongNode_WRONG_NODE_REDIRECT
-	if asked.replica == 0 {
+	if r.target.AllShards {
+		header.ShardId, header.Epoch = 0, 0
+	}
+	if asked.replica == 0 || r.target.AllShards {
 		header.WrongNode = pb.WrongNode_WRONG_NODE_FORWARD
 	}
 	if r.kind == Write {
@@ -164,7 +189,7 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 	}
 	told := headerOf(reply)
 	r.NoteSeen(told.GetTimestamp())
-	if asked.replica == 0 && r.kind != ReadAnywhere && told.GetNodeId() != 0 {
+	if asked.replica == 0 && !r.target.AllShards && r.kind != ReadAnywhere && told.GetNodeId() != 0 {
 		route.Leader.Store(told.GetNodeId())
 	}
 	return reply, nil
@@ -172,7 +197,7 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 
 func (r *request) laneOf(route *routes.Route) *session.Lane {
 	known := r.routes.Load()
-	if slices.ContainsFunc(r.target.Others, func(key string) bool {
+	if r.target.AllShards || slices.ContainsFunc(r.target.Others, func(key string) bool {
 		other := known.Of(key)
 		return other == nil || other.Shard != route.Shard
 	}) {
@@ -197,6 +222,8 @@ func (r *request) recover(ctx context.Context, f *fault.Fault, asked choice) *Fa
 		r.mayBeApplied = r.mayBeApplied || r.kind == Write && f.MayBeApplied
 	}
 	r.troubles.note(address, f)
+	r.Logger().DebugContext(ctx, "kv: an attempt failed",
+		"operation", r.operation(), "keyspace", r.Name, "attempt", r.attempts, "node", address, "error", f.Message)
 	if f.Retry == fault.Anew {
 		// Nothing that was sent under its number will ever be applied: it begins again under another one.
 		r.finishWrite()
@@ -314,6 +341,10 @@ func headerOf(reply *pb.PipelineReply) *pb.ResponseHeader {
 		return response.Scan.GetHeader()
 	case *pb.PipelineReply_TakeSnapshot:
 		return response.TakeSnapshot.GetHeader()
+	case *pb.PipelineReply_DeleteRange:
+		return response.DeleteRange.GetHeader()
+	case *pb.PipelineReply_Increment:
+		return response.Increment.GetHeader()
 	case *pb.PipelineReply_TakeTurn:
 		return response.TakeTurn.GetHeader()
 	default:

@@ -21,8 +21,8 @@ const (
 
 // Stream is a watch at one node.
 type Stream struct {
-	// Started are the positions at which it began.
-	Started []*pb.WatchPosition
+	// Started is the node's confirmation.
+	Started *pb.WatchStarted
 	// Told is closed at its end.
 	Told <-chan *pb.WatchResponse
 	// Stop ends it.
@@ -62,6 +62,7 @@ func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*Stream, 
 
 // ResumeWatch tries for as long as the context lasts, unless the cluster or the keyspace is gone.
 func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
+	s.Logger().Info("kv: a watch was interrupted and is resuming", "keyspace", s.Name)
 	// A node that ends each watch as soon as it has started must not keep the client spinning.
 	s.Pool.Sleep(ctx, watchPauseMin)
 	deadline, _ := ctx.Deadline()
@@ -134,7 +135,7 @@ func (s *Scope) watchAt(ctx context.Context, node *connection.Node, start *pb.St
 			return nil, stream.ended
 		}
 		if first.GetStarted() != nil {
-			stream.Started = first.GetStarted().GetPositions()
+			stream.Started = first.GetStarted()
 			return stream, nil
 		}
 	case <-ctx.Done():

@@ -10,7 +10,8 @@ import (
 	"strings"
 )
 
-const slots = 16384
+// Slots is the number of hash slots.
+const Slots = 16384
 
 // crcTable is that of CRC16-XMODEM, which the standard library lacks.
 var crcTable = func() (table [256]uint16) {
@@ -33,7 +34,7 @@ func Slot(key string) uint16 {
 	for i := range len(key) {
 		crc = crc<<8 ^ crcTable[byte(crc>>8)^key[i]]
 	}
-	return crc % slots
+	return crc % Slots
 }
 
 // tag finds what stands between the first { and the next }, if that is not empty.

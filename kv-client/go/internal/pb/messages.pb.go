@@ -826,6 +826,8 @@ type PipelineCall struct {
 	//	*PipelineCall_TakeSnapshot
 	//	*PipelineCall_TakeTurn
 	//	*PipelineCall_Transact
+	//	*PipelineCall_DeleteRange
+	//	*PipelineCall_Increment
 	Request       isPipelineCall_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -974,6 +976,24 @@ func (x *PipelineCall) GetTransact() *TransactRequest {
 	return nil
 }
 
+func (x *PipelineCall) GetDeleteRange() *DeleteRangeRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineCall_DeleteRange); ok {
+			return x.DeleteRange
+		}
+	}
+	return nil
+}
+
+func (x *PipelineCall) GetIncrement() *IncrementRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineCall_Increment); ok {
+			return x.Increment
+		}
+	}
+	return nil
+}
+
 type isPipelineCall_Request interface {
 	isPipelineCall_Request()
 }
@@ -1022,6 +1042,14 @@ type PipelineCall_Transact struct {
 	Transact *TransactRequest `protobuf:"bytes,12,opt,name=transact,proto3,oneof"`
 }
 
+type PipelineCall_DeleteRange struct {
+	DeleteRange *DeleteRangeRequest `protobuf:"bytes,13,opt,name=delete_range,json=deleteRange,proto3,oneof"`
+}
+
+type PipelineCall_Increment struct {
+	Increment *IncrementRequest `protobuf:"bytes,14,opt,name=increment,proto3,oneof"`
+}
+
 func (*PipelineCall_Get) isPipelineCall_Request() {}
 
 func (*PipelineCall_Put) isPipelineCall_Request() {}
@@ -1044,6 +1072,10 @@ func (*PipelineCall_TakeTurn) isPipelineCall_Request() {}
 
 func (*PipelineCall_Transact) isPipelineCall_Request() {}
 
+func (*PipelineCall_DeleteRange) isPipelineCall_Request() {}
+
+func (*PipelineCall_Increment) isPipelineCall_Request() {}
+
 type PipelineReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1061,6 +1093,8 @@ type PipelineReply struct {
 	//	*PipelineReply_TakeSnapshot
 	//	*PipelineReply_TakeTurn
 	//	*PipelineReply_Transact
+	//	*PipelineReply_DeleteRange
+	//	*PipelineReply_Increment
 	Response      isPipelineReply_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1218,6 +1252,24 @@ func (x *PipelineReply) GetTransact() *TransactResponse {
 	return nil
 }
 
+func (x *PipelineReply) GetDeleteRange() *DeleteRangeResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineReply_DeleteRange); ok {
+			return x.DeleteRange
+		}
+	}
+	return nil
+}
+
+func (x *PipelineReply) GetIncrement() *IncrementResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineReply_Increment); ok {
+			return x.Increment
+		}
+	}
+	return nil
+}
+
 type isPipelineReply_Response interface {
 	isPipelineReply_Response()
 }
@@ -1270,6 +1322,14 @@ type PipelineReply_Transact struct {
 	Transact *TransactResponse `protobuf:"bytes,13,opt,name=transact,proto3,oneof"`
 }
 
+type PipelineReply_DeleteRange struct {
+	DeleteRange *DeleteRangeResponse `protobuf:"bytes,14,opt,name=delete_range,json=deleteRange,proto3,oneof"`
+}
+
+type PipelineReply_Increment struct {
+	Increment *IncrementResponse `protobuf:"bytes,15,opt,name=increment,proto3,oneof"`
+}
+
 func (*PipelineReply_Get) isPipelineReply_Response() {}
 
 func (*PipelineReply_Put) isPipelineReply_Response() {}
@@ -1293,6 +1353,10 @@ func (*PipelineReply_TakeSnapshot) isPipelineReply_Response() {}
 func (*PipelineReply_TakeTurn) isPipelineReply_Response() {}
 
 func (*PipelineReply_Transact) isPipelineReply_Response() {}
+
+func (*PipelineReply_DeleteRange) isPipelineReply_Response() {}
+
+func (*PipelineReply_Increment) isPipelineReply_Response() {}
 
 type RequestHeader struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1549,6 +1613,7 @@ type StartWatch struct {
 	Previous       bool              `protobuf:"varint,8,opt,name=previous,proto3" json:"previous,omitempty"`
 	WithoutPuts    bool              `protobuf:"varint,9,opt,name=without_puts,json=withoutPuts,proto3" json:"without_puts,omitempty"`
 	WithoutDeletes bool              `protobuf:"varint,10,opt,name=without_deletes,json=withoutDeletes,proto3" json:"without_deletes,omitempty"`
+	AfterTimestamp uint64            `protobuf:"varint,11,opt,name=after_timestamp,json=afterTimestamp,proto3" json:"after_timestamp,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1666,6 +1731,13 @@ func (x *StartWatch) GetWithoutDeletes() bool {
 	return false
 }
 
+func (x *StartWatch) GetAfterTimestamp() uint64 {
+	if x != nil {
+		return x.AfterTimestamp
+	}
+	return 0
+}
+
 type isStartWatch_Keys interface {
 	isStartWatch_Keys()
 }
@@ -1725,10 +1797,11 @@ func (*StopWatch) Descriptor() ([]byte, []int) {
 }
 
 type WatchStarted struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Positions     []*WatchPosition       `protobuf:"bytes,1,rep,name=positions,proto3" json:"positions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Positions      []*WatchPosition       `protobuf:"bytes,1,rep,name=positions,proto3" json:"positions,omitempty"`
+	AfterTimestamp uint64                 `protobuf:"varint,2,opt,name=after_timestamp,json=afterTimestamp,proto3" json:"after_timestamp,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *WatchStarted) Reset() {
@@ -1766,6 +1839,13 @@ func (x *WatchStarted) GetPositions() []*WatchPosition {
 		return x.Positions
 	}
 	return nil
+}
+
+func (x *WatchStarted) GetAfterTimestamp() uint64 {
+	if x != nil {
+		return x.AfterTimestamp
+	}
+	return 0
 }
 
 type WatchChanges struct {
@@ -2275,6 +2355,8 @@ type ScanRequest struct {
 	KeysOnly      bool                   `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	Read          *ReadOptions           `protobuf:"bytes,8,opt,name=read,proto3" json:"read,omitempty"`
 	Pattern       []byte                 `protobuf:"bytes,9,opt,name=pattern,proto3" json:"pattern,omitempty"`
+	Reverse       bool                   `protobuf:"varint,10,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	CountOnly     bool                   `protobuf:"varint,11,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2370,6 +2452,20 @@ func (x *ScanRequest) GetPattern() []byte {
 		return x.Pattern
 	}
 	return nil
+}
+
+func (x *ScanRequest) GetReverse() bool {
+	if x != nil {
+		return x.Reverse
+	}
+	return false
+}
+
+func (x *ScanRequest) GetCountOnly() bool {
+	if x != nil {
+		return x.CountOnly
+	}
+	return false
 }
 
 type ParticipateRequest struct {
@@ -2700,6 +2796,166 @@ func (x *TransactRequest) GetOtherwise() []*WriteOperation {
 	return nil
 }
 
+type DeleteRangeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	All           bool                   `protobuf:"varint,5,opt,name=all,proto3" json:"all,omitempty"`
+	Cursor        []byte                 `protobuf:"bytes,6,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	DryRun        bool                   `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRangeRequest) Reset() {
+	*x = DeleteRangeRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRangeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRangeRequest) ProtoMessage() {}
+
+func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
+func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *DeleteRangeRequest) GetHeader() *RequestHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *DeleteRangeRequest) GetCursor() []byte {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type IncrementRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Delta         int64                  `protobuf:"zigzag64,3,opt,name=delta,proto3" json:"delta,omitempty"`
+	Expiry        *Expiry                `protobuf:"bytes,4,opt,name=expiry,proto3" json:"expiry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IncrementRequest) Reset() {
+	*x = IncrementRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IncrementRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IncrementRequest) ProtoMessage() {}
+
+func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
+func (*IncrementRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *IncrementRequest) GetHeader() *RequestHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *IncrementRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *IncrementRequest) GetDelta() int64 {
+	if x != nil {
+		return x.Delta
+	}
+	return 0
+}
+
+func (x *IncrementRequest) GetExpiry() *Expiry {
+	if x != nil {
+		return x.Expiry
+	}
+	return nil
+}
+
 type GetResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -2710,7 +2966,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2978,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2735,7 +2991,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -2762,7 +3018,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +3030,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +3043,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -2815,7 +3071,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +3083,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +3096,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -2876,7 +3132,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +3144,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +3157,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CompareAndSetResponse) GetHeader() *ResponseHeader {
@@ -2942,7 +3198,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2954,7 +3210,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2967,7 +3223,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *BatchGetResponse) GetHeader() *ResponseHeader {
@@ -2998,7 +3254,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3010,7 +3266,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3023,7 +3279,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *BatchWriteResponse) GetHeader() *ResponseHeader {
@@ -3073,13 +3329,15 @@ type ScanResponse struct {
 	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Entries       []*KeyValue            `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
 	Cursor        []byte                 `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Count         *uint64                `protobuf:"varint,4,opt,name=count,proto3,oneof" json:"count,omitempty"`
+	Reverse       bool                   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3091,7 +3349,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3104,7 +3362,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ScanResponse) GetHeader() *ResponseHeader {
@@ -3128,6 +3386,20 @@ func (x *ScanResponse) GetCursor() []byte {
 	return nil
 }
 
+func (x *ScanResponse) GetCount() uint64 {
+	if x != nil && x.Count != nil {
+		return *x.Count
+	}
+	return 0
+}
+
+func (x *ScanResponse) GetReverse() bool {
+	if x != nil {
+		return x.Reverse
+	}
+	return false
+}
+
 type ParticipateResponse struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	Header           *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -3144,7 +3416,7 @@ type ParticipateResponse struct {
 
 func (x *ParticipateResponse) Reset() {
 	*x = ParticipateResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3156,7 +3428,7 @@ func (x *ParticipateResponse) String() string {
 func (*ParticipateResponse) ProtoMessage() {}
 
 func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3169,7 +3441,7 @@ func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateResponse.ProtoReflect.Descriptor instead.
 func (*ParticipateResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ParticipateResponse) GetHeader() *ResponseHeader {
@@ -3238,7 +3510,7 @@ type TakeSnapshotResponse struct {
 
 func (x *TakeSnapshotResponse) Reset() {
 	*x = TakeSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3250,7 +3522,7 @@ func (x *TakeSnapshotResponse) String() string {
 func (*TakeSnapshotResponse) ProtoMessage() {}
 
 func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3263,7 +3535,7 @@ func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TakeSnapshotResponse) GetHeader() *ResponseHeader {
@@ -3289,7 +3561,7 @@ type TakeTurnResponse struct {
 
 func (x *TakeTurnResponse) Reset() {
 	*x = TakeTurnResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3301,7 +3573,7 @@ func (x *TakeTurnResponse) String() string {
 func (*TakeTurnResponse) ProtoMessage() {}
 
 func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3314,7 +3586,7 @@ func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnResponse.ProtoReflect.Descriptor instead.
 func (*TakeTurnResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TakeTurnResponse) GetHeader() *ResponseHeader {
@@ -3336,7 +3608,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3620,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3633,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TransactResponse) GetHeader() *ResponseHeader {
@@ -3392,6 +3664,142 @@ func (x *TransactResponse) GetDeleted() uint32 {
 	return 0
 }
 
+type DeleteRangeResponse struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Header          *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Deleted         uint64                 `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	CommitTimestamp uint64                 `protobuf:"varint,3,opt,name=commit_timestamp,json=commitTimestamp,proto3" json:"commit_timestamp,omitempty"`
+	Cursor          []byte                 `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Atomic          bool                   `protobuf:"varint,5,opt,name=atomic,proto3" json:"atomic,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *DeleteRangeResponse) Reset() {
+	*x = DeleteRangeResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRangeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRangeResponse) ProtoMessage() {}
+
+func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
+func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *DeleteRangeResponse) GetDeleted() uint64 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *DeleteRangeResponse) GetCommitTimestamp() uint64 {
+	if x != nil {
+		return x.CommitTimestamp
+	}
+	return 0
+}
+
+func (x *DeleteRangeResponse) GetCursor() []byte {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+func (x *DeleteRangeResponse) GetAtomic() bool {
+	if x != nil {
+		return x.Atomic
+	}
+	return false
+}
+
+type IncrementResponse struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Header          *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	CommitTimestamp uint64                 `protobuf:"varint,2,opt,name=commit_timestamp,json=commitTimestamp,proto3" json:"commit_timestamp,omitempty"`
+	Value           int64                  `protobuf:"zigzag64,3,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *IncrementResponse) Reset() {
+	*x = IncrementResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IncrementResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IncrementResponse) ProtoMessage() {}
+
+func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
+func (*IncrementResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *IncrementResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *IncrementResponse) GetCommitTimestamp() uint64 {
+	if x != nil {
+		return x.CommitTimestamp
+	}
+	return 0
+}
+
+func (x *IncrementResponse) GetValue() int64 {
+	if x != nil {
+		return x.Value
+	}
+	return 0
+}
+
 type Session struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	ClientId         []byte                 `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
@@ -3403,7 +3811,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3415,7 +3823,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3428,7 +3836,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Session) GetClientId() []byte {
@@ -3464,7 +3872,7 @@ type TraceContext struct {
 
 func (x *TraceContext) Reset() {
 	*x = TraceContext{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3476,7 +3884,7 @@ func (x *TraceContext) String() string {
 func (*TraceContext) ProtoMessage() {}
 
 func (x *TraceContext) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3489,7 +3897,7 @@ func (x *TraceContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceContext.ProtoReflect.Descriptor instead.
 func (*TraceContext) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *TraceContext) GetTraceHigh() uint64 {
@@ -3532,7 +3940,7 @@ type LeaseCaller struct {
 
 func (x *LeaseCaller) Reset() {
 	*x = LeaseCaller{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3544,7 +3952,7 @@ func (x *LeaseCaller) String() string {
 func (*LeaseCaller) ProtoMessage() {}
 
 func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3557,7 +3965,7 @@ func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
 func (*LeaseCaller) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseCaller) GetUser() uint64 {
@@ -3599,7 +4007,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3611,7 +4019,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3624,7 +4032,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -3658,7 +4066,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3670,7 +4078,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3683,7 +4091,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -3711,7 +4119,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3723,7 +4131,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3736,7 +4144,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -3770,7 +4178,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3782,7 +4190,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3795,7 +4203,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -3824,7 +4232,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3836,7 +4244,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3849,7 +4257,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -3891,7 +4299,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3903,7 +4311,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3916,7 +4324,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -3955,7 +4363,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3967,7 +4375,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3980,7 +4388,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -4071,7 +4479,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4083,7 +4491,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4096,7 +4504,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -4206,7 +4614,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4218,7 +4626,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4231,7 +4639,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -4300,7 +4708,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4312,7 +4720,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4325,7 +4733,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -4354,7 +4762,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4366,7 +4774,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4379,7 +4787,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -4425,7 +4833,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4437,7 +4845,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4450,7 +4858,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -4513,7 +4921,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4933,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4946,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -4571,7 +4979,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4583,7 +4991,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4596,7 +5004,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -4616,7 +5024,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4628,7 +5036,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4641,7 +5049,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -4699,7 +5107,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\x95\x06\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xaa\a\n" +
 	"\fPipelineCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x03get\x18\x02 \x01(\v2\x1f.example.kv.internal.GetRequestH\x00R\x03get\x123\n" +
@@ -4714,8 +5122,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rtake_snapshot\x18\n" +
 	" \x01(\v2(.example.kv.internal.TakeSnapshotRequestH\x00R\ftakeSnapshot\x12C\n" +
 	"\ttake_turn\x18\v \x01(\v2$.example.kv.internal.TakeTurnRequestH\x00R\btakeTurn\x12B\n" +
-	"\btransact\x18\f \x01(\v2$.example.kv.internal.TransactRequestH\x00R\btransactB\t\n" +
-	"\arequest\"\xdc\x06\n" +
+	"\btransact\x18\f \x01(\v2$.example.kv.internal.TransactRequestH\x00R\btransact\x12L\n" +
+	"\fdelete_range\x18\r \x01(\v2'.example.kv.internal.DeleteRangeRequestH\x00R\vdeleteRange\x12E\n" +
+	"\tincrement\x18\x0e \x01(\v2%.example.kv.internal.IncrementRequestH\x00R\tincrementB\t\n" +
+	"\arequest\"\xf3\a\n" +
 	"\rPipelineReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
 	"\x03get\x18\x02 \x01(\v2 .example.kv.internal.GetResponseH\x00R\x03get\x124\n" +
@@ -4731,7 +5141,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	" \x01(\v2(.example.kv.internal.ParticipateResponseH\x00R\vparticipate\x12P\n" +
 	"\rtake_snapshot\x18\v \x01(\v2).example.kv.internal.TakeSnapshotResponseH\x00R\ftakeSnapshot\x12D\n" +
 	"\ttake_turn\x18\f \x01(\v2%.example.kv.internal.TakeTurnResponseH\x00R\btakeTurn\x12C\n" +
-	"\btransact\x18\r \x01(\v2%.example.kv.internal.TransactResponseH\x00R\btransactB\n" +
+	"\btransact\x18\r \x01(\v2%.example.kv.internal.TransactResponseH\x00R\btransact\x12M\n" +
+	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
+	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrementB\n" +
 	"\n" +
 	"\bresponse\"\x8e\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
@@ -4762,7 +5174,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x0eleader_node_id\x18\x05 \x01(\x04R\fleaderNodeId\x12=\n" +
 	"\breplicas\x18\x06 \x03(\v2!.example.kv.internal.RouteReplicaR\breplicas\x12\x1f\n" +
 	"\vkeyspace_id\x18\a \x01(\rR\n" +
-	"keyspaceId\"\xab\x03\n" +
+	"keyspaceId\"\xd4\x03\n" +
 	"\n" +
 	"StartWatch\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x12\n" +
@@ -4775,11 +5187,13 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\bprevious\x18\b \x01(\bR\bprevious\x12!\n" +
 	"\fwithout_puts\x18\t \x01(\bR\vwithoutPuts\x12'\n" +
 	"\x0fwithout_deletes\x18\n" +
-	" \x01(\bR\x0ewithoutDeletesB\x06\n" +
+	" \x01(\bR\x0ewithoutDeletes\x12'\n" +
+	"\x0fafter_timestamp\x18\v \x01(\x04R\x0eafterTimestampB\x06\n" +
 	"\x04keys\"\v\n" +
-	"\tStopWatch\"P\n" +
+	"\tStopWatch\"y\n" +
 	"\fWatchStarted\x12@\n" +
-	"\tpositions\x18\x01 \x03(\v2\".example.kv.internal.WatchPositionR\tpositions\"\xbf\x01\n" +
+	"\tpositions\x18\x01 \x03(\v2\".example.kv.internal.WatchPositionR\tpositions\x12'\n" +
+	"\x0fafter_timestamp\x18\x02 \x01(\x04R\x0eafterTimestamp\"\xbf\x01\n" +
 	"\fWatchChanges\x128\n" +
 	"\achanges\x18\x01 \x03(\v2\x1e.example.kv.internal.KeyChangeR\achanges\x12>\n" +
 	"\bposition\x18\x02 \x01(\v2\".example.kv.internal.WatchPositionR\bposition\x12\x17\n" +
@@ -4821,7 +5235,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"conditions\x12C\n" +
 	"\n" +
 	"operations\x18\x03 \x03(\v2#.example.kv.internal.WriteOperationR\n" +
-	"operations\"\xab\x02\n" +
+	"operations\"\xe4\x02\n" +
 	"\vScanRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -4831,7 +5245,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06cursor\x18\x06 \x01(\fR\x06cursor\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x124\n" +
 	"\x04read\x18\b \x01(\v2 .example.kv.internal.ReadOptionsR\x04read\x12\x18\n" +
-	"\apattern\x18\t \x01(\fR\apattern\"\xfa\x04\n" +
+	"\apattern\x18\t \x01(\fR\apattern\x12\x18\n" +
+	"\areverse\x18\n" +
+	" \x01(\bR\areverse\x12\x1d\n" +
+	"\n" +
+	"count_only\x18\v \x01(\bR\tcountOnly\"\xfa\x04\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -4867,7 +5285,20 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	"operations\x18\x03 \x03(\v2#.example.kv.internal.WriteOperationR\n" +
 	"operations\x12A\n" +
-	"\totherwise\x18\x04 \x03(\v2#.example.kv.internal.WriteOperationR\totherwise\"\x7f\n" +
+	"\totherwise\x18\x04 \x03(\v2#.example.kv.internal.WriteOperationR\totherwise\"\xd3\x01\n" +
+	"\x12DeleteRangeRequest\x12:\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x10\n" +
+	"\x03all\x18\x05 \x01(\bR\x03all\x12\x16\n" +
+	"\x06cursor\x18\x06 \x01(\fR\x06cursor\x12\x17\n" +
+	"\adry_run\x18\a \x01(\bR\x06dryRun\"\xab\x01\n" +
+	"\x10IncrementRequest\x12:\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
+	"\x05delta\x18\x03 \x01(\x12R\x05delta\x123\n" +
+	"\x06expiry\x18\x04 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"\x7f\n" +
 	"\vGetResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x123\n" +
 	"\x05entry\x18\x02 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\"u\n" +
@@ -4892,11 +5323,14 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x10commit_timestamp\x18\x03 \x01(\x04R\x0fcommitTimestamp\x12)\n" +
 	"\x10failed_condition\x18\x04 \x01(\rR\x0ffailedCondition\x127\n" +
 	"\acurrent\x18\x05 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x18\n" +
-	"\adeleted\x18\x06 \x01(\rR\adeleted\"\x9c\x01\n" +
+	"\adeleted\x18\x06 \x01(\rR\adeleted\"\xdb\x01\n" +
 	"\fScanResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
 	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\x12\x16\n" +
-	"\x06cursor\x18\x03 \x01(\fR\x06cursor\"\x83\x03\n" +
+	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\x19\n" +
+	"\x05count\x18\x04 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
+	"\areverse\x18\x05 \x01(\bR\areverseB\b\n" +
+	"\x06_count\"\x83\x03\n" +
 	"\x13ParticipateResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12;\n" +
 	"\x05state\x18\x02 \x01(\x0e2%.example.kv.internal.TransactionStateR\x05state\x12)\n" +
@@ -4915,7 +5349,17 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\bR\tsucceeded\x12)\n" +
 	"\x10commit_timestamp\x18\x03 \x01(\x04R\x0fcommitTimestamp\x12\x18\n" +
-	"\adeleted\x18\x04 \x01(\rR\adeleted\"o\n" +
+	"\adeleted\x18\x04 \x01(\rR\adeleted\"\xc7\x01\n" +
+	"\x13DeleteRangeResponse\x12;\n" +
+	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12\x18\n" +
+	"\adeleted\x18\x02 \x01(\x04R\adeleted\x12)\n" +
+	"\x10commit_timestamp\x18\x03 \x01(\x04R\x0fcommitTimestamp\x12\x16\n" +
+	"\x06cursor\x18\x04 \x01(\fR\x06cursor\x12\x16\n" +
+	"\x06atomic\x18\x05 \x01(\bR\x06atomic\"\x91\x01\n" +
+	"\x11IncrementResponse\x12;\n" +
+	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12)\n" +
+	"\x10commit_timestamp\x18\x02 \x01(\x04R\x0fcommitTimestamp\x12\x14\n" +
+	"\x05value\x18\x03 \x01(\x12R\x05value\"o\n" +
 	"\aSession\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\fR\bclientId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12+\n" +
@@ -5041,7 +5485,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(WrongNode)(0),                // 0: example.kv.internal.WrongNode
 	(TransactionStep)(0),          // 1: example.kv.internal.TransactionStep
@@ -5076,36 +5520,40 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*TakeSnapshotRequest)(nil),   // 30: example.kv.internal.TakeSnapshotRequest
 	(*TakeTurnRequest)(nil),       // 31: example.kv.internal.TakeTurnRequest
 	(*TransactRequest)(nil),       // 32: example.kv.internal.TransactRequest
-	(*GetResponse)(nil),           // 33: example.kv.internal.GetResponse
-	(*PutResponse)(nil),           // 34: example.kv.internal.PutResponse
-	(*DeleteResponse)(nil),        // 35: example.kv.internal.DeleteResponse
-	(*CompareAndSetResponse)(nil), // 36: example.kv.internal.CompareAndSetResponse
-	(*BatchGetResponse)(nil),      // 37: example.kv.internal.BatchGetResponse
-	(*BatchWriteResponse)(nil),    // 38: example.kv.internal.BatchWriteResponse
-	(*ScanResponse)(nil),          // 39: example.kv.internal.ScanResponse
-	(*ParticipateResponse)(nil),   // 40: example.kv.internal.ParticipateResponse
-	(*TakeSnapshotResponse)(nil),  // 41: example.kv.internal.TakeSnapshotResponse
-	(*TakeTurnResponse)(nil),      // 42: example.kv.internal.TakeTurnResponse
-	(*TransactResponse)(nil),      // 43: example.kv.internal.TransactResponse
-	(*Session)(nil),               // 44: example.kv.internal.Session
-	(*TraceContext)(nil),          // 45: example.kv.internal.TraceContext
-	(*LeaseCaller)(nil),           // 46: example.kv.internal.LeaseCaller
-	(*RouteReplica)(nil),          // 47: example.kv.internal.RouteReplica
-	(*UserRange)(nil),             // 48: example.kv.internal.UserRange
-	(*WatchPosition)(nil),         // 49: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),             // 50: example.kv.internal.SlotRange
-	(*KeyChange)(nil),             // 51: example.kv.internal.KeyChange
-	(*ReadOptions)(nil),           // 52: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                // 53: example.kv.internal.Expiry
-	(*Condition)(nil),             // 54: example.kv.internal.Condition
-	(*WriteOperation)(nil),        // 55: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),             // 56: example.kv.internal.KeptRange
-	(*ResponseHeader)(nil),        // 57: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),              // 58: example.kv.internal.KeyValue
-	(*PutOperation)(nil),          // 59: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),       // 60: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),       // 61: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),             // 62: google.protobuf.Any
+	(*DeleteRangeRequest)(nil),    // 33: example.kv.internal.DeleteRangeRequest
+	(*IncrementRequest)(nil),      // 34: example.kv.internal.IncrementRequest
+	(*GetResponse)(nil),           // 35: example.kv.internal.GetResponse
+	(*PutResponse)(nil),           // 36: example.kv.internal.PutResponse
+	(*DeleteResponse)(nil),        // 37: example.kv.internal.DeleteResponse
+	(*CompareAndSetResponse)(nil), // 38: example.kv.internal.CompareAndSetResponse
+	(*BatchGetResponse)(nil),      // 39: example.kv.internal.BatchGetResponse
+	(*BatchWriteResponse)(nil),    // 40: example.kv.internal.BatchWriteResponse
+	(*ScanResponse)(nil),          // 41: example.kv.internal.ScanResponse
+	(*ParticipateResponse)(nil),   // 42: example.kv.internal.ParticipateResponse
+	(*TakeSnapshotResponse)(nil),  // 43: example.kv.internal.TakeSnapshotResponse
+	(*TakeTurnResponse)(nil),      // 44: example.kv.internal.TakeTurnResponse
+	(*TransactResponse)(nil),      // 45: example.kv.internal.TransactResponse
+	(*DeleteRangeResponse)(nil),   // 46: example.kv.internal.DeleteRangeResponse
+	(*IncrementResponse)(nil),     // 47: example.kv.internal.IncrementResponse
+	(*Session)(nil),               // 48: example.kv.internal.Session
+	(*TraceContext)(nil),          // 49: example.kv.internal.TraceContext
+	(*LeaseCaller)(nil),           // 50: example.kv.internal.LeaseCaller
+	(*RouteReplica)(nil),          // 51: example.kv.internal.RouteReplica
+	(*UserRange)(nil),             // 52: example.kv.internal.UserRange
+	(*WatchPosition)(nil),         // 53: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),             // 54: example.kv.internal.SlotRange
+	(*KeyChange)(nil),             // 55: example.kv.internal.KeyChange
+	(*ReadOptions)(nil),           // 56: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                // 57: example.kv.internal.Expiry
+	(*Condition)(nil),             // 58: example.kv.internal.Condition
+	(*WriteOperation)(nil),        // 59: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),             // 60: example.kv.internal.KeptRange
+	(*ResponseHeader)(nil),        // 61: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),              // 62: example.kv.internal.KeyValue
+	(*PutOperation)(nil),          // 63: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),       // 64: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),       // 65: example.kv.internal.ExpireOperation
+	(*anypb.Any)(nil),             // 66: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	13,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -5130,89 +5578,98 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	30,  // 19: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
 	31,  // 20: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
 	32,  // 21: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
-	33,  // 22: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	34,  // 23: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	35,  // 24: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	36,  // 25: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	37,  // 26: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	38,  // 27: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	39,  // 28: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	21,  // 29: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	40,  // 30: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	41,  // 31: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	42,  // 32: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	43,  // 33: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	0,   // 34: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	44,  // 35: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	45,  // 36: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	46,  // 37: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	47,  // 38: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	15,  // 39: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	48,  // 40: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	49,  // 41: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	50,  // 42: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	49,  // 43: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	51,  // 44: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	49,  // 45: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	62,  // 46: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	15,  // 47: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	52,  // 48: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 49: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	53,  // 50: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	15,  // 51: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 52: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	54,  // 53: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	53,  // 54: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	15,  // 55: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	52,  // 56: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 57: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	54,  // 58: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	55,  // 59: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	15,  // 60: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	52,  // 61: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 62: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	1,   // 63: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	54,  // 64: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	55,  // 65: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	55,  // 66: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	56,  // 67: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	15,  // 68: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 69: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 70: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	54,  // 71: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	55,  // 72: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	55,  // 73: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	57,  // 74: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 75: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	57,  // 76: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57,  // 77: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57,  // 78: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 79: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	57,  // 80: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 81: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	57,  // 82: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 83: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	57,  // 84: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 85: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	57,  // 86: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	2,   // 87: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	58,  // 88: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	57,  // 89: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57,  // 90: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57,  // 91: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	58,  // 92: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	58,  // 93: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	3,   // 94: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	59,  // 95: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	60,  // 96: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	61,  // 97: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	53,  // 98: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	53,  // 99: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	100, // [100:100] is the sub-list for method output_type
-	100, // [100:100] is the sub-list for method input_type
-	100, // [100:100] is the sub-list for extension type_name
-	100, // [100:100] is the sub-list for extension extendee
-	0,   // [0:100] is the sub-list for field type_name
+	33,  // 22: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
+	34,  // 23: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
+	35,  // 24: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	36,  // 25: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	37,  // 26: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	38,  // 27: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	39,  // 28: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	40,  // 29: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	41,  // 30: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	21,  // 31: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	42,  // 32: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	43,  // 33: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	44,  // 34: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	45,  // 35: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	46,  // 36: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
+	47,  // 37: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
+	0,   // 38: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	48,  // 39: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	49,  // 40: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	50,  // 41: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	51,  // 42: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	15,  // 43: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	52,  // 44: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	53,  // 45: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	54,  // 46: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	53,  // 47: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	55,  // 48: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	53,  // 49: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	66,  // 50: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	15,  // 51: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	56,  // 52: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 53: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	57,  // 54: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	15,  // 55: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 56: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	58,  // 57: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	57,  // 58: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	15,  // 59: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	56,  // 60: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 61: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	58,  // 62: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	59,  // 63: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	15,  // 64: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	56,  // 65: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 66: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	1,   // 67: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	58,  // 68: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	59,  // 69: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	59,  // 70: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	60,  // 71: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	15,  // 72: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 73: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 74: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	58,  // 75: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	59,  // 76: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	59,  // 77: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	15,  // 78: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 79: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	57,  // 80: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	61,  // 81: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 82: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	61,  // 83: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 84: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 85: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 86: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	61,  // 87: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 88: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	61,  // 89: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 90: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	61,  // 91: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 92: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	61,  // 93: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	2,   // 94: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	62,  // 95: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	61,  // 96: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 97: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 98: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 99: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	61,  // 100: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	62,  // 101: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	62,  // 102: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	3,   // 103: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	63,  // 104: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	64,  // 105: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	65,  // 106: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	57,  // 107: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	57,  // 108: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	109, // [109:109] is the sub-list for method output_type
+	109, // [109:109] is the sub-list for method input_type
+	109, // [109:109] is the sub-list for extension type_name
+	109, // [109:109] is the sub-list for extension extendee
+	0,   // [0:109] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -5241,6 +5698,8 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineCall_TakeSnapshot)(nil),
 		(*PipelineCall_TakeTurn)(nil),
 		(*PipelineCall_Transact)(nil),
+		(*PipelineCall_DeleteRange)(nil),
+		(*PipelineCall_Increment)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[10].OneofWrappers = []any{
 		(*PipelineReply_Get)(nil),
@@ -5255,6 +5714,8 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineReply_TakeSnapshot)(nil),
 		(*PipelineReply_TakeTurn)(nil),
 		(*PipelineReply_Transact)(nil),
+		(*PipelineReply_DeleteRange)(nil),
+		(*PipelineReply_Increment)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[13].OneofWrappers = []any{
 		(*StartWatch_Key)(nil),
@@ -5262,32 +5723,33 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*StartWatch_Range)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[21].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[49].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[37].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[53].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[50].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[54].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[51].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[55].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[54].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[58].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   58,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,7 +1,8 @@
 // Readme turns a README's code blocks into a Go project: readme README ENDPOINT DIRECTORY.
 //
 // Shell blocks become install-1.sh, install-2.sh and so on, and the complete program becomes main.go. The other Go
-// blocks become the program in blocks/, which runs all except those that need TLS.
+// blocks become the program in _blocks/, which `go mod tidy` ignores and
+// which runs all except those that need TLS.
 package main
 
 import (
@@ -16,7 +17,7 @@ import (
 
 const frame = `package main
 
-import ("context"; "errors"; "fmt"; "log"; "os"; "time"; "example.com/kv")
+import ("context"; "errors"; "fmt"; "log"; "log/slog"; "os"; "time"; "example.com/kv"; "example.com/kv/kvotel"; "go.opentelemetry.io/otel")
 
 func check(err error) {
 	if err != nil {
@@ -71,8 +72,8 @@ func extract(readme, endpoint, folder string) error {
 			fmt.Fprintf(&calls, "func() {\n%s}()\n", code)
 		}
 	}
-	files["blocks/main.go"] = fmt.Sprintf(frame, calls.String())
-	if err := os.MkdirAll(filepath.Join(folder, "blocks"), 0o755); err != nil {
+	files["_blocks/main.go"] = fmt.Sprintf(frame, calls.String())
+	if err := os.MkdirAll(filepath.Join(folder, "_blocks"), 0o755); err != nil {
 		return err
 	}
 	for name, code := range files {
