@@ -27,9 +27,13 @@ import kv.client.ClientBuilder;
 import kv.client.Commit;
 import kv.client.Condition;
 import kv.client.Credentials;
+import kv.client.Delivery;
+import kv.client.Election;
 import kv.client.Expiry;
+import kv.client.GroupConsumer;
 import kv.client.KvClient;
 import kv.client.KvException;
+import kv.client.LeaderObserver;
 import kv.client.Lease;
 import kv.client.Lock;
 import kv.client.Outcome;
@@ -44,6 +48,9 @@ public final class Driver {
     private final Map<String, AsyncWatcher> watches = new ConcurrentHashMap<>();
     private final Map<String, Lease> leases = new ConcurrentHashMap<>();
     private final Map<String, Lock> locks = new ConcurrentHashMap<>();
+    private final Map<String, LeaderObserver> observers = new ConcurrentHashMap<>();
+    private final Map<String, GroupConsumer> consumers = new ConcurrentHashMap<>();
+    private final Map<String, Delivery> deliveries = new ConcurrentHashMap<>();
     private final PrintStream out = new PrintStream(System.out, true, UTF_8);
 
     private Driver() {}
@@ -97,7 +104,22 @@ public final class Driver {
                         .thenApply(commit ->
                                 Fields.answer("events", commit.map(Commit::events), "position", watcher.position()));
             }
-            case "stop" -> done(named(watches, request, "watch")::close);
+            case "stop" ->
+                observers.containsKey(request.text("watch"))
+                        ? done(named(observers, request, "watch")::close)
+                        : done(named(watches, request, "watch")::close);
+            case "version" -> completedFuture(Fields.answer("version", KvClient.VERSION));
+            case "next_leader" ->
+                named(observers, request, "watch")
+                        .nextAsync()
+                        .exceptionallyCompose(error -> error instanceof KvException.Closed
+                                ? completedFuture(Optional.empty())
+                                : CompletableFuture.failedFuture(error))
+                        .thenApply(leader -> Fields.answer("leader", leader));
+            case "receive" -> receive(request);
+            case "acknowledge" ->
+                named(deliveries, request, "consumer").acknowledgeAsync().thenApply(any -> Fields.answer());
+            case "leave" -> named(consumers, request, "consumer").leaveAsync().thenApply(any -> Fields.answer());
             case "revoke" -> named(leases, request, "lease").revokeAsync().thenApply(any -> Fields.answer());
             case "release" -> named(locks, request, "lock").releaseAsync().thenApply(any -> Fields.answer());
             case "lost" ->
@@ -122,7 +144,7 @@ public final class Driver {
                         ? tls.withCertificate(request.text("certificate"), request.text("private_key"))
                         : tls)
                 .ifPresent(builder::tls);
-        request.maybe("bearer").map(Credentials::bearer).ifPresent(builder::credentials);
+        request.maybe("bearer").map(Credentials::token).ifPresent(builder::credentials);
         request.maybe("token_file").map(Path::of).map(Credentials::tokenFile).ifPresent(builder::credentials);
         request.maybe("user")
                 .map(user -> Credentials.password(user, request.text("password")))
@@ -131,6 +153,19 @@ public final class Driver {
             clients.put(request.text("client"), client);
             return Fields.answer("cluster_id", client.clusterId());
         });
+    }
+
+    private CompletableFuture<JsonObject> receive(Fields request) {
+        Optional.ofNullable(deliveries.remove(request.text("consumer"))).ifPresent(Delivery::close);
+        return named(consumers, request, "consumer").nextAsync().thenApply(next -> {
+            next.ifPresent(delivery -> keep(deliveries, request, "consumer", delivery));
+            return Fields.answer("events", next.map(Delivery::events));
+        });
+    }
+
+    private static Election election(AsyncKeyspace kv, Fields request) {
+        Election election = kv.election(request.text("name"));
+        return request.millis("ttl_ms").map(election::ttl).orElse(election);
     }
 
     private AsyncKeyspace keyspace(Fields request) {
@@ -175,7 +210,20 @@ public final class Driver {
                 kv.put(key, request.bytes("value"), expiry(request))
                         .thenApply(version -> Fields.answer("version", version));
             case "delete" ->
-                kv.delete(key).thenApply(gone -> Fields.answer("version", gone.version(), "deleted", gone.existed()));
+                kv.delete(key).thenApply(gone -> Fields.answer("version", gone.version(), "deleted", gone.deleted()));
+            case "count" -> kv.count(request.scan()).thenApply(count -> Fields.answer("count", Math.toIntExact(count)));
+            case "delete_range" ->
+                kv.deleteRange(request.deleteRange())
+                        .thenApply(gone -> Fields.answer(
+                                "deleted",
+                                Math.toIntExact(gone.deleted()),
+                                "atomic",
+                                gone.atomic(),
+                                "version",
+                                gone.version()));
+            case "increment" ->
+                kv.increment(key, Long.parseLong(request.text("delta")), expiry(request))
+                        .thenApply(counter -> Fields.answer("value", counter.value(), "version", counter.version()));
             case "compare_and_set" -> {
                 Condition condition = request.object("condition").condition();
                 var written = request.has("value")
@@ -186,7 +234,7 @@ public final class Driver {
                         : Fields.answer("applied", false, "current", result.current()));
             }
             case "batch" ->
-                kv.write(batch(request))
+                kv.batch(batch(request))
                         .thenApply(result -> result.applied()
                                 ? applied(result)
                                 : Fields.answer(
@@ -222,6 +270,18 @@ public final class Driver {
                                 "token",
                                 held.map(lock ->
                                         keep(locks, request, "lock", lock).token())));
+            case "campaign" ->
+                election(kv, request)
+                        .campaignAsync(request.text("value"))
+                        .thenApply(lock -> Fields.answer(
+                                "token", keep(locks, request, "lock", lock).token()));
+            case "leader" -> election(kv, request).leaderAsync().thenApply(leader -> Fields.answer("leader", leader));
+            case "observe" ->
+                done(() ->
+                        keep(observers, request, "watch", election(kv, request).observe()));
+            case "consume" ->
+                kv.consumer(request.consumer())
+                        .thenCompose(member -> done(() -> keep(consumers, request, "consumer", member)));
             case "claims" -> kv.claims(request.text("name")).thenApply(claims -> Fields.answer("claims", claims));
             default -> throw new IllegalArgumentException("no op: " + request.text("op"));
         };

@@ -15,8 +15,11 @@ import java.util.stream.Stream;
 import kv.client.Bytes;
 import kv.client.Claim;
 import kv.client.Condition;
+import kv.client.ConsumerRequest;
+import kv.client.DeleteRange;
 import kv.client.Entry;
 import kv.client.Event;
+import kv.client.Leader;
 import kv.client.LockMode;
 import kv.client.LockRequest;
 import kv.client.Position;
@@ -99,6 +102,8 @@ record Fields(JsonObject json) {
                     event.previous());
         } else if (value instanceof Claim claim) {
             return answer("owner", claim.owner(), "mode", claim.mode(), "token", claim.token(), "holds", claim.holds());
+        } else if (value instanceof Leader leader) {
+            return answer("value", leader.value(), "token", leader.token());
         } else if (value instanceof Bytes bytes) {
             return new JsonPrimitive(new String(bytes.toArray(), ISO_8859_1));
         } else if (value instanceof Duration time) {
@@ -115,7 +120,25 @@ record Fields(JsonObject json) {
         Scan scan = has("prefix") ? Scan.prefix(bytes("prefix")) : Scan.range(bytes("start"), bytes("end"));
         scan = has("limit") ? scan.limit(number("limit")) : scan;
         scan = has("page_size") ? scan.pageSize(json.get("page_size").getAsInt()) : scan;
+        scan = flag("reverse") ? scan.reverse() : scan;
         return flag("keys_only") ? scan.keysOnly() : scan;
+    }
+
+    DeleteRange deleteRange() {
+        DeleteRange range = DeleteRange.all();
+        if (has("prefix")) {
+            range = DeleteRange.prefix(bytes("prefix"));
+        } else if (!flag("all")) {
+            range = DeleteRange.range(bytes("start"), bytes("end"));
+        }
+        return flag("dry_run") ? range.dryRun() : range;
+    }
+
+    ConsumerRequest consumer() {
+        ConsumerRequest request = ConsumerRequest.named(text("name"));
+        request = has("prefix") ? request.prefix(bytes("prefix")) : request;
+        request = has("partitions") ? request.partitions(json.get("partitions").getAsInt()) : request;
+        return request.ttl(millis("ttl_ms").orElse(request.ttl()));
     }
 
     Watch watch() {
@@ -129,6 +152,7 @@ record Fields(JsonObject json) {
         }
         watch = flag("keys_only") ? watch.keysOnly() : watch;
         watch = flag("previous") ? watch.previous() : watch;
+        watch = has("after_version") ? watch.afterVersion(number("after_version")) : watch;
         return has("after") ? watch.after(Position.fromBytes(HexFormat.of().parseHex(text("after")))) : watch;
     }
 

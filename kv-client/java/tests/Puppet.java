@@ -1,5 +1,7 @@
 package kv.client;
 
+import com.google.protobuf.Any;
+import com.google.rpc.ErrorInfo;
 import io.grpc.Metadata;
 import io.grpc.Server;
 import io.grpc.ServerCall;
@@ -10,6 +12,8 @@ import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.util.ArrayDeque;
+import java.util.Deque;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
@@ -21,7 +25,7 @@ import java.util.function.Consumer;
 import kv.access.v1.Access;
 import kv.v1.Kv;
 
-/** A node on loopback whose watches a test speaks for, since the fake cluster has neither watches nor logins. */
+/** A node on loopback whose watches and replies a test speaks for, where the fake cluster is not enough. */
 final class Puppet implements AutoCloseable {
     /** A watch that a client has asked for, and who it said it is. */
     record Asked(ServerCall<Kv.WatchRequest, Kv.WatchResponse> call, Kv.StartWatch start, String authorization) {
@@ -31,15 +35,19 @@ final class Puppet implements AutoCloseable {
     }
 
     final BlockingQueue<Asked> watches = new LinkedBlockingQueue<>();
+    final BlockingQueue<Kv.PipelineCall> calls = new LinkedBlockingQueue<>();
     final AtomicBoolean answersPings = new AtomicBoolean(true);
     private final AtomicInteger logins = new AtomicInteger();
+    private final Deque<Kv.PipelineReply.Builder> replies = new ArrayDeque<>();
+    private final Deque<Consumer<Kv.PipelineReply.Builder>> unanswered = new ArrayDeque<>();
     private final Server server;
+    private final int port;
 
     Puppet() {
         // Its routes take longer than one of several nodes gets for them.
         Executor slowly = CompletableFuture.delayedExecutor(1200, TimeUnit.MILLISECONDS);
         var data = ServerServiceDefinition.builder("kv.v1.KvService")
-                .addMethod(Rpc.PIPELINE, (call, headers) -> listen(call, request -> {}))
+                .addMethod(Rpc.PIPELINE, (call, headers) -> listen(call, request -> receive(call, request)))
                 .addMethod(
                         Rpc.LIST_ROUTES,
                         (call, headers) -> listen(
@@ -48,6 +56,7 @@ final class Puppet implements AutoCloseable {
                                         call,
                                         Kv.ListRoutesResponse.newBuilder()
                                                 .setClusterId("slow")
+                                                .addShards(route())
                                                 .build()))))
                 .addMethod(
                         Rpc.WATCH,
@@ -84,9 +93,49 @@ final class Puppet implements AutoCloseable {
                     .addService(health.build())
                     .build()
                     .start();
+            port = server.getPort();
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
+    }
+
+    private Kv.ShardRoute.Builder route() {
+        var replica =
+                Kv.RouteReplica.newBuilder().setNodeId(1).setAddress(address()).setVoter(true);
+        return Kv.ShardRoute.newBuilder()
+                .setShardId(1)
+                .setEpoch(1)
+                .setLeaderNodeId(1)
+                .addReplicas(replica);
+    }
+
+    private synchronized void receive(
+            ServerCall<Kv.PipelineRequest, Kv.PipelineResponse> stream, Kv.PipelineRequest request) {
+        for (Kv.PipelineCall call : request.getCallsList()) {
+            calls.add(call);
+            unanswered.add(reply -> stream.sendMessage(Kv.PipelineResponse.newBuilder()
+                    .addReplies(reply.setId(call.getId()))
+                    .build()));
+        }
+        stream.request(1);
+        sendReplies();
+    }
+
+    /** Scripts the reply to the next call, which may already have arrived. */
+    synchronized void reply(Kv.PipelineReply.Builder reply) {
+        replies.add(reply);
+        sendReplies();
+    }
+
+    private void sendReplies() {
+        while (!replies.isEmpty() && !unanswered.isEmpty()) {
+            unanswered.remove().accept(replies.remove());
+        }
+    }
+
+    void refuse(String reason) {
+        var info = ErrorInfo.newBuilder().setDomain("kv.v1").setReason(reason).build();
+        reply(Kv.PipelineReply.newBuilder().setFailure(Kv.Failure.newBuilder().addDetails(Any.pack(info))));
     }
 
     private static <Q, R> ServerCall.Listener<Q> listen(ServerCall<Q, R> call, Consumer<Q> heard) {
@@ -106,7 +155,7 @@ final class Puppet implements AutoCloseable {
     }
 
     String address() {
-        return "127.0.0.1:" + server.getPort();
+        return "127.0.0.1:" + port;
     }
 
     @Override

@@ -50,7 +50,7 @@ final class TokensTest {
 
     private TokenSource loaded(Callable<String> provider, Duration maxAge) {
         TokenSource source = new TokenSource(loop, TokenLoader.ofProvider(provider), maxAge, LONG);
-        assertTrue(onLoop(() -> source.awaitFirst(new Job(loop), Deadline.after(LONG))));
+        assertTrue(onLoop(() -> source.awaitFirst(new Job(loop, Listeners.NONE), Deadline.after(LONG))));
         return source;
     }
 
@@ -119,7 +119,8 @@ final class TokensTest {
         };
         TokenSource source = new TokenSource(loop, TokenLoader.ofProvider(hanging), LONG, Duration.ofMillis(10));
         var late = assertThrows(
-                CompletionException.class, () -> onLoop(() -> source.awaitFirst(new Job(loop), Deadline.after(LONG))));
+                CompletionException.class,
+                () -> onLoop(() -> source.awaitFirst(new Job(loop, Listeners.NONE), Deadline.after(LONG))));
         assertTrue(String.valueOf(late.getMessage()).contains("no response within"), late::toString);
 
         ClientBuilder builder = KvClient.builder("127.0.0.1:1")

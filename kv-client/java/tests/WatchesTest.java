@@ -173,4 +173,52 @@ final class WatchesTest {
         assertEquals(Optional.empty(), next.join());
         Fake.await(first.call()::isCancelled);
     }
+
+    @Test
+    void aWatchAfterAVersionNeedsAConfirmationAndResumesByItsPosition() throws InterruptedException {
+        var ignored = kv.async().watch(Watch.all().afterVersion(9));
+        start(node.watches.take(), 1);
+        assertEquals(
+                "REFUSED",
+                assertInstanceOf(KvException.class, Fake.failure(ignored)).reason());
+
+        var confirmed = kv.async().watch(Watch.all().afterVersion(9));
+        Puppet.Asked asked = node.watches.take();
+        assertEquals(9, asked.start().getAfterTimestamp());
+        asked.send(Kv.WatchResponse.newBuilder()
+                .setStarted(Kv.WatchStarted.newBuilder().addPositions(at(9)).setAfterTimestamp(9)));
+        var next = confirmed.join().next();
+        end(asked, "NOT_READY");
+        Puppet.Asked resumed = node.watches.take();
+        assertEquals(0, resumed.start().getAfterTimestamp());
+        assertEquals(List.of(at(9)), resumed.start().getAfterList());
+        start(resumed, 9);
+        tell(resumed, 10, "a10");
+        assertTrue(next.join().isPresent());
+    }
+
+    @Test
+    void aLockWaiterOutlastsTheCompactionOfItsWatch() throws InterruptedException {
+        node.reply(Kv.PipelineReply.newBuilder()
+                .setBatchWrite(
+                        Kv.BatchWriteResponse.newBuilder().setSucceeded(true).setCommitTimestamp(2)));
+        var holder =
+                Kv.KeyValue.newBuilder().setKey(Bytes.of("lock:{a}:0").wire).setCommitTimestamp(1);
+        CompletableFuture<Lock> lock = kv.async().lock(LockRequest.named("a").ttl(Duration.ofHours(1)));
+        var claim = node.calls.take().getBatchWrite().getOperations(1).getPut();
+        var own = Kv.KeyValue.newBuilder().setKey(claim.getKey()).setCommitTimestamp(2);
+        for (int read = 0; read < 2; read++) {
+            node.reply(Kv.PipelineReply.newBuilder()
+                    .setScan(Kv.ScanResponse.newBuilder().addEntries(holder).addEntries(own)));
+        }
+        node.reply(Kv.PipelineReply.newBuilder()
+                .setScan(Kv.ScanResponse.newBuilder().addEntries(own)));
+        Puppet.Asked compacted = node.watches.take();
+        start(compacted, 1);
+        end(compacted, "POSITION_COLLECTED");
+        Fake.await(() -> lock.isDone() || !node.watches.isEmpty());
+        assertFalse(lock.isDone());
+        start(node.watches.take(), 2);
+        assertEquals(2, lock.join().token());
+    }
 }

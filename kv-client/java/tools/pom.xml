@@ -38,5 +38,11 @@
       <artifactId>gson</artifactId>
       <version>2.14.0</version>
     </dependency>
+    <!-- The OpenTelemetry SDK with in-memory exporters, for the tests of OpenTelemetryListener. -->
+    <dependency>
+      <groupId>io.opentelemetry</groupId>
+      <artifactId>opentelemetry-sdk-testing</artifactId>
+      <version>1.68.0</version>
+    </dependency>
   </dependencies>
 </project>

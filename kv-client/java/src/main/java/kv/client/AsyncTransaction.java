@@ -15,15 +15,23 @@ import org.jspecify.annotations.Nullable;
 
 /** An asynchronous {@link Transaction}. The function's stage must not complete before all its reads have. */
 public final class AsyncTransaction implements Puts<AsyncTransaction> {
-    private final Run run;
+    final Run run;
 
-    private AsyncTransaction(Run run) {
+    /** Captured from the transaction's caller, because the function runs on another thread. */
+    private final Listeners listeners;
+
+    private AsyncTransaction(Run run, Listeners listeners) {
         this.run = run;
+        this.listeners = listeners;
+    }
+
+    <T> CompletableFuture<T> start(Job.Work<T> read) {
+        return run.requests.jobs().start(job -> job.nested(listeners, read));
     }
 
     /** See {@link Transaction#get(Bytes)}. */
     public CompletableFuture<Optional<Entry>> get(Bytes key) {
-        return run.requests.jobs().start(run.get(key));
+        return start(run.get(key));
     }
 
     public CompletableFuture<Optional<Entry>> get(String key) {
@@ -32,7 +40,7 @@ public final class AsyncTransaction implements Puts<AsyncTransaction> {
 
     /** See {@link Transaction#scan}. */
     public CompletableFuture<List<Entry>> scan(Scan scan) {
-        return run.requests.jobs().start(run.scan(scan));
+        return start(run.scan(scan));
     }
 
     @Override
@@ -76,7 +84,8 @@ public final class AsyncTransaction implements Puts<AsyncTransaction> {
         Jobs jobs = run.requests.jobs();
         CompletableFuture<Job.Work<Optional<Committed<T>>>> rest = new CompletableFuture<>();
         Consumer<Job.Work<Optional<Committed<T>>>> goOn = work -> jobs.loop.execute(() -> rest.complete(work));
-        CompletableFuture<T> ran = completedFuture(new AsyncTransaction(run)).thenComposeAsync(body, jobs::callBack);
+        CompletableFuture<T> ran =
+                completedFuture(new AsyncTransaction(run, job.listeners)).thenComposeAsync(body, jobs::callBack);
         Futures.then(
                 ran,
                 value -> goOn.accept(own ->

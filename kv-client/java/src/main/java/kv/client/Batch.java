@@ -46,6 +46,12 @@ public final class Batch implements Puts<Batch> {
         return this;
     }
 
+    Batch copy() {
+        Batch copy = new Batch();
+        copy.wire.mergeFrom(build());
+        return copy;
+    }
+
     Kv.BatchWriteRequest build() {
         return wire.build();
     }

@@ -3,6 +3,7 @@ package kv.client;
 import static java.util.Objects.requireNonNull;
 
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -12,6 +13,7 @@ import org.jspecify.annotations.Nullable;
 /** Configures a client. Obtain one from {@link KvClient#builder}. */
 public final class ClientBuilder {
     private final List<String> endpoints;
+    private final List<RequestListener> listeners = new ArrayList<>();
     private Duration timeout = Duration.ofSeconds(5);
     private Duration attemptTimeout = Duration.ofSeconds(2);
     private Duration connectTimeout = Duration.ofSeconds(1);
@@ -75,10 +77,23 @@ public final class ClientBuilder {
         return this;
     }
 
+    /** Adds a listener for metrics or tracing, such as an {@link OpenTelemetryListener}. */
+    public ClientBuilder listener(RequestListener listener) {
+        listeners.add(requireNonNull(listener, "listener"));
+        return this;
+    }
+
     /** Returns a client that connects on first use. */
     public KvClient build() {
-        Core core = new Core(
-                new Settings(endpoints, attemptTimeout, connectTimeout, clusterId, tls, credentials, executor));
+        Core core = new Core(new Settings(
+                endpoints,
+                attemptTimeout,
+                connectTimeout,
+                clusterId,
+                tls,
+                credentials,
+                executor,
+                new Listeners(List.copyOf(listeners))));
         return new KvClient(new Requests(core.scope(keyspace), timeout));
     }
 

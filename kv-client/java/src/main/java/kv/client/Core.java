@@ -57,7 +57,7 @@ final class Core {
 
     Core(Settings settings) {
         this.settings = settings;
-        jobs = new Jobs(settings.executor());
+        jobs = new Jobs(settings.executor(), settings.listeners());
         pool = new Pool(jobs.loop, settings);
         cluster = settings.clusterId();
     }

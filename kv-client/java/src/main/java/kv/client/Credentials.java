@@ -31,6 +31,11 @@ public final class Credentials {
         return new Credentials(null, text, null);
     }
 
+    /** An alias of {@link #bearer}, under the name that all clients share. */
+    public static Credentials token(String keyOrToken) {
+        return bearer(keyOrToken);
+    }
+
     /**
      * Authenticates with the token or API key in a file, which may be replaced while the client runs. The file is read
      * again when the token is older than 10 s, and when a node refuses it. If that fails, the previous token stays in

@@ -5,4 +5,9 @@ package kv.client;
  *
  * @param existed whether there was a key to delete
  */
-public record Deleted(long version, boolean existed) {}
+public record Deleted(long version, boolean existed) {
+    /** An alias of {@link #existed}, under the name that all clients share. */
+    public boolean deleted() {
+        return existed;
+    }
+}

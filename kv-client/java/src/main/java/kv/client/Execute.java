@@ -26,6 +26,7 @@ final class Execute {
     private final Choice.Chooser chooser;
     private final CompletableFuture<Answer> result = new CompletableFuture<>();
     private final Troubles troubles = new Troubles();
+    private final Listeners.Started listeners;
     private int attempts;
     private Outcome outcome = Outcome.NOT_APPLIED;
     private Session.@Nullable Write write;
@@ -47,6 +48,7 @@ final class Execute {
         this.job = job;
         this.operation = operation;
         this.chooser = new Choice.Chooser(scope);
+        this.listeners = job.listeners.start(operation, scope.name);
     }
 
     /** Fails with a {@link KvException}. */
@@ -122,17 +124,22 @@ final class Execute {
     }
 
     private Kv.RequestHeader.Builder header(String cluster, Routes.Route route, Choice choice, Deadline deadline) {
-        var header = Core.header(cluster, deadline)
-                .setKeyspace(scope.wireName)
-                .setShardId(route.shard)
-                .setEpoch(route.epoch);
-        if (choice.forwards()) {
+        var header = Core.header(cluster, deadline).setKeyspace(scope.wireName);
+        listeners.trace().ifPresent(header::setTrace);
+        if (namesShard()) {
+            header.setShardId(route.shard).setEpoch(route.epoch);
+        }
+        if (choice.forwards() || !namesShard()) {
             header.setWrongNode(Kv.WrongNode.WRONG_NODE_FORWARD);
         }
         if (write != null) {
             header.setSession(write.wire()).setBegan(began).setSeenTimestamp(core.seen);
         }
         return header;
+    }
+
+    private boolean namesShard() {
+        return operation.target() != Operation.Target.ALL_SHARDS;
     }
 
     private boolean isWrite() {
@@ -143,12 +150,14 @@ final class Execute {
         Kv.ResponseHeader header = headerOf(answer.reply());
         core.noteSeen(header.getTimestamp());
         if (requireNonNull(asked).forwards()
+                && namesShard()
                 && operation.kind() != Operation.Kind.READ_ANYWHERE
                 && header.getNodeId() != 0) {
             answer.route().leader = header.getNodeId();
         }
         core.budget.earn();
         finishWrite();
+        listeners.finish(attempts, null);
         result.complete(answer);
     }
 
@@ -162,6 +171,8 @@ final class Execute {
             case BATCH_WRITE -> reply.getBatchWrite().getHeader();
             case SCAN -> reply.getScan().getHeader();
             case TAKE_SNAPSHOT -> reply.getTakeSnapshot().getHeader();
+            case DELETE_RANGE -> reply.getDeleteRange().getHeader();
+            case INCREMENT -> reply.getIncrement().getHeader();
             case TAKE_TURN -> reply.getTakeTurn().getHeader();
             default -> Kv.ResponseHeader.getDefaultInstance();
         };
@@ -185,7 +196,10 @@ final class Execute {
     }
 
     private void missed(Miss miss, @Nullable Choice choice) {
-        troubles.note(choice == null ? "routes" : choice.node().address, miss);
+        String source = choice == null ? "routes" : choice.node().address;
+        troubles.note(source, miss);
+        Log.debug(() -> "attempt %d of %s in keyspace %s failed: %s: %s"
+                .formatted(attempts, operation.name(), scope.name, source, miss.why()));
         if (miss instanceof Refusal refusal && refusal.is("YIELDED")) {
             // Nothing that was sent under its number will ever be applied: it begins again under another one.
             finishWrite();
@@ -259,7 +273,9 @@ final class Execute {
 
     private void fail(Throwable error) {
         finishWrite();
-        result.completeExceptionally(error instanceof KvException known ? known.with(outcome) : error);
+        Throwable failure = error instanceof KvException known ? known.with(outcome) : error;
+        listeners.finish(attempts, failure);
+        result.completeExceptionally(failure);
     }
 
     private void finishWrite() {

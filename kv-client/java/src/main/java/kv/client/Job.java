@@ -1,5 +1,7 @@
 package kv.client;
 
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import java.util.ArrayList;
@@ -24,11 +26,13 @@ final class Job {
         }
     }
 
+    final Listeners listeners;
     private final Loop loop;
     private final List<CompletableFuture<?>> waits = new ArrayList<>(2);
     private @Nullable KvException stopped;
 
-    Job(Loop loop) {
+    Job(Loop loop, Listeners listeners) {
+        this.listeners = listeners;
         this.loop = loop;
     }
 
@@ -65,6 +69,31 @@ final class Job {
     /** Waits for what others wait for as well, and what goes on without this job. */
     <T> CompletableFuture<T> share(CompletableFuture<T> shared, Deadline deadline, Supplier<? extends Throwable> late) {
         return own(shared.copy(), deadline, late);
+    }
+
+    /** Runs work in a child job, which stops with this job but can also be stopped alone. */
+    <T> CompletableFuture<T> nested(Work<T> work) {
+        return nested(listeners, work);
+    }
+
+    /** Like {@link #nested(Work)}, but reports the child's requests to other listeners. */
+    <T> CompletableFuture<T> nested(Listeners others, Work<T> work) {
+        Job child = new Job(loop, others);
+        CompletableFuture<Boolean> link = own(new CompletableFuture<>());
+        Futures.then(link, ended -> {}, error -> child.stop(requireNonNull(stopped)));
+        return Futures.attempt(() -> work.run(child)).whenComplete((value, error) -> link.complete(true));
+    }
+
+    /** Runs a wait in a child job, and returns empty if it takes longer than {@code nanos}. */
+    <T> CompletableFuture<Optional<T>> within(long nanos, Work<Optional<T>> wait) {
+        return nested(child -> {
+            CompletableFuture<Optional<T>> result = wait.run(child);
+            Futures.whenEnded(result, loop.schedule(nanos, () -> child.stop(KvException.cancelled())));
+            return Futures.recover(
+                    result,
+                    KvException.Interrupted.class,
+                    error -> isStopped() ? failedFuture(error) : completedFuture(Optional.empty()));
+        });
     }
 
     /** Gives nothing, as a step does after which {@link #repeat} goes on. */

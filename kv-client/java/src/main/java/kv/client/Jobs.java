@@ -32,12 +32,14 @@ final class Jobs {
     private final Executor callbacks;
 
     private final @Nullable ForkJoinPool ownCallbacks;
+    private final Listeners listeners;
     private final Set<Job> running = new HashSet<>();
     private final List<CompletableFuture<?>> releases = new ArrayList<>();
     private final CompletableFuture<Boolean> stopped = new CompletableFuture<>();
     private boolean isStopping;
 
-    Jobs(@Nullable Executor callbacks) {
+    Jobs(@Nullable Executor callbacks, Listeners listeners) {
+        this.listeners = listeners;
         if (callbacks == null) {
             // Such a pool adds a thread for each one that waits for a future, so callbacks may call the blocking
             // client.
@@ -64,7 +66,7 @@ final class Jobs {
 
     /** The same; {@code unwanted} gets a result that came too late, to give back what it holds. */
     <T> CompletableFuture<T> start(Job.Work<T> work, Consumer<T> unwanted) {
-        Job job = new Job(loop);
+        Job job = new Job(loop, listeners.capture());
         CompletableFuture<T> result = new CompletableFuture<>();
         AtomicBoolean hasEnded = new AtomicBoolean();
         Consumer<Runnable> tell = telling -> {
@@ -93,7 +95,7 @@ final class Jobs {
         if (Thread.currentThread().isInterrupted()) {
             throw KvException.cancelled();
         }
-        Job job = new Job(loop);
+        Job job = new Job(loop, listeners.capture());
         CompletableFuture<T> result = new CompletableFuture<>();
         if (!loop.offer(() -> run(job, work, result::complete, result::completeExceptionally))) {
             throw KvException.closed();
@@ -131,7 +133,7 @@ final class Jobs {
 
     /** From any thread: does something that nobody waits for, and that may fail. On the loop it begins at once. */
     <T> Job background(Job.Work<T> work) {
-        Job job = new Job(loop);
+        Job job = new Job(loop, listeners);
         Executor where = loop.isCurrent() ? Runnable::run : loop;
         where.execute(() -> run(job, work, value -> {}, error -> {}));
         return job;
@@ -150,7 +152,7 @@ final class Jobs {
     /** On the loop: begins something that several jobs may wait for. */
     <T> CompletableFuture<T> shared(Job.Work<T> work) {
         CompletableFuture<T> result = new CompletableFuture<>();
-        run(new Job(loop), work, result::complete, result::completeExceptionally);
+        run(new Job(loop, listeners), work, result::complete, result::completeExceptionally);
         return result;
     }
 

@@ -91,7 +91,12 @@ final class Kept {
                     extend(renewed);
                     return Optional.empty();
                 });
-        return Futures.recover(gone, KvException.class, error -> completedFuture(Optional.empty()));
+        return Futures.recover(gone, KvException.class, error -> {
+            if (!job.isStopped()) {
+                Log.warn("renewing " + key + " failed", error);
+            }
+            return completedFuture(Optional.empty());
+        });
     }
 
     private void extend(Deadline until) {

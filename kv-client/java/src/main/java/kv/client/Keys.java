@@ -8,7 +8,7 @@ import java.util.Optional;
  * bytes, big endian), then in a hash keyspace the Redis Cluster hash slot (2 bytes), then the user key.
  */
 record Keys(int keyspace, boolean hashed) {
-    private static final int SLOTS = 16_384;
+    static final int SLOTS = 16_384;
 
     /** CRC16-XMODEM of the hash tag, or of the key if it has none. */
     static int slot(Bytes key) {

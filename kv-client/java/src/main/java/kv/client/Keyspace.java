@@ -79,6 +79,48 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return delete(Bytes.of(key));
     }
 
+    /**
+     * Deletes a range of keys, except leases, locks and consumer groups. The timeout applies to each step. If a step
+     * fails after others have deleted keys, {@link KvException#deleted} counts those keys and the outcome is unknown.
+     */
+    public RangeDeleted deleteRange(DeleteRange range) {
+        return requests.jobs().await(new RangeDeletion(requests, range));
+    }
+
+    public RangeDeleted deleteRange(String start, String end) {
+        return deleteRange(DeleteRange.range(start, end));
+    }
+
+    /** Deletes the keys with a prefix, which must not be empty. See {@link #deleteRange(DeleteRange)}. */
+    public RangeDeleted deletePrefix(Bytes prefix) {
+        return deleteRange(DeleteRange.prefix(prefix));
+    }
+
+    public RangeDeleted deletePrefix(String prefix) {
+        return deletePrefix(Bytes.of(prefix));
+    }
+
+    /**
+     * Adds to a counter exactly once, without conflicting with concurrent increments. A counter is a decimal 64-bit
+     * integer, and a missing key counts as 0. Any other value or an overflow fails with the reason {@code REFUSED}. The
+     * expiry applies only if the call creates the key.
+     */
+    public Incremented increment(Bytes key, long delta, Expiry expiry) {
+        return requests.jobs().await(requests.increment(key, delta, expiry));
+    }
+
+    public Incremented increment(String key, long delta, Expiry expiry) {
+        return increment(Bytes.of(key), delta, expiry);
+    }
+
+    public Incremented increment(Bytes key, long delta) {
+        return increment(key, delta, Expiry.NEVER);
+    }
+
+    public Incremented increment(String key, long delta) {
+        return increment(key, delta, Expiry.NEVER);
+    }
+
     /** Writes the condition's key if the condition holds. */
     public WriteResult compareAndSet(Condition condition, Bytes value, Expiry expiry) {
         return requests.jobs()
@@ -105,6 +147,11 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
     /** Applies the batch atomically if all its conditions hold, and otherwise writes nothing. */
     public WriteResult write(Batch batch) {
         return requests.jobs().await(requests.write(batch));
+    }
+
+    /** An alias of {@link #write}, under the name that all clients share. */
+    public WriteResult batch(Batch batch) {
+        return write(batch);
     }
 
     /** Sets or removes a key's expiry, which creates a new version. Returns whether the key exists. */
@@ -164,6 +211,39 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
     /** Returns the holders and waiters of a lock in queue order. */
     public List<Claim> claims(String name) {
         return requests.jobs().await(Locking.claims(requests, name));
+    }
+
+    /** Returns the leader election with this name. Sends no request. */
+    public Election election(String name) {
+        return new Election(this, LockRequest.named(name));
+    }
+
+    /** Joins a consumer group, and creates the group if it does not exist. */
+    public GroupConsumer consumer(ConsumerRequest request) {
+        return requests.jobs().await(Membership.join(requests, request).map(GroupConsumer::new));
+    }
+
+    /** Lists the consumer groups of the keyspace, sorted by name. */
+    public List<ConsumerGroup> consumers() {
+        return requests.jobs().await(GroupStore.list(requests));
+    }
+
+    /**
+     * Moves a consumer group, including its running members, to the request's {@code after} position or to the current
+     * time. Returns whether the group exists.
+     */
+    public boolean resetConsumer(ConsumerRequest request) {
+        return requests.jobs().await(new GroupStore(requests, request)::reset);
+    }
+
+    /** Deletes a consumer group, which must have no members. Returns whether the group existed. */
+    public boolean deleteConsumer(String name) {
+        return requests.jobs().await(new GroupStore(requests, ConsumerRequest.named(name))::delete);
+    }
+
+    /** Counts the keys of a scan without transferring them. Read at a snapshot for a consistent count. */
+    public long count(Scan scan) {
+        return requests.jobs().await(Page.count(requests, scan));
     }
 
     /**

@@ -12,6 +12,9 @@ import java.util.Optional;
  * }</pre>
  */
 public final class KvClient extends Keyspace implements AutoCloseable {
+    /** The version of this client library. */
+    public static final String VERSION = "0.1.0";
+
     KvClient(Requests requests) {
         super(requests);
     }

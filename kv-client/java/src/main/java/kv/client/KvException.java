@@ -6,6 +6,7 @@ public sealed class KvException extends RuntimeException {
 
     private final String reason;
     private final Outcome outcome;
+    private long deleted;
 
     private KvException(String reason, Outcome outcome, String message) {
         super(message);
@@ -21,6 +22,7 @@ public sealed class KvException extends RuntimeException {
             case "CLOSED" -> new Closed(outcome, message);
             case "CANCELLED" -> new Interrupted(outcome, message);
             case "UNAUTHENTICATED", "PERMISSION_DENIED" -> new Denied(reason, outcome, message);
+            case "KEYSPACE_NOT_FOUND" -> new KeyspaceNotFound(outcome, message);
             case "POSITION_COLLECTED" -> new PositionCollected(outcome, message);
             default -> new KvException(reason, outcome, message);
         };
@@ -28,6 +30,15 @@ public sealed class KvException extends RuntimeException {
 
     static KvException invalid(String field, String why) {
         return new InvalidRequest(Outcome.NOT_APPLIED, "invalid request: " + field + ": " + why);
+    }
+
+    static KvException refused(String why) {
+        return of("REFUSED", Outcome.NOT_APPLIED, why);
+    }
+
+    /** The error for an option that an older node has ignored. */
+    static KvException unsupported(String feature) {
+        return refused("the node does not support " + feature + ": upgrade the cluster to feature level 14");
     }
 
     static KvException closed() {
@@ -51,8 +62,22 @@ public sealed class KvException extends RuntimeException {
         return outcome;
     }
 
+    /** Returns the number of keys that a failed range deletion is known to have deleted, or 0 for other calls. */
+    public long deleted() {
+        return deleted;
+    }
+
+    KvException afterDeleting(long keys) {
+        KvException partial =
+                of(reason, Outcome.UNKNOWN, "the deletion stopped after " + keys + " keys: " + super.getMessage());
+        partial.deleted = keys;
+        return partial;
+    }
+
     KvException with(Outcome other) {
-        return of(reason, other, String.valueOf(super.getMessage()));
+        KvException copy = of(reason, other, String.valueOf(super.getMessage()));
+        copy.deleted = deleted;
+        return copy;
     }
 
     @Override
@@ -87,7 +112,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The client was closed before the call ended. */
+    /** The client, or a leader observer, was closed before the call ended. */
     public static final class Closed extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -120,6 +145,15 @@ public sealed class KvException extends RuntimeException {
 
         private PositionCollected(Outcome outcome, String message) {
             super("POSITION_COLLECTED", outcome, message);
+        }
+    }
+
+    /** The keyspace does not exist. Create it with {@code kvctl keyspace create}. */
+    public static final class KeyspaceNotFound extends KvException {
+        private static final long serialVersionUID = 1;
+
+        private KeyspaceNotFound(Outcome outcome, String message) {
+            super("KEYSPACE_NOT_FOUND", outcome, message);
         }
     }
 }

@@ -8,7 +8,7 @@ import org.jspecify.annotations.Nullable;
 
 /**
  * The client's single-threaded event loop. Only this thread accesses routes, sessions, connections and gRPC listeners,
- * so they need no locks. It never blocks and never runs the caller's code.
+ * so they need no locks. It never blocks, and runs no code of the caller except request listeners and loggers.
  */
 final class Loop implements Executor {
     private final ScheduledThreadPoolExecutor executor;

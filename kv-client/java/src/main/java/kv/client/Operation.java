@@ -22,6 +22,8 @@ record Operation(
         ONE_SHARD,
         /** Users' keys of any shards: the leader of the first one's is asked. */
         SPREAD,
+        /** The node visits the shards itself. The user's key only chooses the node. */
+        ALL_SHARDS,
         /** An encoded key. */
         POSITION
     }
@@ -31,6 +33,13 @@ record Operation(
         /** Of what only the leader knows. */
         READ,
         READ_ANYWHERE
+    }
+
+    /** Returns the call's name in the protocol. */
+    String name() {
+        int field =
+                message.apply(Kv.RequestHeader.newBuilder()).getRequestCase().getNumber();
+        return Kv.PipelineCall.getDescriptor().findFieldByNumber(field).getName();
     }
 
     /** The shard to ask; null in a hole of the routes. */
@@ -58,6 +67,9 @@ record Operation(
 
     /** Whether other shards than this one take part. */
     boolean spreadsBeyond(Routes.Route route, Routes routes) {
+        if (target == Target.ALL_SHARDS) {
+            return true;
+        }
         return target == Target.SPREAD
                 && keys.stream().map(routes::of).anyMatch(other -> other == null || other.shard != route.shard);
     }

@@ -9,6 +9,7 @@ import java.util.List;
 import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import kv.v1.Kv;
@@ -56,7 +57,7 @@ public final class Page {
         return requests.jobs().start(this::rest);
     }
 
-    CompletableFuture<List<Entry>> rest(Job job) {
+    private CompletableFuture<List<Entry>> rest(Job job) {
         List<Entry> all = new ArrayList<>();
         return visit(job, page -> all.addAll(page.entries)).thenApply(last -> all);
     }
@@ -97,11 +98,63 @@ public final class Page {
         });
     }
 
+    /** Reads all entries of a prefix linearizably. */
+    static Job.Work<List<Entry>> list(Requests requests, String prefix) {
+        Job.Work<Page> first = first(requests.withReads(ReadMode.LINEARIZABLE), Scan.prefix(prefix));
+        return job -> first.run(job).thenCompose(page -> page.rest(job));
+    }
+
+    /** Adds up the counts of a scan's pages, up to its limit. */
+    static Job.Work<Long> count(Requests requests, Scan scan) {
+        if (scan.keys().isEmpty()) {
+            return job -> completedFuture(0L);
+        }
+        var request = scan.wire.toBuilder()
+                .setRead(requests.read().wire)
+                .clearReverse()
+                .setKeysOnly(true)
+                .setCountOnly(true);
+        AtomicLong count = new AtomicLong();
+        return job ->
+                job.repeat(() -> readAllShards(requests, scan, request).run(job).thenApply(page -> {
+                    // An older node returns the entries instead of their count.
+                    long total = Math.min(count.addAndGet(page.getCount() + page.getEntriesCount()), scan.limit);
+                    request.setCursor(page.getCursor());
+                    return page.getCursor().isEmpty() || total == scan.limit ? Optional.of(total) : Optional.empty();
+                }));
+    }
+
+    /** Reads one page, and leaves it to the node to go from shard to shard. */
+    private static Job.Work<Kv.ScanResponse> readAllShards(
+            Requests requests, Scan scan, Kv.ScanRequest.Builder request) {
+        return requests.execute(
+                        Operation.Target.ALL_SHARDS,
+                        List.of(scan.keys().start()),
+                        requests.read().kind(),
+                        header -> Requests.call().setScan(request.setHeader(header)))
+                .map(answer -> answer.reply().getScan());
+    }
+
+    private static Page reversed(Requests requests, Scan scan, Place place, Kv.ScanResponse response) {
+        if (!response.getReverse()) {
+            throw KvException.unsupported("reverse scans");
+        }
+        List<Entry> entries = response.getEntriesList().stream()
+                .map(Entry::of)
+                .limit(place.left)
+                .toList();
+        return new Page(requests, scan, entries, after(place, response.getCursor(), Bytes.EMPTY, entries.size()));
+    }
+
     private static Job.Work<Page> read(Requests requests, Scan scan, Place place, Deadline deadline) {
         var request = scan.wire.toBuilder()
                 .setRead(requests.read().wire)
                 .setCursor(place.cursor)
                 .setPageSize((int) Math.min(scan.wire.getPageSize(), place.left));
+        if (request.getReverse()) {
+            return readAllShards(requests.until(deadline), scan, request)
+                    .map(response -> reversed(requests, scan, place, response));
+        }
         return requests.until(deadline)
                 .execute(
                         Operation.Target.POSITION,

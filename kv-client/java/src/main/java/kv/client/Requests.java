@@ -125,6 +125,16 @@ record Requests(
                         reply.getDelete().getDeleted()));
     }
 
+    Job.Work<Incremented> increment(Bytes key, long delta, Expiry expiry) {
+        var request = Kv.IncrementRequest.newBuilder()
+                .setKey(requireNonNull(key, "key").wire)
+                .setDelta(delta);
+        expiry.into(request::setExpiry);
+        return onKey(key, Operation.Kind.WRITE, header -> call().setIncrement(request.setHeader(header)))
+                .map(Kv.PipelineReply::getIncrement)
+                .map(done -> new Incremented(done.getValue(), done.getCommitTimestamp()));
+    }
+
     /** Without a value it deletes. */
     Job.Work<WriteResult> compareAndSet(Condition condition, Optional<Bytes> value, Expiry expiry) {
         var request = Kv.CompareAndSetRequest.newBuilder().setCondition(condition.wire);

@@ -64,6 +64,11 @@ public final class Scan {
         return new Scan(wire.toBuilder().setKeysOnly(true), limit);
     }
 
+    /** Returns keys in descending order. Requires a range keyspace, and is not available in transactions. */
+    public Scan reverse() {
+        return new Scan(wire.toBuilder().setReverse(true), limit);
+    }
+
     /** Users' keys. */
     KeyRange keys() {
         return wire.getPrefix().isEmpty()

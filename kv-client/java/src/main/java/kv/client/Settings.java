@@ -13,4 +13,5 @@ record Settings(
         String clusterId,
         @Nullable Tls tls,
         @Nullable Credentials credentials,
-        @Nullable Executor executor) {}
+        @Nullable Executor executor,
+        Listeners listeners) {}

@@ -17,7 +17,7 @@ public final class Transaction implements Puts<Transaction> {
         T run(Transaction transaction) throws X;
     }
 
-    private final Run run;
+    final Run run;
 
     private Transaction(Run run) {
         this.run = run;

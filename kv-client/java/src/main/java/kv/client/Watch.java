@@ -12,6 +12,9 @@ public final class Watch {
     final Position after;
 
     private Watch(Kv.StartWatch.Builder wire, Position after) {
+        if (wire.getAfterTimestamp() != 0 && !after.parts.isEmpty()) {
+            throw KvException.invalid("after_version", "cannot be combined with after");
+        }
         this.wire = wire.build();
         this.after = after;
     }
@@ -63,5 +66,24 @@ public final class Watch {
     /** Resumes from the position of an earlier watch of the same keys. */
     public Watch after(Position position) {
         return new Watch(wire.toBuilder(), requireNonNull(position, "position"));
+    }
+
+    /**
+     * Delivers exactly the changes that committed after a version or a snapshot's timestamp. A scan at a snapshot and a
+     * watch after the same snapshot leave no gap and no duplicate.
+     */
+    public Watch afterVersion(long version) {
+        if (version == 0) {
+            throw KvException.invalid("after_version", "must be a version or a snapshot's timestamp, is 0");
+        }
+        return new Watch(wire.toBuilder().setAfterTimestamp(version), after);
+    }
+
+    /** Restricts the watch to an inclusive range of hash slots. */
+    Watch slots(int first, int last) {
+        return new Watch(
+                wire.toBuilder()
+                        .setSlots(Kv.SlotRange.newBuilder().setFirst(first).setLast(last)),
+                after);
     }
 }

@@ -1,11 +1,8 @@
 package kv.client;
 
-import static java.util.concurrent.CompletableFuture.completedFuture;
-
 import java.time.Duration;
 import java.util.Iterator;
 import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
 import java.util.stream.Stream;
 
 /**
@@ -31,14 +28,7 @@ public final class Watcher implements Iterable<Commit>, AutoCloseable {
     /** Like {@link #next()}, but also returns empty if no commit arrives within {@code most}. */
     public Optional<Commit> next(Duration most) {
         long nanos = Durations.positive("timeout", most).toNanos();
-        Jobs jobs = watching.core.jobs;
-        KvException late = KvException.of("DEADLINE_EXCEEDED", Outcome.NOT_APPLIED, "nothing changed");
-        return taken(jobs.await(job -> {
-            CompletableFuture<Optional<Commit>> first = watching.peek(job);
-            Futures.whenEnded(first, jobs.loop.schedule(nanos, () -> job.stop(late)));
-            return Futures.recover(
-                    first, KvException.DeadlineExceeded.class, error -> completedFuture(Optional.empty()));
-        }));
+        return taken(watching.core.jobs.await(job -> job.within(nanos, watching::peek)));
     }
 
     private Optional<Commit> taken(Optional<Commit> commit) {

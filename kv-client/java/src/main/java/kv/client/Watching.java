@@ -104,6 +104,7 @@ final class Watching {
     }
 
     private CompletableFuture<Boolean> reopen(Job job) {
+        Log.debug(() -> "a watch in keyspace " + scope.name + " was interrupted and is resuming");
         search = job;
         CompletableFuture<Boolean> found = new Search(job, null).run();
         Futures.then(
@@ -201,10 +202,13 @@ final class Watching {
         private CompletableFuture<Optional<Boolean>> ask(Node node, Pipeline pipeline, Deadline until) {
             var header =
                     Kv.RequestHeader.newBuilder().setClusterId(core.cluster).setKeyspace(scope.wireName);
+            // A resumed watch has a position, which replaces the version.
+            long afterVersion = unread.received().parts.isEmpty() ? watch.wire.getAfterTimestamp() : 0;
             WatchStream asked = WatchStream.open(
                     pipeline,
                     watch.wire.toBuilder()
                             .setHeader(header)
+                            .setAfterTimestamp(afterVersion)
                             .addAllAfter(unread.received().parts)
                             .build());
             CompletableFuture<Optional<Boolean>> started = asked.next(
@@ -212,6 +216,9 @@ final class Watching {
                     .thenApply(first -> {
                         if (!first.hasStarted()) {
                             throw Silence.lost("the node did not confirm that the watch has started", false);
+                        }
+                        if (first.getStarted().getAfterTimestamp() != afterVersion) {
+                            throw KvException.unsupported("watches after a version");
                         }
                         unread.started(Position.of(first.getStarted().getPositionsList()));
                         stream = asked;

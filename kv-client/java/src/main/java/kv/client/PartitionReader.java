@@ -1,0 +1,134 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+
+/**
+ * Delivers the changes of one locked partition of a consumer group. It ends when its job is stopped, its lock is lost,
+ * or reading must restart from the stored position. Confined to the client's event loop.
+ *
+ * <p>Invariants: a delivery follows only after the previous one is acknowledged; unless the member leaves, the reader
+ * does not end while the application holds a delivery.
+ */
+final class PartitionReader implements Job.Work<Boolean> {
+    /** An idle partition stores its position this often, so that the position is not compacted. */
+    private static final Duration IDLE_CHECKPOINT_INTERVAL = Duration.ofSeconds(10);
+
+    /** The wait for a further commit of a delivery: enough to decode one that has already arrived. */
+    private static final Duration GATHER_TIMEOUT = Duration.ofMillis(1);
+
+    /** The size after which no commit is added to a delivery. */
+    private static final int DELIVERY_BYTES_MAX = 1 << 20;
+
+    final Requests requests;
+    final int partition;
+    final Lock lock;
+    private final Membership member;
+
+    PartitionReader(Membership member, int partition, Lock lock) {
+        this.requests = member.requests;
+        this.member = member;
+        this.partition = partition;
+        this.lock = lock;
+    }
+
+    @Override
+    public CompletableFuture<Boolean> run(Job job) {
+        Futures.whenEnded(lock.lost(), () -> requests.jobs().cancel(job));
+        // Rewriting the position changes its version, which fences off the previous reader.
+        return load(job)
+                .thenCompose(found -> store(job, found, found.position(), new Batch().require(lock.guard())))
+                .thenCompose(fenced -> fenced.isPresent() ? read(job, fenced.get()) : completedFuture(true));
+    }
+
+    private CompletableFuture<Checkpoint> load(Job job) {
+        return requests.get(member.group.positionKey(partition)).run(job).thenApply(found -> {
+            if (found.isEmpty()) {
+                throw KvException.of(
+                        "NOT_FOUND", Outcome.NOT_APPLIED, "consumer \"" + member.group.name() + "\" was deleted");
+            }
+            return Checkpoint.of(found.get());
+        });
+    }
+
+    private CompletableFuture<Optional<Checkpoint>> store(Job job, Checkpoint stored, Position next, Batch guards) {
+        return requests.write(stored.advance(guards, next)).run(job).thenApply(result -> stored.advanced(result, next));
+    }
+
+    private CompletableFuture<Boolean> read(Job job, Checkpoint first) {
+        AtomicReference<Checkpoint> stored = new AtomicReference<>(first);
+        Watch watch = member.group.watch(partition, first.position());
+        return Watching.start(requests, watch).run(job).thenCompose(changes -> {
+            CompletableFuture<Boolean> ended = job.repeat(
+                    () -> step(job, changes, requireNonNull(stored.get())).thenApply(next -> {
+                        next.ifPresent(stored::set);
+                        return next.isPresent() ? Optional.empty() : Optional.of(true);
+                    }));
+            Futures.whenEnded(ended, changes::close);
+            return ended;
+        });
+    }
+
+    /** Returns the checkpoint after one delivery or idle interval, or empty if the changes must be read again. */
+    private CompletableFuture<Optional<Checkpoint>> step(Job job, Watching changes, Checkpoint stored) {
+        Gathering gathering = new Gathering();
+        return job.repeat(() -> gathering.step(job, changes)).thenCompose(events -> {
+            Position position = changes.unread.taken();
+            if (!events.isEmpty()) {
+                return deliver(job, new Delivery(this, events, stored, position), position);
+            }
+            return position.equals(stored.position())
+                    ? completedFuture(Optional.of(stored))
+                    : store(job, stored, position, new Batch());
+        });
+    }
+
+    private CompletableFuture<Optional<Checkpoint>> deliver(Job job, Delivery delivery, Position after) {
+        return member.queue
+                .offer(job, completedFuture(delivery))
+                .thenCompose(taken -> member.life.own(delivery.settled))
+                .thenCompose(acknowledged -> {
+                    if (acknowledged.isPresent()) {
+                        return completedFuture(acknowledged);
+                    }
+                    // A transaction, or a write whose response was lost, may have acknowledged the closed delivery.
+                    return load(job)
+                            .thenApply(now -> now.position().equals(after) ? Optional.of(now) : Optional.empty());
+                });
+    }
+
+    /** Collects the events of the next delivery, or none when an idle checkpoint is due. */
+    private final class Gathering {
+        private final List<Event> events = new ArrayList<>();
+        private Deadline deadline = Deadline.after(IDLE_CHECKPOINT_INTERVAL);
+        private long bytes;
+
+        CompletableFuture<Optional<List<Event>>> step(Job job, Watching changes) {
+            return job.within(deadline.remaining(), changes::peek).thenApply(commit -> {
+                if (commit.isEmpty()) {
+                    return Optional.of(events);
+                }
+                changes.unread.take();
+                commit.get().events().forEach(this::add);
+                boolean isFull = events.size() >= member.request.deliverySize() || bytes >= DELIVERY_BYTES_MAX;
+                return isFull ? Optional.of(events) : Optional.empty();
+            });
+        }
+
+        private void add(Event event) {
+            // Without this filter, each acknowledgement would cause a delivery.
+            if (!ConsumerGroup.isState(event.key())) {
+                events.add(event);
+                bytes += event.key().size() + event.value().orElse(Bytes.EMPTY).size();
+                deadline = Deadline.after(GATHER_TIMEOUT);
+            }
+        }
+    }
+}
