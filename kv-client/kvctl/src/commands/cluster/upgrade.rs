@@ -1,7 +1,10 @@
 //! `kvctl upgrade`: shows and raises the feature level, the cluster version that enables new formats after a rolling
 //! upgrade.
 //!
-//! Not here: deciding when a level takes effect (kv-node's `controller`).
+//! Not here: restarting the nodes (`rolling`); deciding when a level takes effect (kv-node's `controller`).
+
+mod rolling;
+mod checks;
 
 use std::time::Duration;
 
@@ -21,10 +24,12 @@ use crate::io::output::{Grid, Text};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Subcommands of `upgrade`.
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
     /// Show the feature level, and whether an upgrade can be finished
     Status,
+    /// Restart the nodes one at a time, wait for each to catch up, and finish the upgrade
+    Run(rolling::RunArgs),
     /// Raise the feature level to the highest that all nodes support; nodes cannot be downgraded afterwards
     Finish,
 }
@@ -49,21 +54,45 @@ struct Member {
 impl Context {
     /// Runs `upgrade`.
     pub(crate) async fn upgrade(&self, command: &UpgradeCommand) -> Result<Exit, Failure> {
-        if matches!(command, UpgradeCommand::Finish) {
-            let request = FinishUpgradeRequest {};
-            let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
-            let until = Instant::now() + self.global.timeout;
-            while self.feature_levels().await?.0 < asked.next_feature_level {
-                if Instant::now() + POLL_INTERVAL > until {
-                    let why = format!("feature level {} is pending and not active yet", asked.next_feature_level);
-                    return Err(Failure::unavailable(why).advise("kvctl upgrade status shows what it waits for"));
+        let mut restarted = None;
+        match command {
+            UpgradeCommand::Status => {}
+            UpgradeCommand::Finish => self.finish_upgrade().await?,
+            UpgradeCommand::Run(args) => {
+                let nodes = self.restart_nodes(args).await?;
+                if args.trial.dry_run {
+                    let subject = if nodes.is_empty() { "no node".to_owned() } else { human::nodes(&nodes) };
+                    let then = if args.no_finish { "" } else { ", then finish the upgrade" };
+                    return self.show_dry_run(&format!("restart {subject}{then}"), "restarted_nodes", nodes);
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                if !args.no_finish {
+                    self.finish_upgrade().await?;
+                }
+                restarted = Some(("restarted_nodes".to_owned(), json!(nodes)));
             }
         }
         let levels = self.levels().await?;
-        self.output.show(levels.json(), |style| format!("{}\n\n{}", levels.summary(), levels.table().render(style)))?;
+        let mut json = levels.json();
+        if let Value::Object(fields) = &mut json {
+            fields.extend(restarted);
+        }
+        self.output.show(json, |style| format!("{}\n\n{}", levels.summary(), levels.table().render(style)))?;
         Ok(Exit::Ok)
+    }
+
+    /// Raises the feature level, and waits until it is active.
+    async fn finish_upgrade(&self) -> Result<(), Failure> {
+        let request = FinishUpgradeRequest {};
+        let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
+        let until = Instant::now() + self.global.timeout;
+        while self.feature_levels().await?.0 < asked.next_feature_level {
+            if Instant::now() + POLL_INTERVAL > until {
+                let why = format!("feature level {} is pending and not active yet", asked.next_feature_level);
+                return Err(Failure::unavailable(why).advise("kvctl upgrade status shows what it waits for"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn levels(&self) -> Result<FeatureLevels, Failure> {
