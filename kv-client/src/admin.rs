@@ -238,6 +238,8 @@ calls! {
         Reads list_requests(ListRequestsRequest) -> ListRequestsResponse;
         /// Explains where a request spent its time; see [`crate::Trace`].
         Reads explain(ExplainRequest) -> ExplainResponse;
+        /// Lists recent events, such as outages and elections, newest first.
+        Reads list_cluster_events(ListClusterEventsRequest) -> ListClusterEventsResponse;
         /// Returns request counts over time and by key range.
         Reads get_activity(GetActivityRequest) -> GetActivityResponse;
     }

@@ -3,6 +3,7 @@
 //! Each module is a promise or a part of the product; a file that is missing here is found by `style`.
 
 mod advertised;
+mod apply;
 mod backup;
 mod backup_targets;
 mod bad_days;
@@ -77,6 +78,7 @@ mod redis_values;
 mod replicate;
 mod restart;
 mod rights;
+mod rolling_upgrade;
 mod runbook;
 mod s3_credentials;
 mod s3_servers;
@@ -89,6 +91,7 @@ mod seeds;
 mod space_quota;
 mod splits;
 mod style;
+mod support_bundle;
 mod tenants;
 mod token_rotation;
 mod transactions;

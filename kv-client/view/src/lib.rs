@@ -5,6 +5,7 @@
 //!
 //! Not here: terminal output (kvctl); HTTP and HTML (kv-web).
 
+pub mod bundle;
 pub mod doctor;
 pub mod actions;
 pub mod nodes;

@@ -70,7 +70,8 @@ impl Status {
 
     /// Marks the node as started, and enables REST and the console.
     pub fn started(&self, node: Arc<NodeShared>, grpc: &Grpc) {
-        let bridge = Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node) };
+        let bridge =
+            Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node), telemetry: Arc::clone(&self.telemetry) };
         let web = Web::new(Arc::new(bridge), node.config.memory().requests);
         self.web.store(Some(Arc::new((web, Arc::clone(&grpc.limits)))));
         assert!(self.node.set(node).is_ok(), "a node starts once");

@@ -55,6 +55,11 @@ pub trait Node: Send + Sync {
         request: Request<Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status>;
 
+    /// Returns the text of `/metrics`. The caller checks the observe permission.
+    async fn metrics(&self) -> Result<String, String> {
+        Err("the node exports no metrics".to_owned())
+    }
+
     /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
 }

@@ -14,12 +14,12 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::cli::help;
-use crate::commands::backup;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
-use crate::commands::diagnose::{bench, doctor, slow, status};
+use crate::commands::diagnose::{bench, debug, doctor, slow, status};
 use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
 use crate::commands::transfer::{export, import, mirror, replicate};
+use crate::commands::{apply, backup};
 use crate::context::options::{GlobalOptions, deepest, secret_use_by_flags};
 use crate::context::trust;
 use crate::version::VERSION;
@@ -218,7 +218,12 @@ pub(crate) enum Command {
     Audit(audit::AuditCommand),
     /// Generate a cluster secret, or show its CA
     ClusterSecret(cluster_secret::SecretArgs),
-    /// Show the feature level, or finish a rolling upgrade
+    /// Make keyspaces, users and settings match a YAML or TOML file
+    ///
+    /// Also covers tenants, roles and backup schedules. Checks the whole file first, and deletes objects only with
+    /// --prune.
+    Apply(apply::ApplyArgs),
+    /// Run or finish a rolling upgrade, or show the feature level
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
     /// Show a cluster summary and resource usage per replica
@@ -227,6 +232,9 @@ pub(crate) enum Command {
     Health,
     /// Diagnose problems and suggest fixes (exit code 0 or 5)
     Doctor(doctor::DoctorArgs),
+    /// Collect a support bundle
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// List the slowest requests of the last hour
     Slow(slow::SlowArgs),
     /// Show where a request spent its time

@@ -16,12 +16,12 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("WATCHES AND COORDINATION", &["watch", "consumer", "lock", "elect", "lease"]),
     ("IMPORT AND EXPORT", &["import", "export", "mirror"]),
     ("BACKUP AND DISASTER RECOVERY", &["backup", "replicate"]),
-    ("CLUSTER", &["keyspace", "node", "shard", "balance", "action", "settings", "upgrade"]),
+    ("CLUSTER", &["keyspace", "node", "shard", "balance", "action", "settings", "apply", "upgrade"]),
     (
         "SECURITY",
         &["login", "logout", "whoami", "user", "role", "api-key", "security", "tenant", "audit", "cluster-secret"],
     ),
-    ("DIAGNOSTICS", &["status", "health", "doctor", "slow", "explain", "bench"]),
+    ("DIAGNOSTICS", &["status", "health", "doctor", "debug", "slow", "explain", "bench"]),
     ("SHELL", &["shell", "completions", "man"]),
 ];
 

@@ -3,9 +3,9 @@
 //! Not here: reading and writing backup files (kv-backup); continuous archiving for point-in-time recovery (`archive`).
 
 mod archive;
-mod schedule;
+pub(crate) mod schedule;
 mod restore_report;
-mod target;
+pub(crate) mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -11,11 +11,14 @@ use kv_proto::codec::BytesCodec;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
+use super::scrape;
 use crate::node::NodeShared;
+use crate::observe::metrics::Telemetry;
 
 pub(super) struct Bridge {
     pub(super) routes: Router,
     pub(super) shared: Arc<NodeShared>,
+    pub(super) telemetry: Arc<Telemetry>,
 }
 
 impl Bridge {
@@ -39,6 +42,13 @@ impl kv_web::Node for Bridge {
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let request = request.map(|first| stream::iter([first]).chain(stream::pending()));
         Ok(self.grpc().streaming(request, PathAndQuery::from_static(path), BytesCodec).await?.into_inner().boxed())
+    }
+
+    async fn metrics(&self) -> Result<String, String> {
+        let telemetry = Arc::clone(&self.telemetry);
+        let shared = Arc::clone(&self.shared);
+        let text = kv_raft::blocking::spawn_blocking(move || scrape::text(&telemetry.registry, Some(&*shared)));
+        text.await.map_err(|error| error.to_string())
     }
 
     fn answers_to(&self, host: &str) -> bool {

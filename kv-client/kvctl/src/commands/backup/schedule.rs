@@ -21,7 +21,7 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::style::Tone;
 
-const DAY_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Subcommands of `backup schedule`.
 #[derive(Clone, Debug, Subcommand)]
@@ -74,7 +74,8 @@ pub(crate) struct CreateArgs {
     rate: Option<u64>,
 }
 
-fn time_of_day(text: &str) -> Result<Duration, String> {
+/// Parses `HH:MM` as the time since midnight.
+pub(crate) fn time_of_day(text: &str) -> Result<Duration, String> {
     let parts = text.split_once(':').and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
     match parts {
         Some((hour @ 0..24, minute @ 0..60)) => Ok(Duration::from_secs(hour * 3600 + minute * 60)),
@@ -83,7 +84,7 @@ fn time_of_day(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns the next occurrence of a UTC time of day, in Unix milliseconds.
-fn next(at: Duration, now_ms: u64) -> u64 {
+pub(crate) fn next(at: Duration, now_ms: u64) -> u64 {
     let at_ms = u64::try_from(at.as_millis()).unwrap_or_default();
     let today = now_ms - now_ms % DAY_MS + at_ms;
     if today >= now_ms { today } else { today + DAY_MS }

@@ -259,7 +259,7 @@ impl Context {
 
     /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name
     /// fails.
-    async fn await_erased(&self, deleted: &Keyspace) {
+    pub(crate) async fn await_erased(&self, deleted: &Keyspace) {
         let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
         let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
         while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {

@@ -60,7 +60,8 @@ impl Context {
         Ok(if problems { Exit::Problems } else { Exit::Ok })
     }
 
-    async fn facts(&self, quick: bool) -> Result<Facts, Failure> {
+    /// Collects the cluster's state. Unless `quick` is set, the shards are sampled twice.
+    pub(super) async fn facts(&self, quick: bool) -> Result<Facts, Failure> {
         let progress = Progress::endless(&self.output);
         progress.set(0, "probing the endpoints");
         let probes = self.probes().await;

@@ -1,0 +1,69 @@
+//! One planned change of `kvctl apply`, and its diff as text and JSON.
+
+use serde_json::json;
+
+use super::schema::ObjectId;
+use super::value::{Fields, Value};
+use crate::io::style::{Style, Tone};
+use crate::io::values;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Create,
+    Update,
+    Delete,
+}
+
+impl Action {
+    pub(super) fn verb(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Delete => "delete",
+        }
+    }
+}
+
+/// The creation, update or deletion of one object.
+pub(super) struct Change {
+    pub(super) action: Action,
+    pub(super) id: ObjectId,
+    /// All current fields; empty for a creation.
+    pub(super) before: Fields,
+    /// The fields that get a new value.
+    pub(super) changed: Fields,
+}
+
+impl Change {
+    /// Returns all fields after the change.
+    pub(super) fn after(&self) -> Fields {
+        Fields(self.before.0.clone().into_iter().chain(self.changed.0.clone()).collect())
+    }
+
+    /// Returns the object's kind and name, as in `keyspace orders`.
+    pub(super) fn subject(&self) -> String {
+        format!("{} {}", self.id.0.noun(), values::show(self.id.1.as_bytes()))
+    }
+
+    pub(super) fn render(&self, style: Style) -> String {
+        let (sign, tone) = match self.action {
+            Action::Create => ('+', Tone::Good),
+            Action::Update => ('~', Tone::Warn),
+            Action::Delete => ('-', Tone::Bad),
+        };
+        let fields = self.changed.0.iter().map(|(field, after)| match self.before.0.get(field) {
+            Some(before) => format!("    {field}: {before} -> {after}\n"),
+            None => format!("    {field}: {after}\n"),
+        });
+        format!("{}\n{}", style.paint(&format!("{sign} {}", self.subject()), tone), fields.collect::<String>())
+    }
+
+    pub(super) fn json(&self) -> serde_json::Value {
+        let fields = self.changed.0.iter().map(|(field, after)| {
+            let before = self.before.0.get(field).map(Value::to_string);
+            json!({ "field": field, "before": before, "after": after.to_string() })
+        });
+        let (kind, name) = &self.id;
+        json!({ "action": self.action.verb(), "kind": kind.noun(), "name": name, "fields": fields.collect::<Vec<_>>() })
+    }
+}

@@ -1,0 +1,89 @@
+//! Sends the requests of one planned change, and waits until later changes can rely on it.
+
+use kv_client::latest::access::{DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest};
+use kv_proto::pb::admin::v1::{
+    CreateBackupScheduleRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, KeyspaceListing,
+    UpdateSettingsRequest,
+};
+use kv_proto::timestamp::now_ms;
+
+use super::change::{Action, Change};
+use super::requests;
+use super::schema::Kind;
+use crate::context::Context;
+use crate::io::exit::Failure;
+
+impl Context {
+    pub(super) async fn execute_change(&self, change: &Change) -> Result<(), Failure> {
+        let doing = format!("{} {}", change.action.verb(), change.subject());
+        let unreached = match change.action {
+            Action::Create | Action::Update => self.save_object(&doing, change).await?,
+            Action::Delete => self.delete_object(&doing, change).await?,
+        };
+        self.note_unreached(&unreached);
+        Ok(())
+    }
+
+    /// Returns the nodes that have not confirmed a change of permissions.
+    async fn save_object(&self, doing: &str, change: &Change) -> Result<Vec<u64>, Failure> {
+        let admin = self.admin();
+        Ok(match change.id.0 {
+            Kind::Tenant => self.write(doing, admin.save_tenant(requests::tenant(change))).await?.unreached_node_ids,
+            Kind::Role => self.write(doing, admin.save_role(requests::role(change))).await?.unreached_node_ids,
+            Kind::User => self.write(doing, admin.save_user(requests::user(change))).await?.unreached_node_ids,
+            Kind::Setting => {
+                self.write(doing, admin.update_settings(requests::setting(&change.id.1, &change.changed))).await?;
+                Vec::new()
+            }
+            Kind::Keyspace => {
+                if change.action == Action::Create {
+                    let created = self.write(doing, admin.create_keyspace(requests::create_keyspace(change))).await?;
+                    self.await_ready(KeyspaceListing { keyspace: created.keyspace, shards: 0 }).await?;
+                }
+                if change.action == Action::Update || requests::needs_update(change) {
+                    self.write(doing, admin.update_keyspace(requests::update_keyspace(change))).await?;
+                }
+                Vec::new()
+            }
+            Kind::Schedule => {
+                // The protocol has no call that updates a schedule.
+                if change.action == Action::Update {
+                    self.delete_object(doing, change).await?;
+                }
+                let request = CreateBackupScheduleRequest { schedule: Some(requests::schedule(change, now_ms())) };
+                let created = self.write(doing, admin.create_backup_schedule(request)).await;
+                created.map_err(|failure| failure.advise("the schedule may be missing now: apply the file again"))?;
+                Vec::new()
+            }
+        })
+    }
+
+    /// Returns the nodes that have not confirmed a change of permissions.
+    async fn delete_object(&self, doing: &str, change: &Change) -> Result<Vec<u64>, Failure> {
+        let admin = self.admin();
+        let (kind, name) = change.id.clone();
+        Ok(match kind {
+            Kind::Tenant => {
+                self.write(doing, admin.delete_tenant(DeleteTenantRequest { name })).await?.unreached_node_ids
+            }
+            Kind::Role => self.write(doing, admin.delete_role(DeleteRoleRequest { name })).await?.unreached_node_ids,
+            Kind::User => self.write(doing, admin.delete_user(DeleteUserRequest { name })).await?.unreached_node_ids,
+            Kind::Setting => {
+                let request = UpdateSettingsRequest { set: Vec::new(), reset: vec![name] };
+                self.write(doing, admin.update_settings(request)).await?;
+                Vec::new()
+            }
+            Kind::Keyspace => {
+                let deleted = self.write(doing, admin.delete_keyspace(DeleteKeyspaceRequest { name })).await?;
+                let keyspace = deleted.keyspace.unwrap_or_default();
+                // Only the deletion of its tenant depends on this wait, and reports a keyspace that remains.
+                let _ = tokio::time::timeout(self.global.timeout, self.await_erased(&keyspace)).await;
+                Vec::new()
+            }
+            Kind::Schedule => {
+                self.write(doing, admin.delete_backup_schedule(DeleteBackupScheduleRequest { name })).await?;
+                Vec::new()
+            }
+        })
+    }
+}

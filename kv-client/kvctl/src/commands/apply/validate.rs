@@ -1,0 +1,102 @@
+//! Has the cluster check settings, keyspaces and schedules in dry runs, and locates its objections in the file.
+//!
+//! A dry run does not see the plan's earlier changes, so references to other objects are left to the planner.
+
+use kv_client::Admin;
+use kv_client::latest::{Latest, ServiceError};
+use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
+use kv_proto::timestamp::now_ms;
+
+use super::change::{Action, Change};
+use super::manifest::Manifest;
+use super::problem::Problem;
+use super::requests;
+use super::schema::{Kind, ObjectId};
+use super::state::ClusterState;
+use super::value::Value;
+use crate::io::exit::{Explain as _, Failure};
+
+/// Rewrites the file's settings as the cluster would store them, since only nodes know their types.
+pub(super) async fn canonicalize_settings(
+    dry_run: &Admin<Latest>,
+    manifest: &mut Manifest,
+    state: &ClusterState,
+) -> Result<Vec<Problem>, Failure> {
+    let mut refused = Vec::new();
+    for (id, object) in manifest.objects.iter_mut().filter(|(id, _)| id.0 == Kind::Setting) {
+        match dry_run.update_settings(requests::setting(&id.1, &object.fields)).await {
+            Ok(response) => {
+                if let Some(change) = response.changes.into_iter().find(|change| change.name == id.1) {
+                    object.fields.0.insert("value", Value::Text(change.after));
+                } else if let Some(current) = state.objects.get(id) {
+                    object.fields = current.clone();
+                }
+            }
+            Err(error) => refused.push((id.clone(), objections(&error)?)),
+        }
+    }
+    Ok(refused.into_iter().flat_map(|(id, objections)| locate(manifest, &id, objections)).collect())
+}
+
+/// Sends the changes of keyspaces and schedules as dry runs.
+pub(super) async fn rehearse(
+    dry_run: &Admin<Latest>,
+    manifest: &Manifest,
+    state: &ClusterState,
+    changes: &[Change],
+) -> Result<Vec<Problem>, Failure> {
+    let frees_schedule = changes.iter().any(|change| change.id.0 == Kind::Schedule && change.action != Action::Create);
+    let mut problems = Vec::new();
+    for change in changes {
+        let error = match (change.id.0, change.action) {
+            (Kind::Keyspace, Action::Create) => {
+                let mut request = requests::create_keyspace(change);
+                if !state.objects.contains_key(&(Kind::Tenant, request.tenant.clone())) {
+                    request.tenant.clear();
+                }
+                dry_run.create_keyspace(request).await.err()
+            }
+            (Kind::Keyspace, Action::Update) => dry_run.update_keyspace(requests::update_keyspace(change)).await.err(),
+            (Kind::Schedule, Action::Create | Action::Update) => {
+                let schedule = Some(BackupSchedule { keyspaces: Vec::new(), ..requests::schedule(change, now_ms()) });
+                let error = dry_run.create_backup_schedule(CreateBackupScheduleRequest { schedule }).await.err();
+                // The cluster looks for conflicts last, and still has the schedules that the plan deletes or replaces.
+                error.filter(|error| !(frees_schedule && is_conflict(error)))
+            }
+            _ => None,
+        };
+        if let Some(error) = error {
+            problems.extend(locate(manifest, &change.id, objections(&error)?));
+        }
+    }
+    Ok(problems)
+}
+
+fn service_error(error: &kv_client::Error) -> Option<ServiceError> {
+    error.service().map(|error| error.latest().error)
+}
+
+fn is_conflict(error: &kv_client::Error) -> bool {
+    matches!(service_error(error), Some(ServiceError::AlreadyExists { .. } | ServiceError::Refused { .. }))
+}
+
+/// Returns the field and the text of each objection. Fails if the error is not about the request's content.
+fn objections(error: &kv_client::Error) -> Result<Vec<(String, String)>, Failure> {
+    if let Some(ServiceError::Invalid { violations }) = service_error(error) {
+        return Ok(violations.into_iter().map(|violation| (violation.field, violation.description)).collect());
+    }
+    let failure = error.read("check the file");
+    if is_conflict(error) { Ok(vec![(String::new(), failure.message().to_owned())]) } else { Err(failure) }
+}
+
+/// The protocol's durations have the suffix `_seconds`, which the file's fields lack.
+fn locate(manifest: &Manifest, id: &ObjectId, objections: Vec<(String, String)>) -> Vec<Problem> {
+    let problem = |(field, why): (String, String)| match field.strip_suffix("_seconds") {
+        Some(field) => {
+            let unit = if why.ends_with(|last: char| last.is_ascii_digit()) { " seconds" } else { "" };
+            manifest.problem(id, field, format!("`{field}` {}{unit}", why.replace("every_seconds", "`every`")))
+        }
+        None => manifest.problem(id, &field, why),
+    };
+    objections.into_iter().map(problem).collect()
+}

@@ -1,0 +1,111 @@
+//! `kvctl upgrade run` against real nodes. The restart command only prints the node's address, and the test then
+//! restarts that node, as `systemctl --no-block` would.
+//!
+//! Not here: replication between builds, and rollback (`upgrade`).
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_proto::levels::NEWEST;
+use kv_tests::cluster::Cluster;
+use kv_tests::load::Load;
+use kv_tests::settings::Settings;
+use kv_tests::{kvctl, released, wait};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+const RESTART: &str = r#"echo "restart $NODE_ADDRESS""#;
+
+/// Runs the upgrade, which must end with `code`. Returns the numbers of the restarted nodes, and kvctl's messages.
+async fn run(cluster: &mut Cluster, restart: &str, options: &[&str], code: i32) -> Result<(Vec<usize>, String)> {
+    let mut command = kvctl::command(&cluster.endpoints(), options)?;
+    command.args(["upgrade", "run", "--restart", restart]).args(options);
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(child.stderr.take().context("no pipe")?).lines();
+    let mut restarted = Vec::new();
+    let mut messages = Vec::new();
+    while let Some(line) = lines.next_line().await? {
+        if let Some(address) = line.strip_prefix("restart ") {
+            let number = cluster.nodes().find(|node| node.advertised() == address).context("unknown node")?.number();
+            let node = cluster.node_mut(number);
+            node.stop().await?;
+            node.set_binaries(None);
+            node.start().await?;
+            restarted.push(number);
+        }
+        messages.push(line);
+    }
+    let status = child.wait().await?;
+    ensure!(status.code() == Some(code), "{options:?} ended with {status}: {messages:#?}");
+    restarted.sort_unstable();
+    Ok((restarted, messages.join("\n")))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_is_restarted_once_and_no_request_fails() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    cluster.voters(3).await?;
+    kvctl::expect(&cluster.endpoints(), &["keyspace", "create", "idle"], 0).await?;
+    ensure!(run(&mut cluster, RESTART, &[], 0).await?.0.is_empty(), "nodes of this build were restarted");
+    ensure!(run(&mut cluster, RESTART, &["--all", "--dry-run"], 0).await?.0.is_empty(), "a dry run restarted nodes");
+    let load = Load { writers: 3, ..Load::default() }.start(&cluster.client().await?);
+    let (restarted, messages) = run(&mut cluster, RESTART, &["--all", "--pause=0s", "--node-timeout=60s"], 0).await?;
+    ensure!(restarted == [1, 2, 3], "{messages}");
+    let figures = load.verify().await?;
+    ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_upgrade_stops_at_the_first_problem() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    cluster.voters(3).await?;
+    for (restart, timeout, expected) in [
+        ("exit 7", "60s", "the restart command failed"),
+        ("exec sleep 60", "100ms", "did not end within"),
+        ("true", "2s", "has not restarted"),
+        (RESTART, "60s", "instead of \"9.9.9\""),
+    ] {
+        let (_, messages) = run(&mut cluster, restart, &["--to=9.9.9", "--node-timeout", timeout], 1).await?;
+        ensure!(messages.contains(expected) && messages.matches("restarting node").count() == 1, "{messages}");
+    }
+    cluster.ready().await?;
+    kvctl::expect(&cluster.endpoints(), &["keyspace", "create", "single", "--replicas=1"], 0).await?;
+    let (restarted, messages) = run(&mut cluster, RESTART, &["--all"], 1).await?;
+    ensure!(restarted.is_empty() && messages.contains("--allow-downtime"), "{messages}");
+    cluster.node_mut(3).stop().await?;
+    let (restarted, messages) = run(&mut cluster, RESTART, &["--all", "--allow-downtime", "--timeout=4s"], 1).await?;
+    ensure!(restarted.is_empty() && messages.contains("does not respond"), "{messages}");
+    cluster.restart(3).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 10bc577"]
+async fn a_released_cluster_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
+    let Some(old) = released::binaries("10bc577")? else { return Ok(()) };
+    let mut cluster = Cluster::start(Settings { binaries: Some(old), ..Settings::default() }).await?;
+    cluster.voters(3).await?;
+    kvctl::expect(&cluster.endpoints(), &["keyspace", "create", "idle"], 0).await?;
+    wait::until("a shard to hibernate", Duration::from_secs(120), || async {
+        ensure!(cluster.admin().await?.node_status().await?.replicas.iter().any(|replica| replica.hibernated));
+        Ok(())
+    })
+    .await?;
+    let load = Load { rounds_max: 100_000, ..Load::default() }.start(&cluster.client().await?);
+    load.progress(200).await?;
+
+    // The command fails at the second node, and the next run resumes there.
+    let directory = tempfile::tempdir()?;
+    let once = format!("mkdir '{}/used' && {RESTART}", directory.path().display());
+    let (first, messages) = run(&mut cluster, &once, &["--node-timeout=60s"], 1).await?;
+    ensure!(first.len() == 1 && messages.contains("the restart command failed"), "{messages}");
+    ensure!(cluster.admin().await?.catalog().await?.feature_level < NEWEST);
+    let (rest, messages) = run(&mut cluster, RESTART, &["--node-timeout=60s"], 0).await?;
+    ensure!(rest.len() == 2 && rest.iter().all(|number| !first.contains(number)), "{messages}");
+
+    load.progress(200).await?;
+    ensure!(cluster.admin().await?.catalog().await?.feature_level == NEWEST);
+    load.verify_unnoticed().await?;
+    cluster.finish().await
+}
