@@ -10,6 +10,7 @@
 //!
 //! Not here: the change stream (`requests::watch`) and the locks that assign parts (`lock`).
 
+pub(crate) mod stored;
 mod state;
 mod part;
 mod member;

@@ -41,3 +41,10 @@ pub mod changefeed {
 pub mod bulk {
     pub use crate::bulk::*;
 }
+
+/// Decodes locks, leases and consumer groups from scanned keys, for tools that list them.
+pub mod stored {
+    pub use crate::consumer::stored::{StoredConsumer, StoredPart, consumers};
+    pub use crate::lease::stored::lease;
+    pub use crate::lock::stored::locks;
+}

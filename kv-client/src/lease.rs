@@ -7,6 +7,8 @@
 //!
 //! Not here: expiry on the server (kv-raft's `replica`).
 
+pub(crate) mod stored;
+
 use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;

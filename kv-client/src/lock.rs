@@ -8,6 +8,7 @@
 //!
 //! Not here: deciding which claims hold the lock (`claims`).
 
+pub(crate) mod stored;
 mod claims;
 
 use std::sync::Arc;

@@ -11,6 +11,7 @@ pub mod disk;
 pub mod distances;
 pub mod follow;
 pub mod forecast;
+pub mod history;
 pub mod loads;
 pub mod spans;
 pub mod start;

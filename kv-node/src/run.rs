@@ -33,7 +33,7 @@ use crate::listen::grpc::{Grpc, Services};
 use crate::listen::http::{Http, Status};
 use crate::listen::redis::RedisPorts;
 use crate::node::disk;
-use crate::node::{Node, StartError, StartParts, catch_up, forecast, spans};
+use crate::node::{Node, StartError, StartParts, catch_up, forecast, history, spans};
 use crate::observe::metrics::Telemetry;
 use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
@@ -217,9 +217,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
     status.started(Arc::clone(&shared), &grpc);
     watchers.spawn(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
-    watchers.spawn(supervise("activity", Arc::clone(&shared), serving.clone(), |shared, until| async move {
-        shared.activity.tick(until).await;
-    }));
+    watchers.spawn(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
     let report_disk = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());

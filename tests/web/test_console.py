@@ -18,6 +18,12 @@ from tiers import long_tier
 PAGES = [
     "overview",
     "alerts",
+    "events",
+    "locks",
+    "leases",
+    "consumers",
+    "audit",
+    "overview?by=node",
     "map",
     "nodes",
     "shards",
@@ -30,6 +36,7 @@ PAGES = [
     "nodes?node=1",
     "shards?shard=2",
 ]
+TIME_ZONE = "Asia/Kolkata"
 PASSWORD = "correct horse"
 # A heat map takes ten samples, and each of four nodes takes one in 127 requests at the least.
 HEAT_REQUESTS = 2000
@@ -54,7 +61,9 @@ class InBrowser(unittest.TestCase):
 
     def setUp(self) -> None:
         self.page = self.enterContext(
-            self.browser.new_page(viewport={"width": 1360, "height": 820}, ignore_https_errors=True)
+            self.browser.new_page(
+                viewport={"width": 1360, "height": 820}, ignore_https_errors=True, timezone_id=TIME_ZONE
+            )
         )
         faults: list[str] = []
         self.page.on("pageerror", lambda error: faults.append(str(error)))
@@ -82,8 +91,8 @@ class InBrowser(unittest.TestCase):
             self.assertLessEqual(self.page.evaluate("document.documentElement.scrollWidth"), width, name)
 
 
-class Console(InBrowser):
-    """Of a closed cluster of four, over TLS."""
+class WithUsers(InBrowser):
+    """A secure cluster of four, over TLS, with an administrator, a viewer and a user of one prefix."""
 
     nodes: list[Node]
     key: dict[str, str]
@@ -118,6 +127,10 @@ class Console(InBrowser):
         self.press("Apply")
         expect(self.page.locator("dialog")).to_be_hidden()
 
+
+class Console(WithUsers):
+    """The pages and their forms."""
+
     def test_a_killed_node_is_named(self) -> None:
         self.log_in("ann", "overview")
         self.shows(".totals", "4 of 4")
@@ -126,6 +139,12 @@ class Console(InBrowser):
         began = time.monotonic()
         self.shows("main", f"({self.nodes[2].host}:{GRPC_PORT})")
         print(f"named after {time.monotonic() - began:.1f} s")
+        self.shows("#events", f"Node {number} stopped responding")
+        shards = self.rest("GET /v1/shards")["shards"]
+        affected = sum(replica["node"] == number for shard in shards for replica in shard["replicas"])
+        self.shows(".totals", f"Unavailable shards 0 of {len(shards)} Under-replicated shards {affected} of")
+        self.page.locator(".totals a").click()
+        expect(self.page.locator("#shards tbody tr")).to_have_count(affected)
         for name in ("overview", "alerts", "map", "shards"):
             self.open(name)
             self.look(f"killed-{name}")

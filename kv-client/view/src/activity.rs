@@ -1,7 +1,8 @@
-//! JSON documents for request activity: single requests, explanations of their latency, and time series.
+//! JSON documents for request activity: single requests, explanations of their latency, time series and events.
 
 use kv_proto::pb::admin::v1::{
-    ActivityPoint, Cause, ExplainResponse, GetActivityResponse, HeatRow, RequestRecord, RequestStage,
+    ActivityPoint, Cause, ClusterEvent, ExplainResponse, GetActivityResponse, HeatRow, NodeActivity, RequestRecord,
+    RequestStage,
 };
 
 use crate::document::document;
@@ -50,6 +51,23 @@ document! {
         unreached_nodes: Vec<u64> = response.unreached_node_ids.clone(),
         points: Vec<PointView> = response.points.iter().map(PointView::of).collect(),
         heat: Vec<HeatView> = response.heat.iter().map(HeatView::of).collect(),
+        nodes: Vec<NodeActivityView> = response.nodes.iter().map(NodeActivityView::of).collect(),
+    }
+
+    /// A recent event of the cluster.
+    ClusterEventView(event: &ClusterEvent) {
+        time_ms: u64 = event.time_ms,
+        /// start, down, up, election, membership, keyspace, action, setting or upgrade.
+        kind: String = event.kind.clone(),
+        what: String = event.what.clone(),
+        /// The nodes that recorded the event.
+        observers: Vec<u64> = event.observer_node_ids.clone(),
+    }
+
+    /// The time series of one node, which may be down by now.
+    NodeActivityView(activity: &NodeActivity) {
+        node: u64 = activity.node_id,
+        points: Vec<PointView> = activity.points.iter().map(PointView::of).collect(),
     }
 
     /// The requests of one time step.
@@ -59,6 +77,8 @@ document! {
         failures: u64 = point.failures,
         /// The highest 99th percentile latency of any node in any ten seconds of the step.
         p99_us: u64 = point.p99_us,
+        /// Whether a node was running, which distinguishes an idle step from a gap.
+        recorded: bool = point.recorded,
     }
 
     /// Sampled request counts for one part of a keyspace, per time step.

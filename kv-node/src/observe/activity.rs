@@ -9,19 +9,23 @@
 pub mod attempts;
 pub mod explain;
 pub mod otlp;
+pub mod history;
+pub mod events;
 pub mod series;
 pub mod record;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use kv_proto::ids::NodeId;
 use kv_raft::timeline::{keep, micros, now_us};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::attempts::RetriedRequests;
+use self::history::History;
 use self::record::{DetailedRecord, Record, RequestId};
-use self::series::{HEAT_ONE_IN, RequestClass, Series, TICK_MS, Tally};
+use self::series::{HEAT_ONE_IN, HeatSamples, RequestClass, TICK_MS, Tally};
 use crate::config::Config;
 
 /// Number of short records kept: at most 1 MiB, which fits in the CPU cache.
@@ -37,8 +41,10 @@ const WORST_MAX: usize = (SLOW_RETENTION.as_secs() * 1000 / TICK_MS) as usize;
 pub struct Activity {
     recent: Mutex<RecentRecords>,
     kept: Mutex<DetailedRecords>,
-    /// The time series of request totals.
-    pub series: Mutex<Series>,
+    /// The current tick's samples for the heat map.
+    pub heat: Mutex<HeatSamples>,
+    /// The past ticks and events of this node and its neighbours.
+    pub history: Mutex<History>,
 }
 
 /// The state that every request updates.
@@ -109,7 +115,8 @@ impl Activity {
     #[must_use]
     pub fn new(config: &Config) -> Self {
         let recent = RecentRecords { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..RecentRecords::default() };
-        let activity = Self { recent: recent.into(), kept: Mutex::default(), series: Mutex::default() };
+        let activity =
+            Self { recent: recent.into(), kept: Mutex::default(), heat: Mutex::default(), history: Mutex::default() };
         activity.configure(config);
         activity
     }
@@ -227,13 +234,14 @@ impl Activity {
     }
 
     /// Ends an interval of the time series at each tick, until cancelled. Ticks are aligned to the clock on all nodes.
-    pub async fn tick(&self, cancel: CancellationToken) {
+    pub async fn tick(&self, node: NodeId, cancel: CancellationToken) {
         loop {
             let now_ms = crate::time::now_ms();
             let pause = tokio::time::sleep(Duration::from_millis(TICK_MS - now_ms % TICK_MS));
             let Some(()) = cancel.run_until_cancelled(pause).await else { return };
             let tally = std::mem::take(&mut self.recent.lock().tally);
-            self.series.lock().close(now_ms / TICK_MS, &tally);
+            let heat = std::mem::take(&mut *self.heat.lock());
+            self.history.lock().of(node.0).series.close(now_ms / TICK_MS, &tally, heat);
             let kept = &mut *self.kept.lock();
             kept.retried.sweep(now_us(), kept.slow_us);
         }

@@ -72,7 +72,7 @@ impl Server {
                         Layout::Hash => first.and_then(keys::slot_of).map_or(Part::Slots(0), Part::of),
                         Layout::Range => Part::Shard(shard.id()),
                     };
-                    self.shared.activity.series.lock().sample(space.id, part);
+                    self.shared.activity.heat.lock().sample(space.id, part);
                 }
             }
             Ok(_) => {}

@@ -14,7 +14,8 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::pb::admin::v1::activity_service_server::ActivityService;
 use kv_proto::pb::admin::v1::{
-    ExplainRequest, ExplainResponse, GetActivityRequest, GetActivityResponse, ListEventsRequest, ListEventsResponse,
+    ExplainRequest, ExplainResponse, FetchHistoryRequest, FetchHistoryResponse, GetActivityRequest,
+    GetActivityResponse, ListClusterEventsRequest, ListClusterEventsResponse, ListEventsRequest, ListEventsResponse,
     ListRequestsRequest, ListRequestsResponse, RequestRecord,
 };
 use kv_proto::rpc::Rpc;
@@ -22,10 +23,11 @@ use tonic::{Request, Response, Status};
 
 use crate::config::live;
 use crate::node::NodeShared;
-use crate::observe::activity::attempts;
+use crate::node::history::{COPIED_MS, HISTORY_LEVEL};
 use crate::observe::activity::explain::{NodeEvents, explain, window};
 use crate::observe::activity::record::RequestId;
-use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
+use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX, Window};
+use crate::observe::activity::{attempts, events};
 use crate::time::now_ms;
 
 /// Default and maximum number of records in a response.
@@ -33,12 +35,20 @@ const LIMIT: u32 = 20;
 const LIMIT_MAX: u32 = 1000;
 /// Maximum number of retried requests per listing whose attempts are collected from other nodes.
 const FOLLOWED_MAX: usize = 20;
+/// Each of a node's four neighbours reports its outage.
+const REPORTS_PER_EVENT: u32 = 4;
 /// Timeout for querying a node, which responds from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay after which every node has finalized a tick's statistics.
-const CLOSED_MS: u64 = 500;
 
 type RpcResult<T> = Result<Response<T>, Status>;
+
+fn limit(asked: u32) -> Result<usize, ServiceError> {
+    match asked {
+        0 => Ok(LIMIT as usize),
+        1..=LIMIT_MAX => Ok(asked as usize),
+        _ => Err(ServiceError::invalid("limit", format!("is {asked}; at most {LIMIT_MAX}"))),
+    }
+}
 
 /// The implementation of `ActivityService`.
 pub struct ActivityApi(pub Arc<NodeShared>);
@@ -57,11 +67,7 @@ impl ActivityApi {
     }
 
     async fn requests(&self, asked: ListRequestsRequest) -> Result<ListRequestsResponse, ServiceError> {
-        let limit = match asked.limit {
-            0 => LIMIT,
-            limit @ ..=LIMIT_MAX => limit,
-            limit => return Err(ServiceError::invalid("limit", format!("is {limit}; at most {LIMIT_MAX}"))),
-        } as usize;
+        let limit = limit(asked.limit)?;
         let id: Option<RequestId> = (!asked.id.is_empty()).then(|| asked.id.parse()).transpose()?;
         let (mut requests, unreached_node_ids): (Vec<RequestRecord>, _) = if asked.only_own {
             let activity = &self.0.activity;
@@ -137,6 +143,33 @@ impl ActivityService for ActivityApi {
         Ok(Response::new(ListEventsResponse { events: self.0.host.context().timeline().events(since_us, until_us) }))
     }
 
+    async fn list_cluster_events(
+        &self,
+        request: Request<ListClusterEventsRequest>,
+    ) -> RpcResult<ListClusterEventsResponse> {
+        let asked = request.into_inner();
+        let limit = limit(asked.limit)?;
+        let (mut events, unreached_node_ids) = if asked.only_own {
+            (self.0.activity.history.lock().events(), Vec::new())
+        } else {
+            let transport = self.0.host.context().transport();
+            let has_events = |node| transport.known_level(NodeId(node)).is_none_or(|level| level >= HISTORY_LEVEL);
+            // Several reports may merge into one event, so the nodes return more than the limit.
+            let own =
+                ListClusterEventsRequest { limit: (limit as u32 * REPORTS_PER_EVENT).min(LIMIT_MAX), only_own: true };
+            let (answers, unreachable) = self.ask(has_events, &own).await;
+            (events::merge(answers.into_iter().flat_map(|(_, answer)| answer.events).collect()), unreachable)
+        };
+        events.sort_by_key(|event| Reverse(event.time_ms));
+        events.truncate(limit);
+        Ok(Response::new(ListClusterEventsResponse { events, unreached_node_ids }))
+    }
+
+    async fn fetch_history(&self, request: Request<FetchHistoryRequest>) -> RpcResult<FetchHistoryResponse> {
+        let FetchHistoryRequest { node_id, since_ms } = request.into_inner();
+        Ok(Response::new(self.0.activity.history.lock().export(node_id, since_ms, now_ms())))
+    }
+
     async fn get_activity(&self, request: Request<GetActivityRequest>) -> RpcResult<GetActivityResponse> {
         let asked = request.into_inner();
         let view = self.0.view.load_full();
@@ -152,12 +185,13 @@ impl ActivityService for ActivityApi {
         if keyspace.is_none() && !asked.keyspace.is_empty() {
             return Err(ServiceError::KeyspaceNotFound { name: asked.keyspace }.into());
         }
+        let window = |until_ms| Window { until_ms, step_ticks: ticks, keyspace };
         if asked.own_until_ms != 0 {
-            return Ok(Response::new(self.0.activity.series.lock().read(asked.own_until_ms, ticks, keyspace)));
+            return Ok(Response::new(self.0.activity.history.lock().read(self.0.node().0, window(asked.own_until_ms))));
         }
-        let own_until_ms = (now_ms().saturating_sub(CLOSED_MS) / TICK_MS).max(1) * TICK_MS;
+        let own_until_ms = (now_ms().saturating_sub(COPIED_MS) / TICK_MS).max(1) * TICK_MS;
         let (answers, unreached_node_ids) = self.ask(|_| true, &GetActivityRequest { own_until_ms, ..asked }).await;
-        let mut all = series::sum(answers.into_iter().map(|(_, answer)| answer));
+        let mut all = series::sum(window(own_until_ms), answers);
         all.heat
             .sort_by_key(|row| (view.shard(ShardId(row.shard_id)).map(|shard| shard.range.start()), row.first_slot));
         Ok(Response::new(GetActivityResponse { unreached_node_ids, ..all }))

@@ -1,5 +1,5 @@
-// Refreshes the page, previews forms and submits them to the REST API, and streams watches. The node renders everything
-// else.
+// Refreshes the page, previews forms and submits them to the REST API, streams watches, completes key counts and shows
+// the values of charts. The node renders everything else.
 //
 // The token is kept in this tab's session storage and sent in a header, because a cookie would also be sent to every
 // other port of the host.
@@ -13,6 +13,11 @@ const TIMEOUT_MS = 15000;
 const CHANGES_SHOWN = 200;
 const REDIS_HEAD = "\xffkv\x01";
 const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream", "long string"];
+/** The values of a time element's `data-format`. @type {Record<string, Intl.DateTimeFormat>} */
+const CLOCKS = {
+  minute: new Intl.DateTimeFormat([], { timeStyle: "short", hourCycle: "h23" }),
+  full: new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" }),
+};
 
 /** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Field */
 /** @typedef {{name: string, before: string, after: string}} Difference */
@@ -21,6 +26,8 @@ const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream", "long string"]
 
 /** @type {(selector: string, within?: ParentNode) => HTMLElement} */
 const find = (selector, within = document) => /** @type {HTMLElement} */ (within.querySelector(selector));
+/** @type {(selector: string, within?: ParentNode) => HTMLElement[]} */
+const findAll = (selector, within = document) => /** @type {HTMLElement[]} */ ([...within.querySelectorAll(selector)]);
 /** @type {(tag: string, textContent: string) => HTMLElement} */
 const element = (tag, textContent) => Object.assign(document.createElement(tag), { textContent });
 /** @type {(place: HTMLElement, text: string) => void} */
@@ -33,6 +40,8 @@ const timers = { refresh: 0, toast: 0 };
 let loads = 0;
 /** @type {AbortController | undefined} */
 let watching;
+/** The chart whose values are shown, and the position on its time axis from 0 to 1. @type {{chart: HTMLElement, position: number} | undefined} */
+let inspected;
 
 /** @param {string} text */
 function toast(text) {
@@ -66,7 +75,24 @@ async function call(path, options = {}) {
   throw new Error(problem.detail + doubt, { cause: problem });
 }
 
+/** Saves a file with fetch, because a link cannot send a token. @param {HTMLButtonElement} button */
+async function download(button) {
+  toast("Collecting data from all nodes…");
+  const response = await call(String(button.dataset.download));
+  const name = response.headers.get("Content-Disposition")?.match(/filename="([^"]+)"/)?.[1] ?? "";
+  const href = URL.createObjectURL(await response.blob());
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), TIMEOUT_MS);
+  toast(`Downloading ${name}.`);
+}
+
 // Pages
+
+/** Shows times in the browser's time zone. @param {Document} page */
+function localize(page) {
+  for (const time of findAll("time[data-format]", page))
+    time.textContent = CLOCKS[String(time.dataset.format)].format(new Date(String(time.getAttribute("datetime"))));
+}
 
 /** Updates only the DOM nodes that differ, which preserves focus, selection and input. @param {ChildNode} old @param {ChildNode} fresh */
 function patch(old, fresh) {
@@ -93,6 +119,7 @@ async function load(isNavigation = false) {
     if (!response.headers.get("Content-Type")?.startsWith("text/html") || !find("#page", fresh))
       throw new Error(`This node returned ${response.status}.`);
     if (response.status === 401) sessionStorage.removeItem(TOKEN_KEY);
+    localize(fresh);
     if (isNavigation || response.status === 401) {
       watching?.abort();
       find("#page").replaceWith(find("#page", fresh));
@@ -100,6 +127,7 @@ async function load(isNavigation = false) {
     } else {
       patch(find("#page"), find("#page", fresh));
     }
+    inspect(inspected);
     document.title = fresh.title;
     say(find("#stale"), "");
     refreshLater();
@@ -249,6 +277,75 @@ async function openForm(name) {
   if (!find("label", dialog)) await attempt(/** @type {HTMLFormElement} */ (find("form", dialog)), preview);
 }
 
+// Charts
+
+/** @type {(legend: HTMLElement) => string[]} */
+const valuesOf = (legend) => String(legend.dataset.values).split("|");
+/** @type {(chart: HTMLElement) => number} */
+const lastStep = (chart) => Math.max(1, ...findAll("[data-values]", chart).map((one) => valuesOf(one).length - 1));
+
+/** Marks one step of a chart and shows its time and values, or removes the mark. @param {typeof inspected} target */
+function inspect(target) {
+  find(".cursor")?.remove();
+  inspected = target;
+  if (!target) return;
+  const { chart } = target;
+  const last = lastStep(chart);
+  const step = Math.round(Math.min(Math.max(target.position, 0), 1) * last);
+  target.position = step / last;
+  const stepMs = 1000 * Number(chart.dataset.step);
+  const endMs = Number(chart.dataset.until) - (last - step) * stepMs;
+  const tooltip = Object.assign(element("div", ""), { role: "status" });
+  tooltip.append(element("time", CLOCKS.full.formatRange(endMs - stepMs, endMs)));
+  for (const legend of findAll("[data-values]", chart)) {
+    const row = tooltip.appendChild(element("span", ""));
+    row.append(find("i", legend).cloneNode(true), element("b", valuesOf(legend)[step] || "–"));
+  }
+  const cursor = Object.assign(element("div", ""), { className: "cursor" });
+  cursor.style.setProperty("--position", `${100 * target.position}%`);
+  chart.appendChild(cursor).append(tooltip);
+}
+
+/** @param {PointerEvent} event */
+function inspectAtPointer({ target, clientX }) {
+  const plot = target instanceof Element && target.closest(".chart svg");
+  if (!plot || !plot.parentElement) return inspect(undefined);
+  const { left, width } = plot.getBoundingClientRect();
+  inspect({ chart: plot.parentElement, position: (clientX - left) / width });
+}
+
+/** @param {KeyboardEvent} event */
+function inspectByArrowKey({ target: chart, key }) {
+  const steps = { ArrowLeft: -1, ArrowRight: 1 }[key];
+  if (!steps || !(chart instanceof HTMLElement) || !chart.matches(".chart")) return inspect(undefined);
+  inspect({ chart, position: inspected?.chart === chart ? inspected.position + steps / lastStep(chart) : 1 });
+}
+
+// Key counts
+
+/** Completes the counts of the prefix tree, one page at a time, until the page is loaded again. @param {HTMLButtonElement} button */
+async function countAll(button) {
+  const own = loads;
+  button.disabled = true;
+  try {
+    for (const place of findAll("#tree [data-partial]")) {
+      let total = 0;
+      let cursor = "";
+      do {
+        const page = await (await call(`/console/count.json${place.closest("a")?.search}&cursor=${cursor}`)).json();
+        if (own !== loads) return;
+        total += page.count;
+        cursor = page.cursor;
+        place.textContent = total.toLocaleString("en") + (cursor ? "+" : "");
+      } while (cursor);
+      delete place.dataset.partial;
+    }
+    button.hidden = true;
+  } finally {
+    button.disabled = false;
+  }
+}
+
 // Watches
 
 /** @param {Change} change */
@@ -306,6 +403,9 @@ const BUTTONS = {
   apply: (button) => button.form && attempt(button.form, apply),
   close: () => dialog.close(),
   watch: toggleWatch,
+  count: countAll,
+  download,
+  refresh: () => load(),
   async copy(button) {
     getSelection()?.selectAllChildren(button.previousSibling ?? button);
     await navigator.clipboard?.writeText(String(getSelection()));
@@ -359,6 +459,9 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+document.addEventListener("keydown", inspectByArrowKey);
+document.addEventListener("pointermove", inspectAtPointer);
+document.addEventListener("pointerdown", inspectAtPointer);
 addEventListener("popstate", () => load(true));
 document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
 if (sessionStorage.getItem(TOKEN_KEY)) {
@@ -366,5 +469,6 @@ if (sessionStorage.getItem(TOKEN_KEY)) {
   find("#page").replaceChildren();
   load(true);
 } else {
+  localize(document);
   refreshLater();
 }

@@ -128,13 +128,19 @@ fn node(node_id: u64, nodes: u64, shards: &[pb::ShardListing]) -> pb::NodeListin
     }
 }
 
-fn activity() -> pb::GetActivityResponse {
+fn activity(nodes: u64) -> pb::GetActivityResponse {
     let wave = |step: u64, mean: u64| mean + (mean as f64 * (step as f64 / 5.0).sin().abs() / 4.0) as u64;
-    let point = |step| pb::ActivityPoint {
-        reads: wave(step, 9_000_000),
-        writes: wave(step + 4, 3_000_000),
+    let point = |step, among: u64| pb::ActivityPoint {
+        reads: wave(step, 9_000_000 / among),
+        writes: wave(step + 4, 3_000_000 / among),
         failures: 0,
         p99_us: wave(step * 3, 4000),
+        recorded: true,
+    };
+    let node = |node_id: u64| pb::NodeActivity {
+        node_id,
+        points: (0..60).map(|step| point(step + node_id, nodes)).collect(),
+        heat: Vec::new(),
     };
     let row = |row: u32| pb::HeatRow {
         first_slot: row * 512,
@@ -144,7 +150,9 @@ fn activity() -> pb::GetActivityResponse {
     };
     pb::GetActivityResponse {
         step_seconds: 10,
-        points: (0..60).map(point).collect(),
+        points: (0..60).map(|step| point(step, 1)).collect(),
+        nodes: (1..=nodes).map(node).collect(),
+        until_ms: kv_proto::timestamp::now_ms(),
         heat: (0..32).map(row).collect(),
         ..Default::default()
     }
@@ -179,7 +187,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         answer::<pb::GetCatalogRequest>(pb::GetCatalogResponse { catalog: Some(catalog), full_tenants: Vec::new() }),
         answer::<pb::ListNodesRequest>(pb::ListNodesResponse { nodes }),
         answer::<pb::ListShardsRequest>(pb::ListShardsResponse { shards }),
-        answer::<pb::GetActivityRequest>(activity()),
+        answer::<pb::GetActivityRequest>(activity(count.into())),
     ];
     let web = Arc::new(kv_web::Web::new(Arc::new(Generated(answers.into())), 0));
     let routes = axum::Router::new().fallback(move |request| async move { web.answer(request).await });

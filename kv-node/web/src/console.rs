@@ -10,6 +10,8 @@ mod overview;
 mod map;
 mod shards;
 mod nodes;
+mod events;
+mod coordination;
 mod keys;
 mod keyspaces;
 mod slow;
@@ -17,9 +19,13 @@ mod alerts;
 mod settings;
 mod users;
 mod backups;
+mod audit;
+mod bundle;
 mod reference;
 mod layout;
+mod traffic;
 mod chart;
+mod scan;
 mod form;
 mod table;
 mod parts;
@@ -55,9 +61,16 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
         "/console/console.css" => file("text/css; charset=utf-8", include_str!("../assets/console.css")),
         "/console/console.js" => file("text/javascript; charset=utf-8", include_str!("../assets/console.js")),
         "/console/icon.svg" => file("image/svg+xml", include_str!("../assets/icon.svg")),
+        "/console/bundle.json" => bundle::download(call).await?,
+        "/console/count.json" => {
+            axum::Json(keys::count(&PageContext::without_summary(call).await).await?).into_response()
+        }
         path => {
             let name = path.trim_start_matches("/console/");
-            let context = PageContext::new(call, summaries).await;
+            let mut context = PageContext::new(call, summaries).await;
+            if name == "audit" {
+                context.call.deadline = tokio::time::Instant::now() + audit::READ_TIMEOUT;
+            }
             let (status, shown) = match name.strip_prefix("forms/") {
                 Some(name) => (StatusCode::OK, form(name, &context).await?),
                 None => {
@@ -82,7 +95,12 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "overview" => overview::page(context).await,
         "map" => map::page(context),
         "shards" => shards::page(context),
-        "nodes" => nodes::page(context),
+        "nodes" => nodes::page(context).await,
+        "events" => events::page(context).await,
+        "locks" => Ok(coordination::locks(context).await),
+        "leases" => Ok(coordination::leases(context).await),
+        "consumers" => Ok(coordination::consumers(context).await),
+        "audit" => audit::page(context).await,
         "keys" => keys::page(context).await,
         "keyspaces" => keyspaces::page(context),
         "slow" => slow::page(context).await,

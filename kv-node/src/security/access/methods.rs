@@ -118,6 +118,8 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("Explain", Cluster(Observe)),
             ("ListEvents", Cluster(Observe)),
             ("GetActivity", Cluster(Observe)),
+            ("ListClusterEvents", Cluster(Observe)),
+            ("FetchHistory", Cluster(Observe)),
         ],
     ),
     (

@@ -6,6 +6,8 @@ use kv_view::activity::ActivityView;
 use kv_view::human;
 use maud::{Markup, html};
 
+use super::parts::clock;
+
 /// The number of shades in a heat map, excluding the empty cell.
 const SHADES: u64 = 5;
 
@@ -15,43 +17,54 @@ fn ceiling(highest: f64) -> f64 {
     (highest / step).ceil().max(1.0) * step
 }
 
+/// Renders the time axis. A point is drawn at the end of its step.
 fn times(activity: &ActivityView) -> Markup {
-    let minutes = activity.step_seconds as usize * activity.points.len() / 60;
-    let ago =
-        |minutes: usize| if minutes > 90 { format!("{} h ago", minutes / 60) } else { format!("{minutes} min ago") };
-    html! { div.x { span { (ago(minutes)) } span { (ago(minutes / 2)) } span { "now" } } }
+    let span_ms = u64::from(activity.step_seconds) * 1000 * activity.points.len().saturating_sub(1) as u64;
+    html! { div.x { @for age_ms in [span_ms, span_ms / 2, 0] { (clock(activity.until_ms.saturating_sub(age_ms), "minute")) } } }
 }
 
-/// Renders a line chart with one or two series. The second is dashed.
-pub(super) fn lines(
-    title: &str,
-    activity: &ActivityView,
-    series: &[(&str, Vec<f64>)],
-    show: fn(f64) -> String,
-) -> Markup {
-    let highest = series.iter().flat_map(|(_, values)| values).copied().fold(0.0, f64::max);
+/// One line of a chart. A missing value leaves a gap.
+pub(super) struct Line {
+    pub(super) name: String,
+    pub(super) values: Vec<Option<f64>>,
+}
+
+impl Line {
+    fn path(&self, top: f64) -> String {
+        let mut path = String::new();
+        let mut command = 'M';
+        for (x, value) in self.values.iter().enumerate() {
+            if let Some(value) = value {
+                // The empty segment draws a dot for a value between two gaps.
+                let dot = if command == 'M' { "h0" } else { "" };
+                let _ = write!(path, "{command}{x} {:.1}{dot}", 100.0 - 100.0 * value / top);
+            }
+            command = if value.is_some() { 'L' } else { 'M' };
+        }
+        path
+    }
+}
+
+/// Renders a line chart. Its legend has the latest values, and all others for the script to show on hover.
+pub(super) fn lines(title: &str, activity: &ActivityView, lines: &[Line], show: fn(f64) -> String) -> Markup {
+    let highest = lines.iter().flat_map(|line| &line.values).flatten().copied().fold(0.0, f64::max);
     let top = ceiling(highest);
     let end = activity.points.len().saturating_sub(1);
-    let points = |values: &[f64]| {
-        values
-            .iter()
-            .enumerate()
-            .map(|(x, value)| format!("{x},{:.1} ", 100.0 - 100.0 * value / top))
-            .collect::<String>()
-    };
+    let text = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), show);
     html! {
-        figure.chart {
+        figure.chart tabindex="0" data-until=(activity.until_ms) data-step=(activity.step_seconds) {
             figcaption {
                 h3 { (title) }
-                @for (name, values) in series { span { b { (show(values.last().copied().unwrap_or(0.0))) } " " i { (name) } } }
+                @for line in lines {
+                    span data-values=(line.values.iter().copied().map(text).collect::<Vec<_>>().join("|")) {
+                        b { (text(line.values.last().copied().flatten())) } " " i { (line.name) }
+                    }
+                }
             }
             div.y { span { (show(top)) } span { (show(top / 2.0)) } span { "0" } }
             svg viewBox={ "0 0 " (end) " 100" } preserveAspectRatio="none" role="img" aria-label={ (title) ": at most " (show(highest)) } {
                 path d={ "M0 0H" (end) "M0 50H" (end) "M0 100H" (end) } {}
-                @for (_, values) in series { g {
-                    polygon points={ "0,100 " (points(values)) (end) ",100" } {}
-                    polyline points=(points(values)) {}
-                } }
+                g { @for line in lines { path d=(line.path(top)) {} } }
             }
             (times(activity))
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, GetCallerResponse, Grant, Verb};
 
 use crate::call::Call;
@@ -18,10 +19,14 @@ pub(super) struct PageContext {
 }
 
 impl PageContext {
-    pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
+    pub(super) async fn without_summary(call: Call) -> Self {
         let query = url::query(&call.head.uri).into_iter().collect();
         let caller = call.ask(GetCallerRequest {}).await;
-        let mut context = Self { call, query, caller, summary: None };
+        Self { call, query, caller, summary: None }
+    }
+
+    pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
+        let mut context = Self::without_summary(call).await;
         // Without this check, every page view by a user who lacks the permission would add a denial to the audit log.
         if context.may(Verb::Observe) {
             let began = tokio::time::Instant::now();
@@ -36,15 +41,19 @@ impl PageContext {
     }
 
     pub(super) fn summary(&self) -> Result<&Summary, Problem> {
-        let Some(summary) = &self.summary else {
-            let who = format!("user {:?}", self.caller()?.name);
-            let what = "view this page: the observe permission is required".to_owned();
-            return Err(kv_proto::errors::ServiceError::PermissionDenied { who, what }.into());
-        };
-        summary.as_deref().map_err(Clone::clone)
+        self.summary.as_ref().ok_or_else(|| self.denial("observe"))?.as_deref().map_err(Clone::clone)
     }
 
-    /// Returns the user's grants that allow `verb` in a keyspace. They only decide which buttons are shown.
+    /// Returns the error for a page that needs a permission which the user lacks.
+    pub(super) fn denial(&self, permission: &str) -> Problem {
+        let what = format!("view this page: the {permission} permission is required");
+        match self.caller() {
+            Ok(caller) => ServiceError::PermissionDenied { who: format!("user {:?}", caller.name), what }.into(),
+            Err(problem) => problem,
+        }
+    }
+
+    /// Returns the user's grants that allow `verb` in a keyspace. They only decide which buttons and links are shown.
     pub(super) fn grants(&self, verb: Verb, keyspace: u32) -> impl Iterator<Item = &Grant> {
         let all = self.caller.iter().flat_map(|caller| &caller.grants);
         all.filter(move |grant| grant.verbs.contains(&verb.into()) && [0, keyspace].contains(&grant.keyspace_id))
@@ -71,8 +80,10 @@ impl PageContext {
     /// Returns the names of the data keyspaces that the user may see.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = &str> {
         let all = self.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
+        let granted = self.caller.iter().filter(|_| self.summary.is_none()).flat_map(|caller| &caller.keyspaces);
         all.filter(|keyspace| keyspace.keyspace_id != kv_proto::ids::SYSTEM_KEYSPACE.0)
             .map(|keyspace| keyspace.name.as_str())
+            .chain(granted.map(|keyspace| keyspace.name.as_str()))
     }
 
     /// Returns the selected keyspace, falling back to the first visible one and then to `default`.

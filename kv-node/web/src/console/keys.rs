@@ -1,19 +1,22 @@
-//! The console's Keys page: search, view, edit and watch keys.
+//! The console's Keys page: browse, search, view, edit and watch keys.
 //!
 //! Invariants:
-//! - Keys are scanned only when the user submits a search.
+//! - Keys are scanned only when the user submits a search or follows a link.
 //! - Edits and deletes are conditional on the version that the form showed.
 //! - A value that a browser would alter is edited in base64.
 
+mod tree;
+mod json;
 mod redis_values;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use futures::future::join_all;
+use kv_proto::errors::ServiceError;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
@@ -27,7 +30,7 @@ use self::redis_values::RedisValue;
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, chosen};
-use super::parts::{card, empty, facts, keyspace_choice, known, refusal};
+use super::parts::{card, empty, facts, keyspace_choice, known, refusal, tabs};
 use super::table::Table;
 use crate::problem::{Problem, invalid};
 use crate::rest::keys;
@@ -60,7 +63,7 @@ fn kind(value: &[u8]) -> &'static str {
     }
 }
 
-fn brief(bytes: &[u8]) -> String {
+pub(super) fn brief(bytes: &[u8]) -> String {
     let shown = match std::str::from_utf8(bytes) {
         Ok(text) => show(shorten(text, CHARS_SHOWN).as_bytes()),
         Err(_) => bytes.iter().take(CHARS_SHOWN).fold("hex:".to_owned(), |text, byte| text + &format!("{byte:02x}")),
@@ -82,16 +85,61 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         form.bar role="search" {
             (keyspace_choice(context))
             input type="search" name="prefix" value=(context.text("prefix")) placeholder="Key prefix" aria-label="Prefix";
+            input type="search" name="pattern" value=(context.text("pattern")) placeholder="Pattern, such as user:*:cart" aria-label="Pattern";
             button.primary { "Find" }
         }
         (content)
     })
 }
 
+/// Returns the scan for the prefix and the pattern in the URL.
+fn search(context: &PageContext) -> ScanRequest {
+    let parameter = |name| Bytes::copy_from_slice(context.bytes(name).unwrap_or_default());
+    let prefix = parameter("prefix");
+    // End before each slot's internal rows, so that they fill no pages.
+    let end = Bytes::from_static(if is_redis(context.keyspace()) && prefix.is_empty() { HEADS_END } else { b"" });
+    ScanRequest { prefix, end, pattern: parameter("pattern"), page_size: PAGE_KEYS.into(), ..Default::default() }
+}
+
+/// Returns a link to the current search with another prefix.
+fn search_link(context: &PageContext, prefix: &[u8]) -> String {
+    let pattern = url::encode(context.bytes("pattern").unwrap_or_default());
+    format!("?keyspace={}&prefix={}&pattern={pattern}", url::encode(context.keyspace()), url::encode(prefix))
+}
+
+fn may_read(context: &PageContext, keyspace: u32, prefix: &[u8]) -> bool {
+    context.grants(Verb::Read, keyspace).any(|grant| prefix.starts_with(&grant.prefix))
+}
+
+/// Counts one page of the search. The script adds up the pages, so a count stops when the user leaves.
+pub(super) async fn count(context: &PageContext) -> Result<serde_json::Value, Problem> {
+    let cursor = URL_SAFE_NO_PAD.decode(context.text("cursor")).map_err(|_| ServiceError::CursorMismatch)?.into();
+    let scan = ScanRequest { cursor, count_only: true, keys_only: true, ..search(context) };
+    let page = context.call.read(context.keyspace(), |header| ScanRequest { header, ..scan.clone() }).await?;
+    let count = page.count.unwrap_or(page.entries.len() as u64);
+    Ok(serde_json::json!({ "count": count, "cursor": URL_SAFE_NO_PAD.encode(page.cursor) }))
+}
+
+/// Renders links to the prefixes that the user may read.
+fn starting_points(context: &PageContext, keyspace: u32) -> Markup {
+    let prefixes: BTreeSet<_> = context.grants(Verb::Read, keyspace).map(|grant| &grant.prefix).collect();
+    empty(html! {
+        @if may_read(context, keyspace, b"") {
+            "Search by prefix or pattern, or " a href=(search_link(context, b"")) { "browse all keys" } "."
+        } @else if prefixes.is_empty() {
+            "You may not read the keys of this keyspace."
+        } @else {
+            "You may read the keys that begin with"
+            @for prefix in prefixes { " " a href=(search_link(context, prefix)) { code { (brief(prefix)) } } }
+        }
+    })
+}
+
 async fn content(context: &PageContext) -> PageResult {
     let call = &context.call;
     let keyspace = context.keyspace();
-    let id = call.read(keyspace, |header| ListRoutesRequest { header }).await?.keyspace_id;
+    let routes = call.read(keyspace, |header| ListRoutesRequest { header }).await?;
+    let id = routes.keyspace_id;
     let here = format!("?keyspace={}", url::encode(keyspace));
     let may_write = context.grants(Verb::Write, id).next().is_some();
     let of = |entry: &KeyValue| format!("{here}&key={}", url::encode(&entry.key));
@@ -110,18 +158,14 @@ async fn content(context: &PageContext) -> PageResult {
         return Ok(html! { (card(title, buttons(&entry), details)) (watch(keyspace, "key", key)) });
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
-    let Some(prefix) = context.bytes("prefix") else {
-        return Ok(card(
-            keyspace,
-            new,
-            empty("Enter a key prefix, or leave it empty to list all keys, and press Find."),
-        ));
+    let Some(prefix) = context.bytes("prefix").filter(|prefix| !prefix.is_empty() || may_read(context, id, prefix))
+    else {
+        return Ok(card(keyspace, new, starting_points(context, id)));
     };
-    // End before each slot's internal rows, so that they fill no pages.
-    let end = Bytes::from_static(if is_redis(keyspace) && prefix.is_empty() { HEADS_END } else { b"" });
-    let scan =
-        ScanRequest { prefix: Bytes::copy_from_slice(prefix), end, page_size: PAGE_KEYS.into(), ..Default::default() };
-    let (mut entries, cursor) = keys::page(call, keyspace, scan, context.text("cursor")).await?;
+    let ((mut entries, cursor), tree) = tokio::try_join!(
+        keys::page(call, keyspace, search(context), context.text("cursor")),
+        tree::render(context, &routes, prefix)
+    )?;
     // These rows hold the elements of collections.
     entries.retain(|entry| !(is_redis(keyspace) && user_key(&entry.key).is_none()));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
@@ -146,13 +190,15 @@ async fn content(context: &PageContext) -> PageResult {
             context,
             if cursor.is_some() {
                 "No matches so far. Continue on the next page."
-            } else {
+            } else if context.text("pattern").is_empty() {
                 "No keys have this prefix."
+            } else {
+                "No keys match. A pattern must match the whole key: try *text*."
             },
         );
     let more =
         html! { @if let Some(cursor) = cursor { a href=(context.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
-    Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
+    Ok(html! { (watch(keyspace, "prefix", prefix)) div.browser { (tree) (card(title, more, table)) } })
 }
 
 /// Returns a key as its client wrote it. A Redis database escapes the empty key and keys that begin with the byte 255.
@@ -181,10 +227,7 @@ async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
     let keyspace = context.keyspace();
     let (size, content) = match RedisValue::of(context, entry) {
         Some(value) => (value.size().await.ok(), value.content().await.unwrap_or_else(|problem| refusal(&problem))),
-        None => {
-            let text = plain(&entry.value).unwrap_or_else(|| show(&entry.value));
-            (Some(human::size(entry.value.len() as u64)), html! { pre.value { "\n" (text) } })
-        }
+        None => (Some(human::size(entry.value.len() as u64)), whole_value(context, &entry.value)),
     };
     html! {
         (facts(&[
@@ -196,6 +239,16 @@ async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
         ]))
         (content)
     }
+}
+
+/// Renders a value, indented if it is JSON and the user has not asked for the stored text.
+fn whole_value(context: &PageContext, value: &[u8]) -> Markup {
+    let indented = utf8(value).filter(|_| kind(value) == "JSON").and_then(|text| json::indent(&text));
+    let views =
+        html! { @if indented.is_some() { (tabs(context, "view", &[("indented", "Indented"), ("raw", "Raw")])) } };
+    let text =
+        indented.filter(|_| context.text("view") != "raw").or_else(|| plain(value)).unwrap_or_else(|| show(value));
+    html! { (views) pre.value { "\n" (text) } }
 }
 
 /// Returns the value as text if it survives a round trip through a browser unchanged.

@@ -11,13 +11,24 @@ use super::context::PageContext;
 use super::parts::{Tone, refusal, state};
 use crate::summary::Summary;
 
-const PAGES: [(&str, &[(&str, &str)]); 3] = [
+const PAGES: [(&str, &[(&str, &str)]); 4] = [
     (
         "Cluster",
-        &[("overview", "Overview"), ("alerts", "Alerts"), ("map", "Map"), ("nodes", "Nodes"), ("shards", "Shards")],
+        &[
+            ("overview", "Overview"),
+            ("alerts", "Alerts"),
+            ("events", "Events"),
+            ("map", "Map"),
+            ("nodes", "Nodes"),
+            ("shards", "Shards"),
+        ],
     ),
     ("Data", &[("keys", "Keys"), ("keyspaces", "Keyspaces"), ("slow", "Slow requests"), ("backups", "Backups")]),
-    ("Administration", &[("settings", "Settings"), ("users", "Users and tenants"), ("api", "REST API")]),
+    ("Coordination", &[("locks", "Locks"), ("leases", "Leases"), ("consumers", "Consumers")]),
+    (
+        "Administration",
+        &[("settings", "Settings"), ("users", "Users and tenants"), ("audit", "Audit log"), ("api", "REST API")],
+    ),
 ];
 
 pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Markup {
@@ -27,8 +38,9 @@ pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Mark
         .find(|(own, _)| *own == name)
         .map_or("Not found", |(_, title)| title);
     let status = shown.as_ref().err().map(|problem| problem.status());
-    // The Keys page never refreshes automatically, because that would scan keys on a timer.
-    let is_live = !matches!(name, "keys" | "api") && status.is_none_or(|status| status.is_server_error());
+    // Pages that scan keys or the audit log never refresh automatically.
+    let is_live = !matches!(name, "keys" | "locks" | "leases" | "consumers" | "audit" | "api")
+        && status.is_none_or(|status| status.is_server_error());
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -77,6 +89,7 @@ fn navigation(name: &str, context: &PageContext) -> Markup {
                 @for (own, title) in pages { a href={ (context.link("console/")) (own) } aria-current=[(*own == name).then_some("page")] { (title) } }
             } }
             footer {
+                @if context.summary().is_ok() { button.quiet data-download="/console/bundle.json" { "Support bundle" } }
                 @if let Some(user) = context.caller().ok().filter(|caller| caller.kind == "user") {
                     button.quiet data-logout { "Log out " (user.name) }
                 }

@@ -14,6 +14,7 @@ use super::form::{Form, button};
 use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
 use super::shards::condition;
 use super::table::Table;
+use super::traffic::{self, ChartScope};
 use crate::problem::Problem;
 use crate::summary::Summary;
 
@@ -74,13 +75,15 @@ fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
     }
 }
 
-pub(super) fn page(context: &PageContext) -> PageResult {
+pub(super) async fn page(context: &PageContext) -> PageResult {
     let summary = context.summary()?;
     let word = context.text("q").trim();
     let rows = rows(summary);
     if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == context.number("node")) {
-        return Ok(one(row, summary, context));
+        let charts = traffic::charts(context, ChartScope::Node(row.node.node_id), html! {}).await?;
+        return Ok(one(row, charts, summary, context));
     }
+    let charts = traffic::charts(context, ChartScope::EachNode, html! {}).await?;
     let seeds: Vec<_> =
         rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
     let secret = if context.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
@@ -99,11 +102,11 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     });
     let table = table(found).buttons(context.may(Verb::Operate), buttons).render(context, "No node matches.");
     Ok(
-        html! { (card(title, filter(context, "ID, address, zone or state"), table)) (card("Add a node", html! {}, join)) },
+        html! { (card(title, filter(context, "ID, address, zone or state"), table)) (charts) (card("Add a node", html! {}, join)) },
     )
 }
 
-fn one(row: &Row<'_>, summary: &Summary, context: &PageContext) -> Markup {
+fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) -> Markup {
     let node = row.node;
     let from_status = |text: fn(&NodeStatus) -> String| known(row.status.map(text));
     let about = facts(&[
@@ -133,6 +136,7 @@ fn one(row: &Row<'_>, summary: &Summary, context: &PageContext) -> Markup {
     html! {
         (card(format!("Node {}", node.node_id), html! { @if context.may(Verb::Operate) { (buttons(row)) } }, about))
         @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
+        (charts)
         @if row.status.is_some() {
             (card("Replicas", html! {}, replicas.render(context, "The node reports no replicas.")))
         } @else {

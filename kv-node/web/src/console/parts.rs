@@ -54,6 +54,25 @@ pub(super) fn ago(then_ms: u64) -> Markup {
     known((then_ms > 0).then(|| html! { time title=(human::moment(then_ms)) { (words) } }))
 }
 
+/// Renders a time in UTC, which the script converts to the browser's time zone. `format` is `minute` or `full`.
+pub(super) fn clock(ms: u64, format: &str) -> Markup {
+    let moment = human::moment(ms);
+    html! { time datetime=(moment) title=(moment) data-format=(format) { (moment.get(11..16).unwrap_or_default()) " UTC" } }
+}
+
+/// Renders links that set a query parameter to one of several values. The first value is the default.
+pub(super) fn tabs(context: &PageContext, name: &str, choices: &[(&str, &str)]) -> Markup {
+    let current = choices.iter().position(|(value, _)| *value == context.text(name)).unwrap_or(0);
+    html! { div.tabs { @for (index, (value, label)) in choices.iter().copied().enumerate() {
+        a href=(context.with(&[(name, value)])) aria-current=[(index == current).then_some("true")] { (label) }
+    } } }
+}
+
+/// Renders a warning that a list lacks some of its rows.
+pub(super) fn incomplete(why: impl Render) -> Markup {
+    html! { p.notice.warn { (state(Tone::Warn, "Incomplete")) " " (why) } }
+}
+
 /// Renders a fraction as a bar and a percentage.
 pub(super) fn share(part: f64) -> Markup {
     let part = if part.is_finite() { part } else { 0.0 };

@@ -19,6 +19,8 @@ use crate::problem::Problem;
 use crate::summary::Summary;
 
 const ACTIONS_SHOWN: usize = 8;
+pub(super) const UNAVAILABLE: &str = "unavailable";
+pub(super) const UNDER_REPLICATED: &str = "under-replicated";
 
 pub(super) fn condition(listing: &ShardListing) -> (Tone, &'static str) {
     match shards::state(listing) {
@@ -29,6 +31,25 @@ pub(super) fn condition(listing: &ShardListing) -> (Tone, &'static str) {
         "asleep" => (Tone::Calm, "asleep"),
         "creating" => (Tone::Warn, "creating"),
         word => (Tone::Bad, word),
+    }
+}
+
+/// Classifies a shard. An under-replicated shard is available, but has fewer running voters than it should.
+pub(super) fn health(listing: &ShardListing, summary: &Summary) -> &'static str {
+    let lacks_voters = |shard: &Shard| {
+        let voters = || shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
+        let running =
+            voters().filter_map(|voter| shards::status_of(listing, voter)).filter(|status| !status.quarantined);
+        let keyspace = summary.facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id);
+        let configured = keyspace.map_or(0, |keyspace| keyspace.replicas as usize);
+        !shard.creating && running.count() < configured.max(voters().count())
+    };
+    if condition(listing).0 == Tone::Bad {
+        UNAVAILABLE
+    } else if listing.shard.as_ref().is_some_and(lacks_voters) {
+        UNDER_REPLICATED
+    } else {
+        "healthy"
     }
 }
 
@@ -57,7 +78,10 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     }
     let title = human::count(rows.len(), "shard");
     rows.retain(|(listing, shard)| {
-        listing.keyspace.contains(word) || condition(listing).1.contains(word) || word.parse() == Ok(shard.shard_id)
+        listing.keyspace.contains(word)
+            || condition(listing).1.contains(word)
+            || health(listing, summary) == word
+            || word.parse() == Ok(shard.shard_id)
     });
     // Hibernated shards sort like healthy ones, so that a row does not move when its shard hibernates.
     rows.sort_by_cached_key(|(listing, shard)| (condition(listing).0.min(Tone::Good), &shard.start));

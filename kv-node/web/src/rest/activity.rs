@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_proto::pb::access::v1::{QueryAuditRequest, VerifyAuditRequest};
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::access::AuditView;
-use kv_view::activity::{ActivityView, ExplanationView, RequestView};
+use kv_view::activity::{ActivityView, ClusterEventView, ExplanationView, RequestView};
 use kv_view::loads::ShardLoadView;
 use serde_json::{Value, json};
 
@@ -18,6 +18,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/requests", list_requests, "ListRequests", "List the slowest requests of the last hour"),
         route("GET /v1/requests/{id}", explain, "Explain", "Explain a request's latency"),
         route("GET /v1/activity", get_activity, "GetActivity", "Show requests over time, and a heat map"),
+        route("GET /v1/events", list_events, "ListClusterEvents", "List recent events of the cluster"),
         route("GET /v1/loads", list_loads, "ListLoads", "List the busiest shards with their hot keys"),
         route("GET /v1/audit", query_audit, "QueryAudit", "Search the audit log"),
         route("POST /v1/audit/verify", verify_audit, "VerifyAudit", "Verify the integrity of the audit logs"),
@@ -45,6 +46,11 @@ inputs! {
         #[serde(default)]
         keyspace: String,
     }
+    struct Newest {
+        /// The maximum number of events to return. Defaults to 20 if 0; at most 1,000.
+        #[serde(default)]
+        limit: u32,
+    }
     struct Busiest {
         #[serde(default)]
         keyspace: String,
@@ -70,6 +76,7 @@ inputs! {
 
 outputs! {
     struct Requests { requests: Vec<RequestView>, unreached_nodes: Vec<u64> }
+    struct ClusterEvents { events: Vec<ClusterEventView>, unreached_nodes: Vec<u64> }
     struct Loads { shards: Vec<ShardLoadView> }
     struct AuditEvents { events: Vec<Value>, unreached_nodes: Vec<u64> }
     struct AuditVerdict { intact: bool, nodes: Vec<AuditView>, unreached_nodes: Vec<u64> }
@@ -89,6 +96,14 @@ async fn explain(call: Arc<Call>, RequestPath { id }: RequestPath) -> RestResult
 
 async fn get_activity(call: Arc<Call>, Window { window_seconds, keyspace }: Window) -> RestResult<ActivityView> {
     Ok(ActivityView::of(&call.ask(pb::GetActivityRequest { window_seconds, keyspace, own_until_ms: 0 }).await?))
+}
+
+async fn list_events(call: Arc<Call>, Newest { limit }: Newest) -> RestResult<ClusterEvents> {
+    let listed = call.ask(pb::ListClusterEventsRequest { limit, only_own: false }).await?;
+    Ok(ClusterEvents {
+        events: listed.events.iter().map(ClusterEventView::of).collect(),
+        unreached_nodes: listed.unreached_node_ids,
+    })
 }
 
 async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> RestResult<Loads> {

@@ -1,0 +1,142 @@
+//! Records this node's ticks and cluster events, and copies the histories of its neighbours.
+//!
+//! Invariants: no request waits for this job; a node of an older build is never asked for a history.
+//!
+//! Not here: storing and merging histories (`observe::activity::history`); queries (`services::activity`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::pb::admin::v1::{ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::shared::NodeShared;
+use crate::observe::activity::events::{self, Description};
+use crate::observe::activity::history;
+use crate::observe::activity::series::TICK_MS;
+use crate::time::now_ms;
+use crate::version::VERSION;
+
+/// Builds that support this feature level serve histories, also before the cluster has upgraded to it.
+pub const HISTORY_LEVEL: u32 = 14;
+/// The time after the end of a tick at which every node has closed it.
+const CLOSED_MS: u64 = 500;
+/// The time after the end of a tick at which the neighbours have copied it. Queries omit younger ticks.
+pub const COPIED_MS: u64 = 2000;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of removed nodes, by descending id, whose histories a restarted node fetches again.
+const REMOVED_NODES_MAX: usize = 5;
+
+/// Runs until cancelled.
+pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
+    tokio::join!(
+        shared.activity.tick(shared.node(), cancel.clone()),
+        cancel.run_until_cancelled(record_events(&shared)),
+        cancel.run_until_cancelled(copy_histories(&shared)),
+    );
+}
+
+fn neighbours(shared: &NodeShared) -> BTreeSet<u64> {
+    history::neighbours(shared.node().0, &shared.view.load().members().map(|node| node.node_id).collect())
+}
+
+async fn record_events(shared: &NodeShared) {
+    let own = shared.node().0;
+    let record = |(kind, what): Description| {
+        let event = ClusterEvent { time_ms: now_ms(), kind: kind.to_owned(), what, observer_node_ids: vec![own] };
+        shared.activity.history.lock().record(own, event);
+    };
+    record(("start", format!("Node {own} started with version {VERSION}")));
+    let mut before = shared.view.load_full();
+    let mut was_alive = BTreeMap::new();
+    let mut since_us = 0;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        for node in neighbours(shared) {
+            let is_alive = shared.host.context().transport().alive(NodeId(node));
+            match (was_alive.get(&node).copied(), is_alive) {
+                (Some(true), false) => record(("down", format!("Node {node} stopped responding"))),
+                (Some(false), true) => record(("up", format!("Node {node} responds again"))),
+                // The outage began before this node could observe it.
+                (None, false) => continue,
+                _ => {}
+            }
+            was_alive.insert(node, is_alive);
+        }
+
+        let mut won = shared.host.context().timeline().events(since_us, u64::MAX);
+        since_us = won.iter().map(|event| event.ended_us + 1).max().unwrap_or(since_us);
+        won.retain(|event| event.kind() == EventKind::Election);
+        events::elections(own, &won.iter().map(|event| event.subject).collect()).into_iter().for_each(record);
+
+        // Only the catalog's leader reports changes: a node that catches up would report old changes as new.
+        let after = shared.view.load_full();
+        let is_leader = shared.host.replica(SYSTEM_SHARD).is_some_and(|replica| replica.is_leader());
+        if is_leader && after.catalog().version != before.catalog().version {
+            events::catalog_changes(before.catalog(), after.catalog()).into_iter().for_each(record);
+        }
+        before = after;
+    }
+}
+
+/// How much of a neighbour's history this node has copied.
+#[derive(Clone, Copy)]
+struct CopyProgress {
+    /// The tick during which the last copy was attempted.
+    tick: u64,
+    /// Where the next copy starts. `None` until the first copy has succeeded.
+    since_ms: Option<u64>,
+}
+
+/// Copies from each neighbour as soon as it is alive, and then once per tick.
+async fn copy_histories(shared: &NodeShared) {
+    let mut progress: BTreeMap<u64, CopyProgress> = BTreeMap::new();
+    loop {
+        let tick = now_ms().saturating_sub(CLOSED_MS) / TICK_MS;
+        let mut copies = Vec::new();
+        for node in neighbours(shared) {
+            let last = progress.get(&node).copied();
+            let is_ready = shared.host.context().transport().known_level(NodeId(node)) >= Some(HISTORY_LEVEL);
+            if is_ready && last.is_none_or(|last| last.tick != tick) {
+                let since_ms = last.and_then(|last| last.since_ms);
+                copies.push(async move {
+                    (node, CopyProgress { tick, since_ms: copy(shared, node, since_ms).await.or(since_ms) })
+                });
+            }
+        }
+        progress.extend(join_all(copies).await);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Copies a neighbour's history, and returns where to continue. The first copy also recovers the other histories that
+/// this node held before it restarted.
+async fn copy(shared: &NodeShared, neighbour: u64, since_ms: Option<u64>) -> Option<u64> {
+    if since_ms.is_none() {
+        for node in held_histories(shared) {
+            if node != neighbour {
+                fetch(shared, neighbour, node, 0).await?;
+            }
+        }
+    }
+    fetch(shared, neighbour, neighbour, since_ms.unwrap_or(0)).await
+}
+
+fn held_histories(shared: &NodeShared) -> Vec<u64> {
+    let view = shared.view.load();
+    let removed = view.catalog().nodes.iter().rev().filter(|node| node.state() == NodeState::Removed);
+    let removed = removed.take(REMOVED_NODES_MAX).map(|node| node.node_id);
+    [shared.node().0].into_iter().chain(neighbours(shared)).chain(removed).collect()
+}
+
+async fn fetch(shared: &NodeShared, holder: u64, node_id: u64, since_ms: u64) -> Option<u64> {
+    let response = shared.peers.call(NodeId(holder), FetchHistoryRequest { node_id, since_ms }, FETCH_TIMEOUT).await?;
+    let next_since_ms = response.next_since_ms;
+    shared.activity.history.lock().merge(node_id, response);
+    Some(next_since_ms)
+}
