@@ -95,6 +95,18 @@
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>
         <version>3.3.1</version>
+        <executions>
+          <execution>
+            <id>license-for-javadoc</id>
+            <phase>prepare-package</phase>
+            <goals>
+              <goal>resources</goal>
+            </goals>
+            <configuration>
+              <outputDirectory>${project.build.directory}/reports/apidocs</outputDirectory>
+            </configuration>
+          </execution>
+        </executions>
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
@@ -130,8 +142,11 @@
         <artifactId>maven-javadoc-plugin</artifactId>
         <version>3.12.0</version>
         <configuration>
-          <!-- The generated messages are not part of the API. -->
-          <subpackages>kv.client</subpackages>
+          <!-- The generated messages are needed to resolve types, but are not part of the API. -->
+          <sourcepath>${project.build.sourceDirectory}</sourcepath>
+          <additionalOptions>-sourcepath '${project.build.directory}/generated-sources/protobuf'</additionalOptions>
+          <bottom>Licensed under the Apache License, Version 2.0.</bottom>
+          <legacyMode>true</legacyMode>
           <doclint>all,-missing</doclint>
           <detectJavaApiLink>false</detectJavaApiLink>
         </configuration>
