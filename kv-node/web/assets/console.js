@@ -308,8 +308,8 @@ function inspect(target) {
 
 /** @param {PointerEvent} event */
 function inspectAtPointer({ target, clientX }) {
-  const plot = target instanceof Element && target.closest(".chart svg");
-  if (!plot || !plot.parentElement) return inspect(undefined);
+  const plot = target instanceof Element ? target.closest(".chart svg") : null;
+  if (!plot?.parentElement) return inspect(undefined);
   const { left, width } = plot.getBoundingClientRect();
   inspect({ chart: plot.parentElement, position: (clientX - left) / width });
 }
