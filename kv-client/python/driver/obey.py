@@ -54,6 +54,10 @@ def event(told: kv.Event) -> Json:
     return {"key": key, "value": value, "version": str(told.version), "previous": entry(told.previous)}
 
 
+def leader(found: kv.Leader | None) -> Json:
+    return {"leader": found and {"value": found.value, "token": str(found.token)}}
+
+
 def written(result: kv.Written) -> Json:
     if result:
         return {"applied": True, "version": str(result.version)}
@@ -81,7 +85,7 @@ def read(told: Json) -> kv.Read:
 
 CONVERTED: dict[str, Callable[[Any], object]] = {
     **dict.fromkeys(("key", "value", "prefix", "start", "end"), raw),
-    "version": int,
+    **dict.fromkeys(("version", "after_version", "delta"), int),
     "read": read,
     "after": bytes.fromhex,
     "mode": lambda mode: kv.Among(int(mode.removeprefix("among:"))) if mode.startswith("among:") else mode,
@@ -107,6 +111,9 @@ class Driver:
         self._begin = begin
         self._transactions: dict[str, Running] = {}
         self._watches: dict[str, kv.Watch | kv.AsyncWatch] = {}
+        self._observers: dict[str, kv.LeaderWatch | kv.AsyncLeaderWatch] = {}
+        self._consumers: dict[str, kv.Consumer | kv.AsyncConsumer] = {}
+        self._deliveries: dict[str, kv.Delivery | kv.AsyncDelivery] = {}
         self._leases: dict[str, kv.Lease | kv.AsyncLease] = {}
         self._locks: dict[str, kv.Lock | kv.AsyncLock] = {}
 
@@ -144,8 +151,30 @@ class Driver:
         return {"entries": list(map(entry, await got(self._keys(request).get_many(keys, **given))))}
 
     async def scan(self, request: Json) -> Json:
-        given = options(request, "prefix", "start", "end", "limit", "page_size", "keys_only", "read", "timeout_ms")
+        given = options(
+            request, "prefix", "start", "end", "limit", "page_size", "keys_only", "reverse", "read", "timeout_ms"
+        )
         return {"entries": list(map(entry, await all_of(self._keys(request).scan(**given))))}
+
+    async def count(self, request: Json) -> Json:
+        given = options(request, "prefix", "start", "end", "read", "timeout_ms")
+        return {"count": await got(self._keys(request).count(**given))}
+
+    async def delete_range(self, request: Json) -> Json:
+        keys = self._keys(request)
+        given = options(request, "dry_run", "timeout_ms")
+        prefix, start, end = (raw(request.get(bound) or "") for bound in ("prefix", "start", "end"))
+        if request.get("all"):
+            result = await got(keys.delete_all(**given))
+        elif prefix:
+            result = await got(keys.delete_prefix(prefix, **given))
+        else:
+            result = await got(keys.delete_range(start, end, **given))
+        return {"deleted": result.deleted, "atomic": result.atomic, "version": str(result.version)}
+
+    async def increment(self, request: Json) -> Json:
+        result = await got(self._keys(request).increment(**options(request, "key", "delta", "ttl_ms", "timeout_ms")))
+        return {"value": str(result.value), "version": str(result.version)}
 
     async def put(self, request: Json) -> Json:
         lease = self._leases[request["lease"]] if request.get("lease") else None
@@ -154,7 +183,7 @@ class Driver:
 
     async def delete(self, request: Json) -> Json:
         deleted = await got(self._keys(request).delete(**options(request, "key", "timeout_ms")))
-        return {"version": str(deleted.version), "deleted": deleted.existed}
+        return {"version": str(deleted.version), "deleted": deleted.deleted}
 
     async def compare_and_set(self, request: Json) -> Json:
         given = {"value": None} | options(request, "value", "ttl_ms", "timeout_ms")
@@ -205,7 +234,9 @@ class Driver:
         return {}
 
     async def watch(self, request: Json) -> Json:
-        given = options(request, "key", "prefix", "start", "end", "keys_only", "previous", "after", "timeout_ms")
+        given = options(
+            request, "key", "prefix", "start", "end", "keys_only", "previous", "after", "after_version", "timeout_ms"
+        )
         watch = self._watches[request["watch"]] = cast(
             "kv.Watch | kv.AsyncWatch", await got(self._keys(request).watch(**given))
         )
@@ -217,7 +248,7 @@ class Driver:
         return {"events": events and list(map(event, events)), "position": watch.position.hex()}
 
     async def stop(self, request: Json) -> None:
-        self._watches[request["watch"]].close()
+        (self._observers.get(request["watch"]) or self._watches[request["watch"]]).close()
 
     async def lease(self, request: Json) -> Json:
         lease = cast("kv.Lease | kv.AsyncLease", await got(self._keys(request).lease(request["ttl_ms"] / 1000)))
@@ -250,3 +281,43 @@ class Driver:
     async def lost(self, request: Json) -> None:
         kept = self._locks[request["lock"]] if request.get("lock") else self._leases[request["lease"]]
         await got(kept.wait_lost())
+
+    async def campaign(self, request: Json) -> Json:
+        campaign = (
+            self._keys(request).election(request["name"]).campaign(request["value"], **options(request, "ttl_ms"))
+        )
+        lock = self._locks[request["lock"]] = cast("kv.Lock | kv.AsyncLock", await got(campaign))
+        return {"token": str(lock.token)}
+
+    async def leader(self, request: Json) -> Json:
+        return leader(await got(self._keys(request).election(request["name"]).leader(**options(request, "timeout_ms"))))
+
+    async def observe(self, request: Json) -> None:
+        self._observers[request["watch"]] = self._keys(request).election(request["name"]).observe()
+
+    async def next_leader(self, request: Json) -> Json:
+        observer = self._observers[request["watch"]]
+        return leader(next(observer, None) if isinstance(observer, kv.LeaderWatch) else await anext(observer, None))
+
+    async def consume(self, request: Json) -> None:
+        joining = self._keys(request).consumer(**options(request, "name", "prefix", "partitions", "ttl_ms"))
+        self._consumers[request["consumer"]] = cast("kv.Consumer | kv.AsyncConsumer", await got(joining))
+
+    async def receive(self, request: Json) -> Json:
+        name = request["consumer"]
+        if previous := self._deliveries.pop(name, None):
+            previous.release()
+        delivery = cast("kv.Delivery | kv.AsyncDelivery | None", await got(self._consumers[name].receive()))
+        if delivery is None:
+            return {"events": None}
+        self._deliveries[name] = delivery
+        return {"events": list(map(event, delivery.events))}
+
+    async def acknowledge(self, request: Json) -> None:
+        await got(self._deliveries.pop(request["consumer"]).acknowledge())
+
+    async def leave(self, request: Json) -> None:
+        await got(self._consumers[request["consumer"]].leave())
+
+    async def version(self, _request: Json) -> Json:
+        return {"version": kv.VERSION}

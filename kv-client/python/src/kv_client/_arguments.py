@@ -15,6 +15,7 @@ T = TypeVar("T")
 KEY_BYTES_MAX = 4 << 10
 VALUE_BYTES_MAX = 1 << 20
 UINT64_MAX = (1 << 64) - 1
+INT64_MAX = (1 << 63) - 1
 TTL_MAX = 100 * 366 * 24 * 3600
 TIMEOUT_MAX = 1800
 """Well within the hour for which a shard remembers a session, so that the last attempt still finds it."""

@@ -4,6 +4,7 @@ It starts on first use and has its own event loop, so leases are renewed even wh
 """
 
 import asyncio
+import contextvars
 import threading
 from collections.abc import Coroutine
 from concurrent import futures
@@ -71,6 +72,10 @@ class Background:
         future.add_done_callback(self._jobs.pop)
         return Job(future)
 
+    def spawn_detached(self, work: Coroutine[Any, Any, T]) -> Job[T]:
+        """Spawns work that outlives the call, and so must not join the caller's trace."""
+        return contextvars.Context().run(self.spawn, work)
+
     def finish_errands(self) -> None:
         futures.wait([job for job, is_errand in self._jobs.copy().items() if is_errand], ERRANDS_SECONDS)
 
@@ -87,6 +92,19 @@ class Background:
         self._lock, self._is_stopped = threading.RLock(), True
         if self._running:
             self._running[0].set_exception_handler(lambda _loop, _context: None)
+
+
+async def first_of(*works: Coroutine[Any, Any, object]) -> None:
+    """Runs coroutines until one returns or raises, then cancels the others and waits for them."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in done:
+        task.result()
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:

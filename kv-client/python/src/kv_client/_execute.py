@@ -17,6 +17,7 @@ from ._connection.pool import PATIENCE, Standing
 from ._core import Deadline, timeout_ms
 from ._failure import Failure, Silence, Troubles, not_ready
 from ._generated import messages as pb
+from ._observation import LOGGER, Observation
 from ._retry import Step, decide
 from ._routes import Route, Routes
 from ._scope import Scope
@@ -46,6 +47,8 @@ class Request:
     """Of the last attempt."""
     position: bytes | None = None
     """An encoded key, which it goes by in place of its keys."""
+    is_routed_by_node = False
+    """Whether the header names no shard, so that the key only selects the node to ask."""
     _choice: Choice | None = None
     _link: Link | None = None
     """That of the attempt that made the outcome unknown; until then, that of the last attempt."""
@@ -69,6 +72,9 @@ class Request:
         header: pb.RequestHeader = getattr(self.call, name).header
         if self._scope.wire_name:
             header.keyspace = self._scope.wire_name
+        hooks = self._scope.core.options.hooks
+        keyspace = self._scope.routes.keyspace
+        observation = Observation(hooks, name, keyspace, header) if hooks else None
         attempts = 0
         try:
             while True:
@@ -76,12 +82,26 @@ class Request:
                 answer = await self._attempt(header, kind)
                 if not isinstance(answer, Failure):
                     self._succeeded(answer, name, kind)
-                    return answer
+                    break
                 self._note(answer, header, kind)
                 await self._prepare_retry(answer, attempts)
+                LOGGER.debug("retrying %s in %s after attempt %d: %s", name, keyspace, attempts, answer.message)
+                if observation:
+                    observation.retry(attempts, self._address(), answer.error(self._outcome))
+        except BaseException as error:
+            if observation:
+                observation.end(attempts, self._address(), error)
+            raise
         finally:
             if self._write is not None:
                 self._write.finish()
+        if observation:
+            observation.end(attempts, self._address(), None)
+        return answer
+
+    def _address(self) -> str:
+        """The node of the last attempt; empty if routing failed."""
+        return self._choice.node.address if self._choice else ""
 
     async def _attempt(self, header: pb.RequestHeader, kind: Kind) -> pb.PipelineReply | Failure:
         scope, core = self._scope, self._scope.core
@@ -110,9 +130,12 @@ class Request:
             self._link = link
         elif self._link is not None and not self._link.has_same_user(link):
             raise Failure(USER_CHANGED, "OUTCOME_UNKNOWN").error(self._outcome)
-        header.shard_id = route.shard
-        header.epoch = route.epoch
-        header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
+        if self.is_routed_by_node:
+            header.wrong_node = pb.WRONG_NODE_FORWARD
+        else:
+            header.shard_id = route.shard
+            header.epoch = route.epoch
+            header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
         header.timeout_ms = timeout_ms(until)
         answer = await link.call(scope.wait, self._message, header, core.cluster, until)
         return choice.node.without_strangers(answer) if isinstance(answer, Failure) else answer
@@ -140,6 +163,8 @@ class Request:
 
     def _lane(self, route: Route) -> Lane:
         """Writes over several shards share one, or each shard would get to know one for each other."""
+        if self.is_routed_by_node:
+            return self._scope.core.lane
         routes = self._scope.routes.known
         if routes is not None and len(self._keys) > 1:
             for other in map(routes.of, self._keys):
@@ -154,7 +179,8 @@ class Request:
         told: pb.ResponseHeader = getattr(reply, name).header
         self._scope.core.budget.earn()
         self._scope.core.note_seen(told.timestamp)
-        if self._choice and not self._choice.replica and self.route and kind is not Kind.READ_ANYWHERE:
+        is_from_leader = kind is not Kind.READ_ANYWHERE and not self.is_routed_by_node
+        if self._choice and not self._choice.replica and self.route and is_from_leader:
             self.route.leader = told.node_id or self.route.leader
 
     def _note(self, failure: Failure, header: pb.RequestHeader, kind: Kind) -> None:
@@ -163,7 +189,7 @@ class Request:
         if kind is Kind.WRITE and self._choice is not None and failure.outcome is Outcome.UNKNOWN:
             self._outcome = Outcome.UNKNOWN
         self._troubles = self._troubles or Troubles()
-        self._troubles.note(self._choice.node.address if self._choice else "", failure)
+        self._troubles.note(self._address(), failure)
         if failure.reason == "YIELDED" and self._write is not None:
             # Nothing that was sent under its number will ever be applied: it begins again under another one.
             self._write.finish()
@@ -181,7 +207,7 @@ class Request:
         if step is not Step.TOO_LATE:
             self._learn(failure)
             goes_elsewhere = step in (Step.ELSEWHERE, Step.REFRESH)
-            self._avoid = self._choice.node.address if self._choice and goes_elsewhere else ""
+            self._avoid = self._address() if goes_elsewhere else ""
             self._turn += 1
             await scope.pause(min(least + window * random.random(), deadline.remaining()))
             if step is Step.REFRESH:

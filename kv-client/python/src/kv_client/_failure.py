@@ -57,6 +57,7 @@ _ERRORS = {
         errors.UnauthenticatedError,
         errors.PermissionDeniedError,
         errors.PositionCollectedError,
+        errors.KeyspaceNotFoundError,
     )
 }
 
@@ -92,6 +93,11 @@ def silent(silence: Silence, message: str, *, sent: bool = False) -> Failure:
 
 def not_ready(message: str) -> Failure:
     return Failure(message, "NOT_READY", retry=Retry.ELSEWHERE, retry_after=0.02)
+
+
+def unsupported(feature: str) -> Failure:
+    """The failure of a request with an option that an older node ignored."""
+    return Failure(f"the node does not support {feature}: upgrade the cluster to feature level 14", "REFUSED")
 
 
 CLOSED = silent(Silence.CLOSED, "the client is closed")

@@ -20,6 +20,7 @@ from ._route_cache import RouteCache
 from ._scope import Scope
 from ._waiting import ASYNCIO, Wait
 from .data import Seconds
+from .hooks import Hook
 
 KEYSPACES_KEPT_MAX = 1024
 """Whose routes are found again by their name."""
@@ -73,13 +74,15 @@ def make(
     tls: Tls | None,
     credentials: Credentials,
     cluster_id: str | None,
+    hooks: Iterable[Hook],
     wait: Wait,
 ) -> Handle:
     names = ("timeout", "attempt_timeout", "connect_timeout")
     request, attempt, connect = (
         arguments.seconds(time, name, arguments.TIMEOUT_MAX) for time, name in zip(times, names, strict=True)
     )
-    options = Options(endpoints(addresses), request, attempt, connect, None if tls is None else Pems.of(tls))
+    checked = tuple(arguments.typed(hook, Hook, "hooks") for hook in arguments.several(hooks, "hooks"))
+    options = Options(endpoints(addresses), request, attempt, connect, None if tls is None else Pems.of(tls), checked)
     return Handle(options, credentials, "" if cluster_id is None else arguments.text(cluster_id, "cluster_id"), wait)
 
 

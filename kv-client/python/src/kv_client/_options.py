@@ -8,6 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 
 from ._arguments import invalid, several, typed
+from .hooks import Hook
 
 MAKE_CA = "kvctl cluster-secret --show SECRET_FILE --certificate > ca.pem"
 
@@ -69,6 +70,7 @@ class Options:
     attempt_timeout: float
     connect_timeout: float
     tls: Pems | None
+    hooks: tuple[Hook, ...]
 
 
 def endpoints(given: str | Iterable[str]) -> list[str]:

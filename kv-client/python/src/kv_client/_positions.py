@@ -46,6 +46,11 @@ class Positions:
                 places[KeyRange(keys.end, own.end)] = before
         self._places = places
 
+    def is_behind(self, other: "Positions") -> bool:
+        """Whether the other position is later for any key."""
+        theirs = other._places.items()
+        return any(at > place and keys.overlaps(own) for own, place in self._places.items() for keys, at in theirs)
+
     def parts(self) -> list[pb.WatchPosition]:
         return [pb.WatchPosition(start=keys.start, end=keys.end, place=at) for keys, at in sorted(self._places.items())]
 

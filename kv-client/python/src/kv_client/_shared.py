@@ -7,15 +7,20 @@ from typing import ClassVar
 from . import _arguments as arguments
 from ._connection.credentials import Credentials
 from ._connection.token_source import TokenProvider
+from ._consumer.consuming import Consuming
+from ._consumer.delivery import PendingDelivery
 from ._core import Deadline
 from ._handle import Handle, make
 from ._options import Tls
+from ._requests.election import LeaderChanges
 from ._requests.lease import Kept
+from ._requests.lock import Queue
 from ._requests.transaction import Run
 from ._requests.watch import Watching
 from ._scope import Scope
 from ._waiting import ASYNCIO, BLOCKING
-from .data import Condition, Data, Delete, HasId, Put, Seconds
+from .data import Condition, Data, Delete, Event, HasId, Put, Seconds
+from .hooks import Hook
 
 
 class KeyspaceBase:
@@ -56,6 +61,7 @@ class ClientBase(KeyspaceBase):
         token_provider: TokenProvider | None = None,
         user: str | None = None,
         password: str | None = None,
+        hooks: Iterable[Hook] = (),
     ) -> None:
         """Creates a client, which connects on first use.
 
@@ -74,10 +80,11 @@ class ClientBase(KeyspaceBase):
                 its own; with `AsyncClient`, a coroutine runs in the event loop that used the client last.
             user: The user name for password login. The client logs in again before its token expires.
             password: The user's password.
+            hooks: Observe every request, for metrics and tracing.
         """
         times, wait = (timeout, attempt_timeout, connect_timeout), BLOCKING if self._IS_BLOCKING else ASYNCIO
         credentials = Credentials(token, user, password, token_file, token_provider)
-        handle = make(endpoints, times, tls, credentials, cluster_id, wait)
+        handle = make(endpoints, times, tls, credentials, cluster_id, hooks, wait)
         super().__init__(handle, keyspace)
 
     @property
@@ -180,3 +187,73 @@ class LockBase:
     def is_held(self) -> bool:
         """Whether the lock is held as far as this process knows. The result may be outdated immediately."""
         return self._kept.lasts()
+
+
+class ElectionBase:
+    """The state of an election's handle."""
+
+    def __init__(self, handle: Handle, keyspace: str, name: str) -> None:
+        self._handle = handle
+        self._keyspace = keyspace
+        self._queue = Queue.named(name)
+
+    def _scope(self) -> Scope:
+        return self._handle.scope(self._keyspace)
+
+
+class LeaderWatchBase:
+    """The non-blocking methods of an election's observer."""
+
+    def __init__(self, handle: Handle, changes: LeaderChanges) -> None:
+        self._handle = handle
+        self._changes = changes
+
+    def close(self) -> None:
+        """Ends the iteration. Safe to call from any thread or task."""
+        self._changes.stop()
+
+    def __del__(self) -> None:
+        self._changes.stop()
+
+
+class ConsumerBase:
+    """The state of a member of a consumer group, which leaves the group when it is garbage collected."""
+
+    def __init__(self, handle: Handle, consuming: Consuming) -> None:
+        self._handle = handle
+        self._consuming = consuming
+
+    def __del__(self) -> None:
+        self._consuming.stop()
+
+
+class DeliveryBase:
+    """The non-blocking methods of a delivery."""
+
+    def __init__(self, consumer: ConsumerBase, pending: PendingDelivery) -> None:
+        self._consumer = consumer
+        self._scope = consumer._consuming.scope
+        self._pending = pending
+
+    @property
+    def events(self) -> list[Event]:
+        """The changes. Those of one key are in order."""
+        return self._pending.events
+
+    @property
+    def partition(self) -> int:
+        """The zero-based number of the partition."""
+        return self._pending.partition
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this member still holds the partition, as far as this process knows."""
+        return self._pending.lock.lasts()
+
+    def release(self) -> None:
+        """Has the changes redelivered unless they were acknowledged. Garbage collection does the same."""
+        if not self._scope.core.closed.value:
+            self._pending.release()
+
+    def __del__(self) -> None:
+        self.release()

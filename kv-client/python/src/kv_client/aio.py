@@ -3,118 +3,71 @@
 Not here: the blocking client (blocking), the common base classes (shared).
 """
 
-import asyncio
-import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
 from math import inf
-from time import monotonic
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from . import _arguments as arguments
+from ._aio_handles import (
+    AsyncConsumer,
+    AsyncDelivery,
+    AsyncElection,
+    AsyncLeaderWatch,
+    AsyncLease,
+    AsyncLock,
+    AsyncTransaction,
+    AsyncWatch,
+    call_function,
+)
+from ._consumer import admin as groups
+from ._consumer.consuming import Consuming, member_options
 from ._execute import reach
 from ._opening import Opening
 from ._requests import lease as leases
 from ._requests import lock as locks
 from ._requests import reads, writes
-from ._requests.scan import PAGE_SIZE, Scan
-from ._requests.transaction import Run, too_slow, transact
+from ._requests.delete_range import delete_range
+from ._requests.scan import PAGE_SIZE, Scan, count
+from ._requests.transaction import transact
 from ._requests.watch import Watching, start_of
-from ._shared import ClientBase, KeyspaceBase, LeaseBase, LockBase, TransactionBase, WatchBase
+from ._shared import ClientBase, KeyspaceBase
 from ._waiting import ASYNCIO, Cell
 from .data import (
     Claim,
     Condition,
+    ConsumerListing,
+    ConsumerState,
     Data,
     Delete,
     Deleted,
     Entry,
-    Event,
     HasId,
+    Incremented,
     LockMode,
     Put,
+    RangeDeleted,
     Read,
     Seconds,
     Snapshot,
     Written,
 )
 
+__all__ = [
+    "AsyncClient",
+    "AsyncConsumer",
+    "AsyncDelivery",
+    "AsyncElection",
+    "AsyncKeyspace",
+    "AsyncLeaderWatch",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncTransaction",
+    "AsyncWatch",
+]
+
 T = TypeVar("T")
-
-
-class AsyncTransaction(TransactionBase):
-    """The handle through which a transaction's function reads and writes."""
-
-    async def get(self, key: Data) -> Entry | None:
-        """Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0."""
-        return await self._run.get(key)
-
-    async def scan(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None
-    ) -> list[Entry]:
-        """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
-
-        In a hash keyspace, the range must be within one hash tag.
-        """
-        return await self._run.scan((prefix, start, end), limit)
-
-
-class AsyncWatch(WatchBase):
-    """An iterator that yields the events of one commit at a time. Reconnects indefinitely if its node fails."""
-
-    async def poll(self, timeout: Seconds) -> list[Event] | None:
-        """Returns the next commit, or None on timeout or if the watch is closed."""
-        return await self._watching.next(monotonic() + arguments.patience(timeout, "timeout"))
-
-    def __aiter__(self) -> "AsyncWatch":
-        return self
-
-    async def __anext__(self) -> list[Event]:
-        if (events := await self._watching.next(inf)) is None:
-            raise StopAsyncIteration
-        return events
-
-    async def __aenter__(self) -> "AsyncWatch":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.close()
-
-
-class AsyncLease(LeaseBase):
-    """A lease, which is renewed until it is revoked, its `async with` block exits, or the client is closed."""
-
-    async def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until the lease has ended or may have expired. Returns False on timeout."""
-        return await self._kept.wait_lost(timeout)
-
-    async def revoke(self) -> None:
-        """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
-        await self._kept.end()
-
-    async def __aenter__(self) -> "AsyncLease":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._kept.leave()
-
-
-class AsyncLock(LockBase):
-    """A distributed lock, held until it is released, its `async with` block exits, or it expires without renewal."""
-
-    async def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until the lock is lost or may have expired. Returns False on timeout."""
-        return await self._kept.wait_lost(timeout)
-
-    async def release(self) -> None:
-        """Releases the lock. On failure, retry or let it expire."""
-        await self._kept.end()
-
-    async def __aenter__(self) -> "AsyncLock":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._kept.leave()
 
 
 class AsyncKeyspace(KeyspaceBase):
@@ -141,16 +94,17 @@ class AsyncKeyspace(KeyspaceBase):
         limit: int | None = None,
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
+        reverse: bool = False,
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> AsyncIterator[Entry]:
         """Iterates over the keys with a prefix, or in `[start, end)`, fetching pages on demand.
 
         The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
-        and by key within a slot.
+        and by key within a slot. `reverse` returns keys in descending order, and needs a range keyspace.
         """
         self._begin(timeout)
-        scan = Scan((prefix, start, end), limit, page_size, keys_only, read)
+        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse)
 
         async def entries() -> AsyncIterator[Entry]:
             while not scan.is_over:
@@ -158,6 +112,18 @@ class AsyncKeyspace(KeyspaceBase):
                     yield entry
 
         return entries()
+
+    async def count(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        read: Read = "linearizable",
+        timeout: Seconds | None = None,
+    ) -> int:
+        """Counts the keys that `scan` would return, without fetching them. The timeout applies to each page."""
+        return await count(self._scope(), (prefix, start, end), read, timeout)
 
     async def put(
         self,
@@ -176,6 +142,42 @@ class AsyncKeyspace(KeyspaceBase):
         """Deletes a key. A missing key is not an error."""
         scope, deadline = self._begin(timeout)
         return await writes.delete(scope, key, deadline)
+
+    async def delete_range(
+        self, start: Data, end: Data, *, dry_run: bool = False, timeout: Seconds | None = None
+    ) -> RangeDeleted:
+        """Deletes the keys in `[start, end)`, or counts them with `dry_run`. One bound may be empty, for none.
+
+        A large range takes several transactions, and the timeout applies to each step. A failure after some keys were
+        deleted raises PartialDeleteError. Leases, locks and consumer groups are kept.
+        """
+        return await delete_range(self._scope(), (b"", start, end), dry_run, timeout)
+
+    async def delete_prefix(
+        self, prefix: Data, *, dry_run: bool = False, timeout: Seconds | None = None
+    ) -> RangeDeleted:
+        """Like `delete_range`, for the keys with a prefix, which must not be empty."""
+        return await delete_range(self._scope(), (prefix, b"", b""), dry_run, timeout)
+
+    async def delete_all(self, *, dry_run: bool = False, timeout: Seconds | None = None) -> RangeDeleted:
+        """Like `delete_range`, for every key of the keyspace."""
+        return await delete_range(self._scope(), None, dry_run, timeout)
+
+    async def increment(
+        self,
+        key: Data,
+        delta: int = 1,
+        *,
+        ttl: Seconds | None = None,
+        lease: HasId | int | None = None,
+        timeout: Seconds | None = None,
+    ) -> Incremented:
+        """Adds to a signed 64-bit counter, which is stored in decimal. Concurrent increments do not conflict.
+
+        A missing key counts as 0, and only then does `ttl` or `lease` apply. Any other value or an overflow is REFUSED.
+        """
+        scope, deadline = self._begin(timeout)
+        return await writes.increment(scope, key, delta, arguments.expiry(ttl, lease), deadline)
 
     async def compare_and_set(
         self,
@@ -222,24 +224,8 @@ class AsyncKeyspace(KeyspaceBase):
         The function is retried on a conflict, so it should have no side effects. The timeout covers all retries. If the
         function raises, nothing is written.
         """
-
-        async def call(one: Run) -> T:
-            running = function(AsyncTransaction(one))
-            if not inspect.isawaitable(cast("object", running)):
-                raise arguments.invalid("function", "must be a coroutine function: write `async def`")
-            # In a task of its own, so that the deadline ends it also if it waits for something else than its reads.
-            task = asyncio.ensure_future(running)
-            try:
-                await asyncio.wait([task], timeout=one.deadline.remaining())
-            finally:
-                if is_late := task.cancel():
-                    await asyncio.gather(task, return_exceptions=True)
-            if is_late:
-                raise too_slow(one)
-            return task.result()
-
         scope, deadline = self._begin(timeout)
-        return await transact(scope, call, deadline)
+        return await transact(scope, partial(call_function, function), deadline)
 
     def watch(
         self,
@@ -251,14 +237,16 @@ class AsyncKeyspace(KeyspaceBase):
         keys_only: bool = False,
         previous: bool = False,
         after: bytes | None = None,
+        after_version: int | Snapshot | None = None,
         timeout: Seconds | None = None,
     ) -> Opening[AsyncWatch]:
         """Watches a key, a prefix, a range or all keys, starting now or `after` the position of an earlier watch.
 
+        `after_version` delivers exactly the changes after a snapshot or version, to follow a listing without a gap.
         `previous` requires a keyspace with retention. The timeout applies only to starting the watch.
         """
         scope, deadline = self._begin(timeout)
-        asked = start_of(key, (prefix, start, end), keys_only, previous)
+        asked = start_of(key, (prefix, start, end), keys_only, previous, after_version)
 
         async def begin() -> AsyncWatch:
             return AsyncWatch(self._handle, await Watching.begin(scope, asked, after, deadline))
@@ -288,14 +276,67 @@ class AsyncKeyspace(KeyspaceBase):
         """
 
         async def begin() -> AsyncLock:
-            return AsyncLock(self._handle, await locks.acquire(self._scope(), name, mode, owner, ttl, wait))
+            return AsyncLock(
+                self._handle, await locks.acquire(self._scope(), locks.Queue.named(name), mode, owner, ttl, wait)
+            )
 
         return Opening(begin())
 
     async def claims(self, name: str, *, timeout: Seconds | None = None) -> list[Claim]:
         """Returns the holders and waiters of a lock in queue order."""
         scope, deadline = self._begin(timeout)
-        return await locks.claims(scope, name, deadline)
+        return await locks.claims(scope, locks.Queue.named(name), deadline)
+
+    def election(self, name: str) -> AsyncElection:
+        """Returns a leader election, which is stored as the exclusive lock of the same name."""
+        return AsyncElection(self._handle, self._name, name)
+
+    def consumer(
+        self,
+        name: str,
+        *,
+        prefix: Data | None = None,
+        partitions: int = 8,
+        after: bytes | None = None,
+        owner: str | None = None,
+        ttl: Seconds = 10.0,
+        batch_size: int = 100,
+    ) -> Opening[AsyncConsumer]:
+        """Joins a consumer group, and creates the group if it does not exist.
+
+        Args:
+            name: The group's name, without braces.
+            prefix: The keys to consume. Must match an existing group's. By default, that prefix or all keys.
+            partitions: For a new group, 1 to 256. Bounds the number of active members.
+            after: Starts a new group at the position of a watch of the same keys, instead of now.
+            owner: The member's display name.
+            ttl: The time after which an unresponsive member loses its partitions.
+            batch_size: The target number of changes per delivery. A commit is never divided.
+        """
+        options = member_options(owner, ttl, batch_size)
+
+        async def begin() -> AsyncConsumer:
+            return AsyncConsumer(
+                self._handle, await Consuming.join(self._scope(), name, prefix, partitions, after, options)
+            )
+
+        return Opening(begin())
+
+    async def consumers(self) -> list[ConsumerListing]:
+        """Lists the consumer groups by name."""
+        return await groups.listing(self._scope())
+
+    async def consumer_state(self, name: str) -> ConsumerState | None:
+        """Returns a group's members and backlog, or None if it does not exist."""
+        return await groups.state(self._scope(), name)
+
+    async def reset_consumer(self, name: str, *, after: bytes | None = None) -> bool:
+        """Moves a group to the current time, or to the position of a watch. Returns whether the group exists."""
+        return await groups.reset(self._scope(), name, after)
+
+    async def delete_consumer(self, name: str) -> bool:
+        """Deletes a group, which must have no members. Returns whether it existed."""
+        return await groups.delete(self._scope(), name)
 
 
 class AsyncClient(ClientBase, AsyncKeyspace):

@@ -3,113 +3,58 @@
 Not here: the asyncio client (aio), the common base classes (shared).
 """
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator
-from math import inf
-from time import monotonic
+from functools import partial
 from typing import TypeVar
 
 from . import _arguments as arguments
+from ._blocking_handles import Consumer, Delivery, Election, LeaderWatch, Lease, Lock, Transaction, Watch, call_function
+from ._consumer import admin as groups
+from ._consumer.consuming import Consuming, member_options
 from ._execute import reach
 from ._requests import lease as leases
 from ._requests import lock as locks
 from ._requests import reads, writes
-from ._requests.scan import PAGE_SIZE, Scan
-from ._requests.transaction import Run, transact
+from ._requests.delete_range import delete_range
+from ._requests.scan import PAGE_SIZE, Scan, count
+from ._requests.transaction import transact
 from ._requests.watch import Watching, start_of
-from ._shared import ClientBase, KeyspaceBase, LeaseBase, LockBase, TransactionBase, WatchBase
+from ._shared import ClientBase, KeyspaceBase
 from ._waiting import run
 from .data import (
     Claim,
     Condition,
+    ConsumerListing,
+    ConsumerState,
     Data,
     Delete,
     Deleted,
     Entry,
-    Event,
     HasId,
+    Incremented,
     LockMode,
     Put,
+    RangeDeleted,
     Read,
     Seconds,
     Snapshot,
     Written,
 )
 
+__all__ = [
+    "Client",
+    "Consumer",
+    "Delivery",
+    "Election",
+    "Keyspace",
+    "LeaderWatch",
+    "Lease",
+    "Lock",
+    "Transaction",
+    "Watch",
+]
+
 T = TypeVar("T")
-
-
-class Transaction(TransactionBase):
-    """The handle through which a transaction's function reads and writes."""
-
-    def get(self, key: Data) -> Entry | None:
-        """Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0."""
-        return run(self._run.get(key))
-
-    def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None) -> list[Entry]:
-        """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
-
-        In a hash keyspace, the range must be within one hash tag.
-        """
-        return run(self._run.scan((prefix, start, end), limit))
-
-
-class Watch(WatchBase):
-    """An iterator that yields the events of one commit at a time. Reconnects indefinitely if its node fails."""
-
-    def poll(self, timeout: Seconds) -> list[Event] | None:
-        """Returns the next commit, or None on timeout or if the watch is closed."""
-        return run(self._watching.next(monotonic() + arguments.patience(timeout, "timeout")))
-
-    def __iter__(self) -> "Watch":
-        return self
-
-    def __next__(self) -> list[Event]:
-        if (events := run(self._watching.next(inf))) is None:
-            raise StopIteration
-        return events
-
-    def __enter__(self) -> "Watch":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-class Lease(LeaseBase):
-    """A lease, which is renewed until it is revoked, its `with` block exits, or the client is closed."""
-
-    def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until the lease has ended or may have expired. Returns False on timeout."""
-        return run(self._kept.wait_lost(timeout))
-
-    def revoke(self) -> None:
-        """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
-        run(self._kept.end())
-
-    def __enter__(self) -> "Lease":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        run(self._kept.leave())
-
-
-class Lock(LockBase):
-    """A distributed lock, held until it is released, its `with` block exits, or it expires without renewal."""
-
-    def wait_lost(self, timeout: Seconds | None = None) -> bool:
-        """Waits until the lock is lost or may have expired. Returns False on timeout."""
-        return run(self._kept.wait_lost(timeout))
-
-    def release(self) -> None:
-        """Releases the lock. On failure, retry or let it expire."""
-        run(self._kept.end())
-
-    def __enter__(self) -> "Lock":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        run(self._kept.leave())
 
 
 class Keyspace(KeyspaceBase):
@@ -136,22 +81,35 @@ class Keyspace(KeyspaceBase):
         limit: int | None = None,
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
+        reverse: bool = False,
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> Iterator[Entry]:
         """Iterates over the keys with a prefix, or in `[start, end)`, fetching pages on demand.
 
         The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
-        and by key within a slot.
+        and by key within a slot. `reverse` returns keys in descending order, and needs a range keyspace.
         """
         self._begin(timeout)
-        scan = Scan((prefix, start, end), limit, page_size, keys_only, read)
+        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse)
 
         def entries() -> Iterator[Entry]:
             while not scan.is_over:
                 yield from run(scan.page(*self._begin(timeout)))
 
         return entries()
+
+    def count(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        read: Read = "linearizable",
+        timeout: Seconds | None = None,
+    ) -> int:
+        """Counts the keys that `scan` would return, without fetching them. The timeout applies to each page."""
+        return run(count(self._scope(), (prefix, start, end), read, timeout))
 
     def put(
         self,
@@ -170,6 +128,40 @@ class Keyspace(KeyspaceBase):
         """Deletes a key. A missing key is not an error."""
         scope, deadline = self._begin(timeout)
         return run(writes.delete(scope, key, deadline))
+
+    def delete_range(
+        self, start: Data, end: Data, *, dry_run: bool = False, timeout: Seconds | None = None
+    ) -> RangeDeleted:
+        """Deletes the keys in `[start, end)`, or counts them with `dry_run`. One bound may be empty, for none.
+
+        A large range takes several transactions, and the timeout applies to each step. A failure after some keys were
+        deleted raises PartialDeleteError. Leases, locks and consumer groups are kept.
+        """
+        return run(delete_range(self._scope(), (b"", start, end), dry_run, timeout))
+
+    def delete_prefix(self, prefix: Data, *, dry_run: bool = False, timeout: Seconds | None = None) -> RangeDeleted:
+        """Like `delete_range`, for the keys with a prefix, which must not be empty."""
+        return run(delete_range(self._scope(), (prefix, b"", b""), dry_run, timeout))
+
+    def delete_all(self, *, dry_run: bool = False, timeout: Seconds | None = None) -> RangeDeleted:
+        """Like `delete_range`, for every key of the keyspace."""
+        return run(delete_range(self._scope(), None, dry_run, timeout))
+
+    def increment(
+        self,
+        key: Data,
+        delta: int = 1,
+        *,
+        ttl: Seconds | None = None,
+        lease: HasId | int | None = None,
+        timeout: Seconds | None = None,
+    ) -> Incremented:
+        """Adds to a signed 64-bit counter, which is stored in decimal. Concurrent increments do not conflict.
+
+        A missing key counts as 0, and only then does `ttl` or `lease` apply. Any other value or an overflow is REFUSED.
+        """
+        scope, deadline = self._begin(timeout)
+        return run(writes.increment(scope, key, delta, arguments.expiry(ttl, lease), deadline))
 
     def compare_and_set(
         self,
@@ -212,16 +204,8 @@ class Keyspace(KeyspaceBase):
         The function is retried on a conflict, so it should have no side effects. The timeout covers all retries. If the
         function raises, nothing is written.
         """
-
-        async def call(one: Run) -> T:
-            result = function(Transaction(one))
-            if inspect.iscoroutine(result):
-                result.close()
-                raise arguments.invalid("function", "is a coroutine function, which needs an AsyncClient")
-            return result
-
         scope, deadline = self._begin(timeout)
-        return run(transact(scope, call, deadline))
+        return run(transact(scope, partial(call_function, function), deadline))
 
     def watch(
         self,
@@ -233,14 +217,16 @@ class Keyspace(KeyspaceBase):
         keys_only: bool = False,
         previous: bool = False,
         after: bytes | None = None,
+        after_version: int | Snapshot | None = None,
         timeout: Seconds | None = None,
     ) -> Watch:
         """Watches a key, a prefix, a range or all keys, starting now or `after` the position of an earlier watch.
 
+        `after_version` delivers exactly the changes after a snapshot or version, to follow a listing without a gap.
         `previous` requires a keyspace with retention. The timeout applies only to starting the watch.
         """
         scope, deadline = self._begin(timeout)
-        asked = start_of(key, (prefix, start, end), keys_only, previous)
+        asked = start_of(key, (prefix, start, end), keys_only, previous, after_version)
         return Watch(self._handle, run(Watching.begin(scope, asked, after, deadline)))
 
     def lease(self, ttl: Seconds = 10.0, *, owner: str | None = None) -> Lease:
@@ -260,12 +246,57 @@ class Keyspace(KeyspaceBase):
 
         The holder loses the lock if no renewal succeeds within `ttl`. Locks are not reentrant.
         """
-        return Lock(self._handle, run(locks.acquire(self._scope(), name, mode, owner, ttl, wait)))
+        return Lock(self._handle, run(locks.acquire(self._scope(), locks.Queue.named(name), mode, owner, ttl, wait)))
 
     def claims(self, name: str, *, timeout: Seconds | None = None) -> list[Claim]:
         """Returns the holders and waiters of a lock in queue order."""
         scope, deadline = self._begin(timeout)
-        return run(locks.claims(scope, name, deadline))
+        return run(locks.claims(scope, locks.Queue.named(name), deadline))
+
+    def election(self, name: str) -> Election:
+        """Returns a leader election, which is stored as the exclusive lock of the same name."""
+        return Election(self._handle, self._name, name)
+
+    def consumer(
+        self,
+        name: str,
+        *,
+        prefix: Data | None = None,
+        partitions: int = 8,
+        after: bytes | None = None,
+        owner: str | None = None,
+        ttl: Seconds = 10.0,
+        batch_size: int = 100,
+    ) -> Consumer:
+        """Joins a consumer group, and creates the group if it does not exist.
+
+        Args:
+            name: The group's name, without braces.
+            prefix: The keys to consume. Must match an existing group's. By default, that prefix or all keys.
+            partitions: For a new group, 1 to 256. Bounds the number of active members.
+            after: Starts a new group at the position of a watch of the same keys, instead of now.
+            owner: The member's display name.
+            ttl: The time after which an unresponsive member loses its partitions.
+            batch_size: The target number of changes per delivery. A commit is never divided.
+        """
+        options = member_options(owner, ttl, batch_size)
+        return Consumer(self._handle, run(Consuming.join(self._scope(), name, prefix, partitions, after, options)))
+
+    def consumers(self) -> list[ConsumerListing]:
+        """Lists the consumer groups by name."""
+        return run(groups.listing(self._scope()))
+
+    def consumer_state(self, name: str) -> ConsumerState | None:
+        """Returns a group's members and backlog, or None if it does not exist."""
+        return run(groups.state(self._scope(), name))
+
+    def reset_consumer(self, name: str, *, after: bytes | None = None) -> bool:
+        """Moves a group to the current time, or to the position of a watch. Returns whether the group exists."""
+        return run(groups.reset(self._scope(), name, after))
+
+    def delete_consumer(self, name: str) -> bool:
+        """Deletes a group, which must have no members. Returns whether it existed."""
+        return run(groups.delete(self._scope(), name))
 
 
 class Client(ClientBase, Keyspace):

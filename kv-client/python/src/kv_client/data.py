@@ -109,6 +109,31 @@ class Deleted:
     def __bool__(self) -> bool:
         return self.existed
 
+    @property
+    def deleted(self) -> bool:
+        """The same as `existed`, under the name that all clients share."""
+        return self.existed
+
+
+@dataclass(frozen=True)
+class RangeDeleted:
+    """The result of a range deletion."""
+
+    deleted: int
+    """The number of keys that were deleted, or counted in a dry run."""
+    atomic: bool
+    """Whether the deletion was one transaction."""
+    version: int
+    """The version of the last commit, or 0 if nothing was committed."""
+
+
+@dataclass(frozen=True)
+class Incremented:
+    """A counter after an increment."""
+
+    value: int
+    version: int
+
 
 @dataclass(frozen=True)
 class Event:
@@ -139,3 +164,40 @@ class Claim:
     mode: LockMode
     token: int
     holds: bool
+
+
+@dataclass(frozen=True)
+class Leader:
+    """The leader of an election: the value that it campaigned with, and its fencing token."""
+
+    value: str
+    token: int
+
+
+@dataclass(frozen=True)
+class ConsumerListing:
+    """The definition of a consumer group. An empty prefix stands for all keys."""
+
+    name: str
+    prefix: bytes
+    partitions: int
+
+
+@dataclass(frozen=True)
+class ConsumerPartition:
+    """The state of one partition of a consumer group."""
+
+    reader: Claim | None
+    waiting: int | None
+    """The version of the first unacknowledged change."""
+    is_lost: bool
+    """Whether the position was compacted, so that the group must be reset."""
+
+
+@dataclass(frozen=True)
+class ConsumerState:
+    """The state of a consumer group, with its members in join order."""
+
+    prefix: bytes
+    members: list[Claim]
+    partitions: list[ConsumerPartition]

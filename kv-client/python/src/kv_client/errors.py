@@ -76,6 +76,19 @@ class PositionCollectedError(KvError):
     reason = "POSITION_COLLECTED"
 
 
+class KeyspaceNotFoundError(KvError):
+    """The keyspace does not exist. Create it with `kvctl keyspace create`."""
+
+    reason = "KEYSPACE_NOT_FOUND"
+
+
+class PartialDeleteError(KvError):
+    """A range deletion failed after it had deleted keys. `reason` and `__cause__` are those of the failed step."""
+
+    deleted = 0
+    """The number of keys that are known to be deleted. The failed step may have deleted more."""
+
+
 class LockBusyError(KvError):
     """The lock was not acquired within the `wait` time."""
 

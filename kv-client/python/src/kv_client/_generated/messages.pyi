@@ -234,6 +234,60 @@ class DeleteResponse(_message.Message):
     deleted: bool
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[bool] = ...) -> None: ...
 
+class DeleteRangeRequest(_message.Message):
+    __slots__ = ("header", "start", "end", "prefix", "all", "cursor", "dry_run")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    header: RequestHeader
+    start: bytes
+    end: bytes
+    prefix: bytes
+    all: bool
+    cursor: bytes
+    dry_run: bool
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., all: _Optional[bool] = ..., cursor: _Optional[bytes] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+
+class DeleteRangeResponse(_message.Message):
+    __slots__ = ("header", "deleted", "commit_timestamp", "cursor", "atomic")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    ATOMIC_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    deleted: int
+    commit_timestamp: int
+    cursor: bytes
+    atomic: bool
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ..., commit_timestamp: _Optional[int] = ..., cursor: _Optional[bytes] = ..., atomic: _Optional[bool] = ...) -> None: ...
+
+class IncrementRequest(_message.Message):
+    __slots__ = ("header", "key", "delta", "expiry")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DELTA_FIELD_NUMBER: _ClassVar[int]
+    EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    header: RequestHeader
+    key: bytes
+    delta: int
+    expiry: Expiry
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., delta: _Optional[int] = ..., expiry: _Optional[_Union[Expiry, _Mapping]] = ...) -> None: ...
+
+class IncrementResponse(_message.Message):
+    __slots__ = ("header", "commit_timestamp", "value")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    commit_timestamp: int
+    value: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., commit_timestamp: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+
 class Condition(_message.Message):
     __slots__ = ("key", "value", "commit_timestamp", "exists", "no_others_before", "sealed_as")
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -469,7 +523,7 @@ class TransactResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern")
+    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -479,6 +533,8 @@ class ScanRequest(_message.Message):
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     PATTERN_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     start: bytes
     end: bytes
@@ -488,17 +544,23 @@ class ScanRequest(_message.Message):
     keys_only: bool
     read: ReadOptions
     pattern: bytes
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ...) -> None: ...
+    reverse: bool
+    count_only: bool
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "entries", "cursor")
+    __slots__ = ("header", "entries", "cursor", "count", "reverse")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     cursor: bytes
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+    count: int
+    reverse: bool
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ...) -> None: ...
 
 class ScanStreamRequest(_message.Message):
     __slots__ = ("scan", "limit")
@@ -525,7 +587,7 @@ class WatchRequest(_message.Message):
     def __init__(self, watch_id: _Optional[int] = ..., start: _Optional[_Union[StartWatch, _Mapping]] = ..., stop: _Optional[_Union[StopWatch, _Mapping]] = ...) -> None: ...
 
 class StartWatch(_message.Message):
-    __slots__ = ("header", "key", "prefix", "range", "after", "keys_only", "slots", "previous", "without_puts", "without_deletes")
+    __slots__ = ("header", "key", "prefix", "range", "after", "keys_only", "slots", "previous", "without_puts", "without_deletes", "after_timestamp")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -536,6 +598,7 @@ class StartWatch(_message.Message):
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_PUTS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_DELETES_FIELD_NUMBER: _ClassVar[int]
+    AFTER_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     key: bytes
     prefix: bytes
@@ -546,7 +609,8 @@ class StartWatch(_message.Message):
     previous: bool
     without_puts: bool
     without_deletes: bool
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., range: _Optional[_Union[UserRange, _Mapping]] = ..., after: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., keys_only: _Optional[bool] = ..., slots: _Optional[_Union[SlotRange, _Mapping]] = ..., previous: _Optional[bool] = ..., without_puts: _Optional[bool] = ..., without_deletes: _Optional[bool] = ...) -> None: ...
+    after_timestamp: int
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., range: _Optional[_Union[UserRange, _Mapping]] = ..., after: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., keys_only: _Optional[bool] = ..., slots: _Optional[_Union[SlotRange, _Mapping]] = ..., previous: _Optional[bool] = ..., without_puts: _Optional[bool] = ..., without_deletes: _Optional[bool] = ..., after_timestamp: _Optional[int] = ...) -> None: ...
 
 class SlotRange(_message.Message):
     __slots__ = ("first", "last")
@@ -591,10 +655,12 @@ class WatchResponse(_message.Message):
     def __init__(self, watch_id: _Optional[int] = ..., started: _Optional[_Union[WatchStarted, _Mapping]] = ..., changes: _Optional[_Union[WatchChanges, _Mapping]] = ..., ended: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class WatchStarted(_message.Message):
-    __slots__ = ("positions",)
+    __slots__ = ("positions", "after_timestamp")
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     positions: _containers.RepeatedCompositeFieldContainer[WatchPosition]
-    def __init__(self, positions: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ...) -> None: ...
+    after_timestamp: int
+    def __init__(self, positions: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., after_timestamp: _Optional[int] = ...) -> None: ...
 
 class WatchChanges(_message.Message):
     __slots__ = ("changes", "position", "goes_on", "timestamp")
@@ -621,7 +687,7 @@ class KeyChange(_message.Message):
     def __init__(self, entry: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[bool] = ..., place: _Optional[int] = ..., previous: _Optional[_Union[KeyValue, _Mapping]] = ...) -> None: ...
 
 class PipelineCall(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -634,6 +700,8 @@ class PipelineCall(_message.Message):
     TAKE_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     TAKE_TURN_FIELD_NUMBER: _ClassVar[int]
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
+    DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetRequest
     put: PutRequest
@@ -646,10 +714,12 @@ class PipelineCall(_message.Message):
     take_snapshot: TakeSnapshotRequest
     take_turn: TakeTurnRequest
     transact: TransactRequest
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ...) -> None: ...
+    delete_range: DeleteRangeRequest
+    increment: IncrementRequest
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ...) -> None: ...
 
 class PipelineReply(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -663,6 +733,8 @@ class PipelineReply(_message.Message):
     TAKE_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     TAKE_TURN_FIELD_NUMBER: _ClassVar[int]
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
+    DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -676,7 +748,9 @@ class PipelineReply(_message.Message):
     take_snapshot: TakeSnapshotResponse
     take_turn: TakeTurnResponse
     transact: TransactResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ...) -> None: ...
+    delete_range: DeleteRangeResponse
+    increment: IncrementResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
     __slots__ = ("calls",)

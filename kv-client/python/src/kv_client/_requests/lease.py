@@ -12,10 +12,11 @@ from time import monotonic
 from .. import _arguments as arguments
 from .._background import Job
 from .._generated import messages as pb
+from .._observation import LOGGER
 from .._scope import Scope
 from .._waiting import Cell
 from ..data import Deleted, Seconds
-from ..errors import KvError, Outcome
+from ..errors import ClosedError, KvError, Outcome
 from . import writes
 
 RENEWALS = 3
@@ -49,7 +50,7 @@ class Kept:
         if not written:
             raise KvError("the random id collides with an existing lease: try again", reason="ALREADY_EXISTS")
         self.version, self._until = written.version, sent + self.ttl
-        core.background.spawn(self._renew(self._scope.behind(), sent))
+        core.background.spawn_detached(self._renew(self._scope.behind(), sent))
 
     async def _renew(self, scope: Scope, sent: float) -> None:
         every, expiry = self.ttl / RENEWALS, pb.Expiry(lease_ms=self.ttl_ms)
@@ -59,11 +60,16 @@ class Kept:
                 return
             sent = monotonic()
             # Time in which the cluster cannot be reached may not count there, so it goes on trying.
-            with suppress(KvError):
+            try:
                 if await writes.expire(scope, self.key, expiry, scope.core.deadline(min(every, arguments.TIMEOUT_MAX))):
                     self._until = sent + self.ttl
-                else:
+                elif not self._gone.value:
+                    LOGGER.warning("%s has expired or was deleted", self.key.decode())
                     self._gone.set(True)
+            except ClosedError:
+                return
+            except KvError as error:
+                LOGGER.warning("cannot renew %s: %s", self.key.decode(), error)
 
     def lasts(self) -> bool:
         return not self._gone.value and not self._scope.core.closed.value and monotonic() < self._until

@@ -1,4 +1,4 @@
-"""Paginated range scans across shards.
+"""Paginated range scans and counts across shards.
 
 Invariant: a key that exists throughout the scan is returned exactly once, even if shards split or merge.
 """
@@ -6,9 +6,10 @@ Invariant: a key that exists throughout the scan is returned exactly once, even 
 from .. import _arguments as arguments
 from .._core import Deadline
 from .._execute import Request, known_routes
+from .._failure import unsupported
 from .._generated import messages as pb
 from .._scope import Scope
-from ..data import Data, Entry, Read
+from ..data import Data, Entry, Read, Seconds
 from .reads import reading
 
 PAGE_SIZE = 1000
@@ -29,12 +30,13 @@ class Scan:
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
         read: Read = "linearizable",
+        reverse: bool = False,
     ) -> None:
         """The bounds are prefix, start and end."""
         self.keys = arguments.bounds(*bounds)
         self.left = arguments.UINT64_MAX if limit is None else arguments.number(limit, "limit")
         self.is_over = self.left == 0 or self.keys.is_empty()
-        self.asked = pb.ScanRequest(keys_only=bool(keys_only))
+        self.asked = pb.ScanRequest(keys_only=bool(keys_only), reverse=bool(reverse))
         if bounds[0]:
             self.asked.prefix = self.keys.start
         else:
@@ -45,6 +47,29 @@ class Scan:
 
     async def page(self, scope: Scope, deadline: Deadline) -> list[Entry]:
         """It may be empty before the end."""
+        if self.asked.reverse:
+            answer = await self.follow_cursor(scope, deadline)
+            if not answer.reverse:
+                raise unsupported("reverse scans").error()
+            entries = [arguments.entry(entry) for entry in answer.entries]
+        else:
+            entries = await self._page_of_shard(scope, deadline)
+        del entries[min(self.left, len(entries)) :]
+        self.left -= len(entries)
+        self.is_over |= self.left == 0
+        return entries
+
+    async def follow_cursor(self, scope: Scope, deadline: Deadline) -> pb.ScanResponse:
+        """Reads a page whose shard the node finds from the cursor."""
+        request = Request(scope, deadline, (self.keys.start,))
+        request.is_routed_by_node = True
+        request.call.scan.CopyFrom(self.asked)
+        answer = (await request.execute("scan", self._kind)).scan
+        self.asked.cursor = answer.cursor
+        self.is_over = not answer.cursor
+        return answer
+
+    async def _page_of_shard(self, scope: Scope, deadline: Deadline) -> list[Entry]:
         layout = (await known_routes(scope, deadline)).layout
         whole = layout.encode_range(self.keys) or layout.whole
         position = self._position or whole.start
@@ -61,7 +86,23 @@ class Scan:
         else:
             self._position = request.route.range.end if request.route else b""
             self.is_over = not self._position or not whole.holds(self._position)
-        del entries[min(self.left, len(entries)) :]
-        self.left -= len(entries)
-        self.is_over |= self.left == 0
         return entries
+
+
+async def read_prefix(scope: Scope, prefix: bytes, deadline: Deadline) -> list[Entry]:
+    scan = Scan((prefix, b"", b""))
+    entries = []
+    while not scan.is_over:
+        entries += await scan.page(scope, deadline)
+    return entries
+
+
+async def count(scope: Scope, bounds: tuple[Data, Data, Data], read: Read, timeout: Seconds | None) -> int:
+    scan = Scan(bounds, keys_only=True, read=read)
+    scan.asked.count_only = True
+    total = 0
+    while not scan.is_over:
+        answer = await scan.follow_cursor(scope, scope.core.deadline(timeout))
+        # An older node returns the keys instead of their number.
+        total += answer.count if answer.HasField("count") else len(answer.entries)
+    return total

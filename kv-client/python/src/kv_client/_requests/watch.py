@@ -15,13 +15,14 @@ from typing import NamedTuple
 from .. import _arguments as arguments
 from .._connection.link import Feed, Link
 from .._core import Deadline
-from .._failure import Failure, Retry, Silence, Troubles, decode, silent
+from .._failure import Failure, Retry, Silence, Troubles, decode, silent, unsupported
 from .._generated import messages as pb
 from .._keys import KeyRange
+from .._observation import LOGGER
 from .._positions import Positions
 from .._scope import Scope
 from .._waiting import Cell, Mailbox
-from ..data import Data, Event
+from ..data import Data, Event, Snapshot
 from .watch_search import Search, is_behind
 
 PAUSE_MIN = 0.02
@@ -39,9 +40,18 @@ class _Commit(NamedTuple):
     place: int
 
 
-def start_of(key: Data | None, bounds: tuple[Data, Data, Data], keys_only: bool, previous: bool) -> pb.StartWatch:
+def start_of(
+    key: Data | None,
+    bounds: tuple[Data, Data, Data],
+    keys_only: bool,
+    previous: bool,
+    after_version: int | Snapshot | None,
+) -> pb.StartWatch:
     """The bounds are prefix, start and end."""
     start, keys = pb.StartWatch(keys_only=bool(keys_only), previous=bool(previous)), arguments.bounds(*bounds)
+    if after_version is not None:
+        version = after_version.at if isinstance(after_version, Snapshot) else after_version
+        start.after_timestamp = arguments.number(version, "after_version", 1)
     if key is not None:
         if any(bounds):
             raise arguments.invalid("key", "cannot be combined with prefix, start or end")
@@ -66,6 +76,8 @@ class Watching:
 
     @staticmethod
     async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> "Watching":
+        if after is not None and start.after_timestamp:
+            raise arguments.invalid("after_version", "cannot be combined with after")
         follower = _Follower(scope.behind(), start, Positions() if after is None else Positions.stored(after))
         watching = Watching(scope, follower, deadline)
         try:
@@ -92,6 +104,12 @@ class Watching:
             elif monotonic() >= until:
                 break
         return None
+
+    async def next_received(self) -> list[Event] | None:
+        """Returns a commit that has already arrived. On the background loop, lets the follower refill the mailbox."""
+        if (events := await self.next(0)) is None:
+            await self._scope.wait(0)
+        return events or await self.next(0)
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -121,6 +139,7 @@ class _Follower:
             # What proved who this client is may have expired: it is proved anew.
             if not (_passes(failure) or is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
                 raise failure.error()
+            LOGGER.debug("resuming a watch in %s: %s", self._scope.routes.keyspace, failure.message)
             await self._scope.pause(PAUSE_MIN)
 
     async def _read(self, feed: Feed) -> Failure:
@@ -203,6 +222,10 @@ class _Follower:
             if not first.HasField("started"):
                 return silent(Silence.LOST, "the node did not start the watch")
             link.accepted()
+            if first.started.after_timestamp != self._start.after_timestamp:
+                return unsupported("watches that start after a version")
+            # From now on, the positions say where to resume.
+            self._start.after_timestamp = 0
             self._positions, is_started = Positions(first.started.positions), True
             return link, feed
         finally:

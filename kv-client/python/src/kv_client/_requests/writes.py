@@ -7,7 +7,7 @@ from .._core import Deadline
 from .._execute import Kind, Request
 from .._generated import messages as pb
 from .._scope import Scope
-from ..data import Condition, Data, Delete, Deleted, Put, Written
+from ..data import Condition, Data, Delete, Deleted, Incremented, Put, Written
 
 
 async def put(scope: Scope, key: Data, value: Data, expiry: pb.Expiry | None, deadline: Deadline) -> int:
@@ -27,6 +27,15 @@ async def delete(scope: Scope, key: Data, deadline: Deadline) -> Deleted:
     request.call.delete.key = encoded
     answer = (await request.execute("delete", Kind.WRITE)).delete
     return Deleted(answer.deleted, answer.commit_timestamp)
+
+
+async def increment(scope: Scope, key: Data, delta: int, expiry: pb.Expiry | None, deadline: Deadline) -> Incremented:
+    encoded = arguments.key(key)
+    amount = int(arguments.number(delta, "delta", -arguments.INT64_MAX - 1, arguments.INT64_MAX))
+    request = Request(scope, deadline, (encoded,))
+    request.call.increment.CopyFrom(pb.IncrementRequest(key=encoded, delta=amount, expiry=expiry))
+    answer = (await request.execute("increment", Kind.WRITE)).increment
+    return Incremented(answer.value, answer.commit_timestamp)
 
 
 async def compare_and_set(
