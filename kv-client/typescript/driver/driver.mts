@@ -1,9 +1,22 @@
 // The conformance test driver (kv-client/spec): executes JSON commands through the client's public API.
 
 import { createInterface } from "node:readline";
-import { type Client, connect, type Entry, type Keyspace, KvError, type Lease, type Lock, type Watch } from "kv-client";
+import {
+    type Client,
+    type Consumer,
+    connect,
+    type Delivery,
+    type Entry,
+    type Keyspace,
+    KvError,
+    type LeaderWatch,
+    type Lease,
+    type Lock,
+    VERSION,
+    type Watch,
+} from "kv-client";
 import { Steered } from "./steered.mjs";
-import { bounds, bytes, condition, entry, type Message, mode, modeName, operation, read, text } from "./words.mjs";
+import { bounds, bytes, condition, entry, event, type Message, mode, modeName, operation, read } from "./words.mjs";
 
 /** What the caller has made, by the names that it gave. */
 class Named<T> extends Map<string, T> {
@@ -21,6 +34,9 @@ const transactions = new Named<Steered>();
 const watches = new Named<Watch>();
 const leases = new Named<Lease>();
 const locks = new Named<Lock>();
+const observers = new Named<LeaderWatch>();
+const consumers = new Named<Consumer>();
+const deliveries = new Named<Delivery>();
 
 function keys({ client, keyspace }: Message): Keyspace {
     return keyspace === undefined ? clients.of(client) : clients.of(client).keyspace(keyspace);
@@ -64,7 +80,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             attemptTimeoutMs: m.attempt_timeout_ms,
             clusterId: m.cluster_id,
             tls: m.ca === undefined ? undefined : { ca: m.ca, cert: m.certificate, key: m.private_key },
-            bearer: m.bearer,
+            token: m.bearer,
             tokenFile: m.token_file,
             user: m.user,
             password: m.password,
@@ -77,7 +93,13 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), reading(m))),
     async scan(m) {
         const found: Entry[] = [];
-        const wanted = { ...bounds(m), limit: m.limit, pageSize: m.page_size, keysOnly: m.keys_only };
+        const wanted = {
+            ...bounds(m),
+            limit: m.limit,
+            pageSize: m.page_size,
+            keysOnly: m.keys_only,
+            reverse: m.reverse,
+        };
         for await (const one of keys(m).scan({ ...wanted, ...reading(m) })) {
             found.push(one);
         }
@@ -85,6 +107,17 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     },
     put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), { ...options(m), ...lifetime(m) }) }),
     delete: (m) => keys(m).delete(bytes(m.key), options(m)),
+    count: async (m) => ({ count: await keys(m).count({ ...bounds(m), ...reading(m) }) }),
+    delete_range(m) {
+        const wanted = { ...options(m), dryRun: m.dry_run };
+        if (m.all) {
+            return keys(m).deleteAll(wanted);
+        }
+        return m.prefix
+            ? keys(m).deletePrefix(bytes(m.prefix), wanted)
+            : keys(m).deleteRange(bytes(m.start), bytes(m.end), wanted);
+    },
+    increment: (m) => keys(m).increment(bytes(m.key), BigInt(m.delta), { ...options(m), ...lifetime(m) }),
     async compare_and_set(m) {
         const value = m.value === undefined ? null : bytes(m.value);
         const result = await keys(m).compareAndSet(condition(m.condition), value, { ...options(m), ...lifetime(m) });
@@ -121,6 +154,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             ...options(m),
             key,
             after,
+            afterVersion: m.after_version === undefined ? undefined : BigInt(m.after_version),
             keysOnly: m.keys_only,
             previous: m.previous,
         });
@@ -129,15 +163,10 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     },
     async next(m) {
         const watch = watches.of(m.watch);
-        const events = (await watch.next()).value?.events.map(({ key, value, version, previous }) => ({
-            key: text(key),
-            value: value ? text(value) : null,
-            version,
-            previous: entry(previous),
-        }));
+        const events = (await watch.next()).value?.events.map(event);
         return { events: events ?? null, position: watch.position.toString("hex") };
     },
-    stop: (m) => watches.of(m.watch).close(),
+    stop: (m) => (observers.get(m.watch) ?? watches.of(m.watch)).close(),
     async lease(m) {
         const lease = await keys(m).lease(m.ttl_ms ?? 0, options(m));
         leases.set(m.lease ?? "", lease);
@@ -160,6 +189,31 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         return { claims: claims.map((claim) => ({ ...claim, mode: modeName(claim.mode) })) };
     },
     lost: (m) => (m.lease === undefined ? locks.of(m.lock) : leases.of(m.lease)).lost(),
+    async campaign(m) {
+        const election = keys(m).election(m.name);
+        const lock = await election.campaign(m.value ?? "", { ...options(m), ttlMs: m.ttl_ms });
+        locks.set(m.lock, lock);
+        return { token: lock.token };
+    },
+    leader: async (m) => ({ leader: (await keys(m).election(m.name).leader(options(m))) ?? null }),
+    observe: async (m) => void observers.set(m.watch, keys(m).election(m.name).observe()),
+    next_leader: async (m) => ({ leader: (await observers.of(m.watch).next()).value ?? null }),
+    async consume(m) {
+        const prefix = m.prefix === undefined ? undefined : bytes(m.prefix);
+        const wanted = { ...options(m), prefix, partitions: m.partitions, ttlMs: m.ttl_ms };
+        consumers.set(m.consumer, await keys(m).consumer(m.name, wanted));
+    },
+    async receive(m) {
+        deliveries.get(m.consumer)?.release();
+        const delivery = await consumers.of(m.consumer).receive();
+        if (delivery) {
+            deliveries.set(m.consumer, delivery);
+        }
+        return { events: delivery?.events.map(event) ?? null };
+    },
+    acknowledge: async (m) => void (await deliveries.of(m.consumer).acknowledge()),
+    leave: (m) => consumers.of(m.consumer).leave(),
+    version: async () => ({ version: VERSION }),
 };
 
 async function perform(m: Message): Promise<unknown> {

@@ -1,6 +1,6 @@
 // The driver's JSON commands, and their conversion to and from the client's types.
 
-import type { Bounds, Condition, Entry, LockMode, Operation, Read } from "kv-client";
+import type { Bounds, Condition, Entry, LockMode, Operation, Read, WatchEvent } from "kv-client";
 
 interface ConditionWords {
     key: string;
@@ -54,6 +54,13 @@ export interface Message {
     mode?: string;
     owner?: string;
     wait_ms?: number;
+    reverse?: boolean;
+    all?: boolean;
+    dry_run?: boolean;
+    delta: string;
+    after_version?: string;
+    consumer: string;
+    partitions?: number;
 }
 
 export function bytes(characters: string | undefined): Buffer {
@@ -66,6 +73,10 @@ export function text(data: Buffer): string {
 
 export function entry(found: Entry | undefined): object | null {
     return found ? { key: text(found.key), value: text(found.value), version: found.version } : null;
+}
+
+export function event({ key, value, version, previous }: WatchEvent): object {
+    return { key: text(key), value: value ? text(value) : null, version, previous: entry(previous) };
 }
 
 export function bounds({ prefix, start, end }: Message): Bounds {

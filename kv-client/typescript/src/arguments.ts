@@ -4,10 +4,11 @@
 // so all attempts send the same data even if the caller modifies its buffer.
 
 import { isUint8Array } from "node:util/types";
-import type { Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
+import type { Batch, Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
 import { invalid } from "./errors.js";
 import { FIELDS } from "./fields.js";
 import * as pb from "./generated/kv/v1/kv.js";
+import { withJson } from "./json.js";
 import { type KeyRange, prefixEnd, toBinary } from "./keys.js";
 import { KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX } from "./limits.js";
 
@@ -116,7 +117,15 @@ export function checkSignal(signal: AbortSignal | undefined): AbortSignal | unde
     return signal;
 }
 
-function checkUint64(field: string, number: bigint): bigint {
+export function toDelta(delta: number | bigint): bigint {
+    const amount = Number.isSafeInteger(delta) ? BigInt(delta) : delta;
+    if (typeof amount !== "bigint" || BigInt.asIntN(64, amount) !== amount) {
+        throw invalid("delta", "must be a safe integer, or a bigint from -2^63 to 2^63 - 1");
+    }
+    return amount;
+}
+
+export function checkUint64(field: string, number: bigint): bigint {
     if (typeof number !== "bigint" || BigInt.asUintN(64, number) !== number) {
         throw invalid(
             field,
@@ -186,7 +195,15 @@ export function toCondition(condition: Condition, field: string): pb.Condition {
     return { key: bytes, expected: { $case: "exists", value: exists } };
 }
 
-export function toOperation(operation: Operation, field: string): pb.WriteOperation {
+export function toWrites(writes: Batch): { conditions: pb.Condition[]; operations: pb.WriteOperation[] } {
+    const { conditions = [], operations } = checkObject("batch", writes, FIELDS.batch);
+    return {
+        conditions: checkList("conditions", conditions).map((item, index) => toCondition(item, `conditions[${index}]`)),
+        operations: checkList("operations", operations).map((item, index) => toOperation(item, `operations[${index}]`)),
+    };
+}
+
+function toOperation(operation: Operation, field: string): pb.WriteOperation {
     if ("put" in checkObject(field, operation, FIELDS.operation) === "delete" in operation) {
         throw invalid(field, "needs either put and value, or delete");
     }
@@ -233,5 +250,5 @@ export function toBounds(bounds: Bounds): CheckedBounds {
 }
 
 export function toEntry({ key, value, commitTimestamp }: pb.KeyValue): Entry {
-    return { key, value, version: commitTimestamp };
+    return withJson({ key, value, version: commitTimestamp });
 }

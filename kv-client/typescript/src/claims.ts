@@ -8,6 +8,7 @@ import { checkCount, checkObject } from "./arguments.js";
 import type { Entry } from "./data.js";
 import { invalid } from "./errors.js";
 import { FIELDS } from "./fields.js";
+import { withJson } from "./json.js";
 import { compare } from "./keys.js";
 
 const AMONG_MAX = 2 ** 32 - 1;
@@ -46,7 +47,7 @@ export function readClaims(entries: readonly Pick<Entry, "value" | "version">[])
         const holds = !isTaken && (mode === "shared" || before < (mode === "exclusive" ? 1 : mode.among));
         // Whoever comes after one that waits for all others to end waits as well, or that one would wait for ever.
         isTaken ||= mode === "exclusive";
-        return { owner: owner.join(" "), mode, token: version, holds };
+        return withJson({ owner: owner.join(" "), mode, token: version, holds });
     });
 }
 

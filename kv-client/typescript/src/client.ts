@@ -13,6 +13,7 @@ import { Core } from "./core.js";
 import { invalid, UNSENT, UnreachableError } from "./errors.js";
 import { Silence, Told } from "./failure.js";
 import { FIELDS } from "./fields.js";
+import { type Hook, type Logger, toObservers } from "./hooks.js";
 import { Keyspace } from "./keyspace.js";
 import { DEFAULT_KEYSPACE, Scope } from "./scope.js";
 import { type Deadline, sleepUntil } from "./waiting.js";
@@ -50,6 +51,10 @@ export interface ConnectOptions extends Proof {
     readonly keyspace?: string | undefined;
     /** Enables TLS. `true` uses the CAs that Node.js trusts. */
     readonly tls?: boolean | TlsOptions | undefined;
+    /** Receives retries at the level debug, and background failures at warn. By default, nothing is logged. */
+    readonly logger?: Logger | undefined;
+    /** Observe every request, for metrics and tracing. */
+    readonly hooks?: readonly Hook[] | undefined;
     /** Aborts connecting. Has no effect once the client is connected. */
     readonly signal?: AbortSignal | undefined;
 }
@@ -107,6 +112,7 @@ export async function connect(endpoints: string | readonly string[], options: Co
         credentials: new Credentials(options),
     });
     const core = new Core(pool, {
+        ...toObservers(options.logger, options.hooks),
         endpoints: readEndpoints(endpoints),
         timeoutMs: checkTimeout("timeoutMs", timeoutMs),
         attemptTimeoutMs: checkTimeout("attemptTimeoutMs", attemptTimeoutMs),

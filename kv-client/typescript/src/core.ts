@@ -6,6 +6,7 @@ import { Budget } from "./budget.js";
 import type { Pool } from "./connection/pool.js";
 import { AbortError, ClosedError, type Progress } from "./errors.js";
 import * as pb from "./generated/kv/v1/kv.js";
+import type { Observers } from "./hooks.js";
 import { ATTEMPT_MS_MAX } from "./limits.js";
 import type { Routes } from "./routes.js";
 import { Lane } from "./session.js";
@@ -13,7 +14,7 @@ import { Lane } from "./session.js";
 /** Most time kept for an answer on its way: also between busy machines it takes less. */
 const WAY_BACK_MS = 50;
 
-export interface Settings {
+export interface Settings extends Observers {
     readonly endpoints: readonly string[];
     readonly timeoutMs: number;
     readonly attemptTimeoutMs: number;
@@ -87,6 +88,7 @@ export class Core {
             reserve: 0n,
             seenTimestamp: 0n,
             link: 0n,
+            trace: undefined,
         };
     }
 }

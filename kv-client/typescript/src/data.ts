@@ -53,12 +53,22 @@ export interface Bounds {
     readonly end?: Data | undefined;
 }
 
+export interface CountOptions extends Bounds, ReadOptions {}
+
 export interface ScanOptions extends Bounds, ReadOptions {
     /** The maximum total number of entries. */
     readonly limit?: number | undefined;
     /** The maximum number of entries per request: 1 to 10,000, by default 1,000. The timeout applies per page. */
     readonly pageSize?: number | undefined;
     readonly keysOnly?: boolean | undefined;
+    /** Returns keys in descending order. Needs a range keyspace. */
+    readonly reverse?: boolean | undefined;
+}
+
+/** `timeoutMs` applies to each step. */
+export interface DeleteRangeOptions extends CallOptions {
+    /** Counts the keys instead of deleting them. */
+    readonly dryRun?: boolean | undefined;
 }
 
 /** A precondition of a write. */
@@ -79,6 +89,21 @@ export interface Deleted {
     readonly version: bigint;
     /** Whether the key existed. */
     readonly deleted: boolean;
+}
+
+export interface RangeDeleted {
+    /** The number of keys that were deleted, or counted in a dry run. */
+    readonly deleted: number;
+    /** Whether the deletion was one transaction. */
+    readonly atomic: boolean;
+    /** The version of the last commit, or 0 if nothing was committed. */
+    readonly version: bigint;
+}
+
+/** A counter after an increment. */
+export interface Incremented {
+    readonly value: bigint;
+    readonly version: bigint;
 }
 
 /** A failed condition is not an error: `applied` is false, and `current` is the key's current entry. */

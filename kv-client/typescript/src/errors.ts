@@ -21,6 +21,8 @@ export interface Progress {
 
 export const UNSENT: Progress = { outcome: "NOT_APPLIED", attempts: 0 };
 
+const MAYBE_APPLIED = " (the write may have been applied)";
+
 /** The base class of all errors of this client. */
 export class KvError extends Error {
     override readonly name: string = "KvError";
@@ -31,7 +33,7 @@ export class KvError extends Error {
     readonly attempts: number;
 
     constructor(reason: string, message: string, progress: Progress = UNSENT, options?: ErrorOptions) {
-        super(progress.outcome === "UNKNOWN" ? `${message} (the write may have been applied)` : message, options);
+        super(progress.outcome === "UNKNOWN" ? message + MAYBE_APPLIED : message, options);
         this.reason = reason;
         this.outcome = progress.outcome;
         this.attempts = progress.attempts;
@@ -41,6 +43,25 @@ export class KvError extends Error {
 /** A node returned an error that a retry would not fix. */
 export class ServiceError extends KvError {
     override readonly name: string = "ServiceError";
+}
+
+/** The keyspace does not exist. Create it with `kvctl keyspace create`. */
+export class KeyspaceNotFoundError extends ServiceError {
+    override readonly name: string = "KeyspaceNotFoundError";
+}
+
+/** A range deletion failed after it had deleted keys. `reason` and `cause` are those of the failed step. */
+export class PartialDeleteError extends KvError {
+    override readonly name: string = "PartialDeleteError";
+    /** The number of keys that are known to be deleted. The failed step may have deleted more. */
+    readonly deleted: number;
+
+    constructor(deleted: number, cause: KvError) {
+        const why = cause.message.replace(MAYBE_APPLIED, "");
+        const message = `the range deletion stopped after ${deleted} keys; repeat it to delete the rest: ${why}`;
+        super(cause.reason, message, { outcome: "UNKNOWN", attempts: cause.attempts }, { cause });
+        this.deleted = deleted;
+    }
 }
 
 /** The client or a node rejected the request as invalid. */

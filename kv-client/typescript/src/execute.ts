@@ -10,9 +10,18 @@ import { type Choice, choose, type Kind } from "./choice.js";
 import type { Link } from "./connection/link.js";
 import type { Request, Response } from "./connection/pipeline.js";
 import { PATIENCE_MS } from "./connection/pool.js";
-import { ClosedError, DeadlineError, type KvError, type Outcome, type Progress, ServiceError } from "./errors.js";
+import {
+    ClosedError,
+    DeadlineError,
+    type KvError,
+    type Outcome,
+    type Progress,
+    ServiceError,
+    UnreachableError,
+} from "./errors.js";
 import { Failure, Told } from "./failure.js";
 import * as pb from "./generated/kv/v1/kv.js";
+import { Observation } from "./hooks.js";
 import type { Binary } from "./keys.js";
 import { decide, pauseMs } from "./retry.js";
 import type { Route, Routes } from "./routes.js";
@@ -31,6 +40,8 @@ export interface Operation<Case extends Request["$case"]> {
     readonly kind: Kind;
     /** Its shard is asked. */
     readonly target: Target;
+    /** Whether the header names no shard, so that the target only selects the node to ask. */
+    readonly isRoutedByNode?: boolean;
     /** Further keys. Those of a read must lie in the same shard; those of a write may lie anywhere. */
     readonly others?: readonly Buffer[];
     /** About how many bytes its keys and values take. */
@@ -50,19 +61,33 @@ export interface Answer<Case extends Request["$case"]> {
 
 export async function execute<Case extends Request["$case"]>(
     scope: Scope,
+    name: Case,
     operation: Operation<Case>,
 ): Promise<Answer<Case>> {
-    const course = new Course(scope, operation);
+    const { settings } = scope.core;
+    const observation = settings.hooks.length > 0 ? new Observation(settings, name, scope.name) : undefined;
+    const course = new Course(scope, operation, observation?.trace);
     try {
         for (;;) {
             const answer = await course.attempt();
             if (!(answer instanceof Failure)) {
                 scope.core.budget.earn();
+                observation?.end(course);
                 // The pipeline has checked that the response is of the request's kind.
                 return answer as Answer<Case>;
             }
             await course.recover(answer);
+            settings.logger?.debug(
+                `retrying ${name} in ${scope.name} after attempt ${course.attempts}: ${answer.message}`,
+            );
+            observation?.retry(
+                course,
+                answer instanceof Told ? answer.toError(course) : new UnreachableError(answer.message, course),
+            );
         }
+    } catch (error) {
+        observation?.end(course, error);
+        throw error;
     } finally {
         course.write?.finish();
     }
@@ -109,6 +134,7 @@ class Course implements Progress {
     turn = Math.floor(Math.random() * 0x10000);
     readonly #scope: Scope;
     readonly #operation: Operation<Request["$case"]>;
+    readonly #trace: pb.TraceContext | undefined;
     /** When it was tried first, as a node said that had it begin again. */
     #began = 0n;
     /** Where the last attempt went; undefined if it failed while it was routed. */
@@ -117,14 +143,20 @@ class Course implements Progress {
     #link: Link | undefined;
     #troubles: Troubles | undefined;
 
-    constructor(scope: Scope, operation: Operation<Request["$case"]>) {
+    constructor(scope: Scope, operation: Operation<Request["$case"]>, trace: pb.TraceContext | undefined) {
         this.#scope = scope;
         this.#operation = operation;
+        this.#trace = trace;
+    }
+
+    /** The node of the last attempt; undefined if routing failed. */
+    get address(): string | undefined {
+        return this.#asked?.node.address;
     }
 
     async attempt(): Promise<{ response: Response["value"]; route: Route } | Failure> {
         const { core } = this.#scope;
-        const { kind, deadline, bytes, message } = this.#operation;
+        const { kind, deadline, bytes, message, isRoutedByNode } = this.#operation;
         const { signal } = deadline;
         core.checkWanted(signal, this);
         this.attempts++;
@@ -163,7 +195,7 @@ class Course implements Progress {
         link.isConfirmed ||= header.clusterId !== "";
         const served = response.value.header;
         core.noteSeen(served?.timestamp ?? 0n);
-        if (choice.nodeId === undefined && kind !== "read_anywhere" && served?.nodeId) {
+        if (choice.nodeId === undefined && kind !== "read_anywhere" && !isRoutedByNode && served?.nodeId) {
             route.leader = served.nodeId;
         }
         return { response: response.value, route };
@@ -184,8 +216,7 @@ class Course implements Progress {
             throw this.#late();
         }
         this.#learn(failure);
-        this.avoid =
-            decision.step === "elsewhere" || decision.step === "refresh" ? this.#asked?.node.address : undefined;
+        this.avoid = decision.step === "elsewhere" || decision.step === "refresh" ? this.address : undefined;
         this.turn++;
         await sleepUntil(deadline.within(pauseMs(decision)), [deadline.signal, core.pool.closed]);
         if (decision.step === "refresh") {
@@ -198,12 +229,16 @@ class Course implements Progress {
     #header(route: Route, choice: Choice, link: Link, until: number): pb.RequestHeader {
         const { core, wireName } = this.#scope;
         const header = core.header(wireName, until);
-        header.shardId = route.shard;
-        header.epoch = route.epoch;
+        const { isRoutedByNode } = this.#operation;
+        header.trace = this.#trace;
+        if (!isRoutedByNode) {
+            header.shardId = route.shard;
+            header.epoch = route.epoch;
+        }
         if (link.isConfirmed) {
             header.clusterId = "";
         }
-        if (choice.nodeId === undefined) {
+        if (choice.nodeId === undefined || isRoutedByNode) {
             header.wrongNode = pb.WrongNode.WRONG_NODE_FORWARD;
         }
         if (this.write) {
@@ -216,7 +251,7 @@ class Course implements Progress {
 
     #lane(route: Route): Lane {
         const isSpread = this.#operation.others?.some((key) => this.#scope.routes.known?.of(key) !== route);
-        return isSpread ? this.#scope.core.lane : route.lane;
+        return isSpread || this.#operation.isRoutedByNode ? this.#scope.core.lane : route.lane;
     }
 
     /** The shard that holds the target; undefined if there are no routes, or a hole where it should be. */
@@ -256,7 +291,7 @@ class Course implements Progress {
             this.outcome = "UNKNOWN";
         }
         this.#troubles ??= new Troubles();
-        this.#troubles.note(this.#asked?.node.address ?? ROUTING, failure);
+        this.#troubles.note(this.address ?? ROUTING, failure);
         if (failure instanceof Told && failure.reason === "YIELDED") {
             // Nothing that was sent under its number will ever be applied: it begins again under another one.
             this.write?.finish();

@@ -6,6 +6,7 @@
 
 import {
     InvalidRequestError,
+    KeyspaceNotFoundError,
     type KvError,
     type Outcome,
     type Progress,
@@ -98,6 +99,9 @@ export class Told extends Failure {
     }
 
     toError(progress: Progress): KvError {
+        if (this.reason === "KEYSPACE_NOT_FOUND") {
+            return new KeyspaceNotFoundError(this.reason, this.message, progress);
+        }
         return this.violations.length > 0
             ? new InvalidRequestError(this.violations, progress)
             : new ServiceError(this.reason, this.message, progress);
@@ -136,6 +140,11 @@ export function lost(address: string, why: string, isSent: boolean): Silence {
 
 export function timedOut(address: string, isSent: boolean): Silence {
     return new Silence("timed_out", `${address} did not respond in time`, isSent);
+}
+
+/** The failure of a request with an option that an older node ignored. */
+export function unsupported(feature: string): Told {
+    return new Told("REFUSED", `the node does not support ${feature}: upgrade the cluster to feature level 14`);
 }
 
 export const CLOSED: Silence = new Silence("closed", "the client is closed");

@@ -7,11 +7,11 @@ const CALL = ["timeoutMs", "signal"] as const;
 const LIFETIME = ["ttlMs", "lease"] as const;
 const BOUNDS = ["prefix", "start", "end"] as const;
 const LOCK = ["mode", "owner", "ttlMs", ...CALL] as const;
-const CREDENTIALS = ["bearer", "tokenFile", "tokenProvider", "user", "password"] as const;
+const CREDENTIALS = ["token", "bearer", "tokenFile", "tokenProvider", "user", "password"] as const;
 const TIMES = ["attemptTimeoutMs", "connectTimeoutMs", "pingTimeoutMs"] as const;
 
 export const FIELDS = {
-    connect: ["tls", ...CREDENTIALS, "keyspace", "clusterId", ...TIMES, ...CALL],
+    connect: ["tls", ...CREDENTIALS, "keyspace", "clusterId", "logger", "hooks", ...TIMES, ...CALL],
     tls: ["ca", "cert", "key"],
     call: CALL,
     read: ["read", ...CALL],
@@ -19,7 +19,9 @@ export const FIELDS = {
     staleRead: ["mode", "maxMs"],
     snapshotRead: ["mode", "at"],
     put: [...LIFETIME, ...CALL],
-    scan: [...BOUNDS, "limit", "pageSize", "keysOnly", "read", ...CALL],
+    scan: [...BOUNDS, "limit", "pageSize", "keysOnly", "reverse", "read", ...CALL],
+    count: [...BOUNDS, "read", ...CALL],
+    deleteRange: ["dryRun", ...CALL],
     batch: ["conditions", "operations"],
     condition: ["key", "value", "version", "exists"],
     operation: ["put", "value", ...LIFETIME, "delete"],
@@ -27,10 +29,13 @@ export const FIELDS = {
     snapshot: ["keepMs", ...CALL],
     transactionPut: LIFETIME,
     transactionScan: [...BOUNDS, "limit"],
-    watch: ["key", ...BOUNDS, "keysOnly", "previous", "after", ...CALL],
+    watch: ["key", ...BOUNDS, "keysOnly", "previous", "after", "afterVersion", ...CALL],
     lease: ["owner", ...CALL],
     lock: LOCK,
     tryLock: ["waitMs", ...LOCK],
     lockMode: ["among"],
-    lost: ["signal"],
+    campaign: ["ttlMs", ...CALL],
+    consumer: ["prefix", "partitions", "after", "owner", "ttlMs", "batchSize", ...CALL],
+    resetConsumer: ["after", ...CALL],
+    signal: ["signal"],
 } as const;

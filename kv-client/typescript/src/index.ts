@@ -5,21 +5,30 @@
 export type { Claim, LockMode } from "./claims.js";
 export { Client, type ConnectOptions, connect, type TlsOptions } from "./client.js";
 export type { TokenProvider } from "./connection/token-source.js";
+export type { ConsumerListing, ConsumerPartition, ConsumerState } from "./consumer/admin.js";
+export type { Consumer, ConsumerOptions } from "./consumer/consumer.js";
+export type { Delivery } from "./consumer/delivery.js";
+export type { ResetConsumerOptions } from "./consumer/group.js";
 export type * from "./data.js";
+export type { CampaignOptions, Election, Leader, LeaderWatch } from "./election.js";
 export {
     AbortError,
     ClosedError,
     DeadlineError,
     InvalidRequestError,
+    KeyspaceNotFoundError,
     KvError,
     type Outcome,
+    PartialDeleteError,
     ServiceError,
     UnreachableError,
     type Violation,
 } from "./errors.js";
+export type { Hook, Logger, RequestInfo } from "./hooks.js";
 export { Keyspace, type Snapshot, type SnapshotOptions } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Lock, LockOptions, TryLockOptions } from "./lock.js";
 export type { Scan } from "./requests/scan.js";
 export type { Committed, Transaction, TransactionFunction } from "./requests/transaction.js";
 export type { Commit, Watch, WatchEvent, WatchOptions } from "./requests/watch.js";
+export { VERSION } from "./version.js";

@@ -17,7 +17,7 @@ export interface Layout {
     readonly isHashed: boolean;
 }
 
-const SLOTS = 16_384;
+export const SLOTS = 16_384;
 
 /** CRC16-XMODEM, as in Redis Cluster. */
 const CRC_TABLE = Uint16Array.from({ length: 256 }, (_, byte) => {

@@ -5,40 +5,58 @@
 import {
     checkList,
     checkMs,
-    checkObject,
     checkOptions,
+    toBytes,
     toCondition,
+    toDelta,
     toEntry,
     toExpiry,
     toKey,
-    toOperation,
     toRead,
     toValue,
+    toWrites,
 } from "./arguments.js";
 import type { Claim } from "./claims.js";
+import {
+    type ConsumerListing,
+    type ConsumerState,
+    deleteGroup,
+    groupState,
+    listGroups,
+    resetGroup,
+} from "./consumer/admin.js";
+import { Consumer, type ConsumerOptions } from "./consumer/consumer.js";
+import type { ResetConsumerOptions } from "./consumer/group.js";
 import type {
     Batch,
     BatchResult,
     CallOptions,
     CompareAndSetResult,
     Condition,
+    CountOptions,
     Data,
     Deleted,
+    DeleteRangeOptions,
     Entry,
+    Incremented,
     PutOptions,
+    RangeDeleted,
     ReadOptions,
     ScanOptions,
 } from "./data.js";
+import { Election } from "./election.js";
 import { FIELDS } from "./fields.js";
+import { withJson } from "./json.js";
 import { toBinary } from "./keys.js";
 import { Lease, type LeaseOptions } from "./lease.js";
-import { SNAPSHOT_MS_MAX } from "./limits.js";
+import { KEY_BYTES_MAX, SNAPSHOT_MS_MAX } from "./limits.js";
 import { type Lock, type LockOptions, Queue, type TryLockOptions } from "./lock.js";
+import { deleteRange } from "./requests/delete-range.js";
 import { get, getMany, type Reading } from "./requests/read.js";
-import { Scan } from "./requests/scan.js";
+import { count, Scan } from "./requests/scan.js";
 import { type Committed, type TransactionFunction, transact } from "./requests/transaction.js";
 import { Watch, type WatchOptions } from "./requests/watch.js";
-import { batch, compareAndSet, expire, put, remove, takeSnapshot } from "./requests/write.js";
+import { batch, compareAndSet, expire, increment, put, remove, takeSnapshot } from "./requests/write.js";
 import type { Scope } from "./scope.js";
 
 export interface SnapshotOptions extends CallOptions {
@@ -85,6 +103,12 @@ export class Keyspace {
         return new Scan(this.#scope, options);
     }
 
+    /** Counts the keys that `scan` would return, without fetching them. The timeout applies to each page. */
+    async count(options: CountOptions = {}): Promise<number> {
+        checkOptions(options, FIELDS.count);
+        return await count(this.#scope, options);
+    }
+
     /** Writes a key and returns its new version. */
     async put(key: Data, value: Data, options?: PutOptions): Promise<bigint> {
         checkOptions(options, FIELDS.put);
@@ -96,6 +120,36 @@ export class Keyspace {
     async delete(key: Data, options?: CallOptions): Promise<Deleted> {
         checkOptions(options, FIELDS.call);
         return await remove(this.#scope, toKey(key), this.#scope.deadline(options));
+    }
+
+    /**
+     * Deletes the keys in `[start, end)`. One bound may be empty, for none. A large range takes several transactions, and
+     * a failure after some keys were deleted is a `PartialDeleteError`. Leases, locks and consumer groups are kept.
+     */
+    async deleteRange(start: Data, end: Data, options?: DeleteRangeOptions): Promise<RangeDeleted> {
+        // Unlike in a scan, an undefined bound is an error, so that a forgotten argument does not widen the range.
+        const bounds = { start: toBytes("start", start, KEY_BYTES_MAX), end: toBytes("end", end, KEY_BYTES_MAX) };
+        return await deleteRange(this.#scope, bounds, options);
+    }
+
+    /** Like `deleteRange`, for the keys with a prefix, which must not be empty. */
+    async deletePrefix(prefix: Data, options?: DeleteRangeOptions): Promise<RangeDeleted> {
+        return await deleteRange(this.#scope, { prefix }, options);
+    }
+
+    /** Like `deleteRange`, for every key of the keyspace. */
+    async deleteAll(options?: DeleteRangeOptions): Promise<RangeDeleted> {
+        return await deleteRange(this.#scope, "all", options);
+    }
+
+    /**
+     * Adds to a signed 64-bit counter, which is stored in decimal. Concurrent increments do not conflict. A missing key
+     * counts as 0, and only then does `ttlMs` or `lease` apply. Any other value or an overflow is `REFUSED`.
+     */
+    async increment(key: Data, delta: number | bigint = 1, options?: PutOptions): Promise<Incremented> {
+        checkOptions(options, FIELDS.put);
+        const change = { key: toKey(key), delta: toDelta(delta), expiry: toExpiry(options) };
+        return await increment(this.#scope, change, this.#scope.deadline(options));
     }
 
     /** Writes the condition's key if the condition holds. A null value deletes the key. */
@@ -113,16 +167,7 @@ export class Keyspace {
     /** Applies all operations atomically if all conditions hold. Keys may span shards, but one shard is cheapest. */
     async batch(writes: Batch, options?: CallOptions): Promise<BatchResult> {
         checkOptions(options, FIELDS.call);
-        const { conditions = [], operations } = checkObject("batch", writes, FIELDS.batch);
-        const checked = {
-            conditions: checkList("conditions", conditions).map((item, index) =>
-                toCondition(item, `conditions[${index}]`),
-            ),
-            operations: checkList("operations", operations).map((item, index) =>
-                toOperation(item, `operations[${index}]`),
-            ),
-        };
-        return await batch(this.#scope, checked, this.#scope.deadline(options));
+        return await batch(this.#scope, toWrites(writes), this.#scope.deadline(options));
     }
 
     /** Sets a key's TTL, or removes it with `Infinity`. Returns whether the key exists. */
@@ -142,7 +187,10 @@ export class Keyspace {
     async snapshot(options?: SnapshotOptions): Promise<Snapshot> {
         checkOptions(options, FIELDS.snapshot);
         const keepMs = checkMs("keepMs", options?.keepMs ?? 60_000, 1, SNAPSHOT_MS_MAX);
-        return { mode: "snapshot", at: await takeSnapshot(this.#scope, keepMs, this.#scope.deadline(options)) };
+        return withJson({
+            mode: "snapshot",
+            at: await takeSnapshot(this.#scope, keepMs, this.#scope.deadline(options)),
+        });
     }
 
     /**
@@ -174,9 +222,7 @@ export class Keyspace {
     /** Acquires a lock, waiting indefinitely. */
     async lock(name: string, options: LockOptions = {}): Promise<Lock> {
         checkOptions(options, FIELDS.lock);
-        const lock = await new Queue(this.#scope, name, options).acquire(options, Number.POSITIVE_INFINITY);
-        // A wait without end is never over.
-        return lock as Lock;
+        return await new Queue(this.#scope, name, options).lock(options);
     }
 
     /** Acquires a lock, or returns undefined if it is not granted within `waitMs`. */
@@ -189,6 +235,41 @@ export class Keyspace {
     async claims(name: string, options: CallOptions = {}): Promise<Claim[]> {
         checkOptions(options, FIELDS.call);
         return await new Queue(this.#scope, name, options).claims();
+    }
+
+    /** Returns a leader election, which is stored as the exclusive lock of the same name. */
+    election(name: string): Election {
+        return new Election(this.#scope, name);
+    }
+
+    /** Joins a consumer group, and creates the group if it does not exist. */
+    async consumer(name: string, options: ConsumerOptions = {}): Promise<Consumer> {
+        checkOptions(options, FIELDS.consumer);
+        return await Consumer.join(this.#scope, name, options);
+    }
+
+    /** Lists the consumer groups by name. */
+    async consumers(options: CallOptions = {}): Promise<ConsumerListing[]> {
+        checkOptions(options, FIELDS.call);
+        return await listGroups(this.#scope, options);
+    }
+
+    /** Returns a group's members and backlog, or undefined if it does not exist. */
+    async consumerState(name: string, options: CallOptions = {}): Promise<ConsumerState | undefined> {
+        checkOptions(options, FIELDS.call);
+        return await groupState(this.#scope, name, options);
+    }
+
+    /** Moves a group to the current time, or to the position of a watch. Returns whether the group exists. */
+    async resetConsumer(name: string, options: ResetConsumerOptions = {}): Promise<boolean> {
+        checkOptions(options, FIELDS.resetConsumer);
+        return await resetGroup(this.#scope, name, options);
+    }
+
+    /** Deletes a group, which must have no members. Returns whether it existed. */
+    async deleteConsumer(name: string, options: CallOptions = {}): Promise<boolean> {
+        checkOptions(options, FIELDS.call);
+        return await deleteGroup(this.#scope, name, options);
     }
 
     #reading(options: ReadOptions | undefined): Reading {

@@ -7,6 +7,7 @@ import { checkOptions, putting, toCondition, toValue } from "./arguments.js";
 import type { CallOptions, Condition } from "./data.js";
 import { ServiceError } from "./errors.js";
 import { FIELDS } from "./fields.js";
+import { withJson } from "./json.js";
 import { leased, Renewal, toTtl } from "./renewal.js";
 import { batch } from "./requests/write.js";
 import type { Scope } from "./scope.js";
@@ -33,6 +34,7 @@ export class Lease implements AsyncDisposable {
         this.guard = { key: renewal.key.toString(), exists: true };
         this.#scope = scope;
         this.#renewal = renewal;
+        withJson(this);
     }
 
     /** @internal */
@@ -62,7 +64,7 @@ export class Lease implements AsyncDisposable {
 
     /** Resolves when the lease has ended or may have expired. */
     async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
-        checkOptions(options, FIELDS.lost);
+        checkOptions(options, FIELDS.signal);
         return await this.#renewal.lost(options?.signal);
     }
 

@@ -13,6 +13,7 @@ import { type Claim, describeClaim, type LockMode, readClaims } from "./claims.j
 import type { CallOptions, Condition } from "./data.js";
 import { DeadlineError, hasReason, KvError, ServiceError } from "./errors.js";
 import { FIELDS } from "./fields.js";
+import { withJson } from "./json.js";
 import { leased, Renewal, toTtl } from "./renewal.js";
 import { Scan } from "./requests/scan.js";
 import { Watch } from "./requests/watch.js";
@@ -61,9 +62,10 @@ export class Lock implements AsyncDisposable {
     /** @internal */
     constructor(scope: Scope, token: bigint, renewal: Renewal) {
         this.token = token;
-        this.guard = { key: renewal.key.toString(), version: token };
+        this.guard = withJson({ key: renewal.key.toString(), version: token });
         this.#scope = scope;
         this.#renewal = renewal;
+        withJson(this);
     }
 
     /** Whether the lock is held as far as this process knows. The result may be outdated immediately. */
@@ -73,7 +75,7 @@ export class Lock implements AsyncDisposable {
 
     /** Resolves when the lock is released, is lost or may have expired. */
     async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
-        checkOptions(options, FIELDS.lost);
+        checkOptions(options, FIELDS.signal);
         return await this.#renewal.lost(options?.signal);
     }
 
@@ -89,6 +91,9 @@ export class Lock implements AsyncDisposable {
     }
 }
 
+/** A claim expired while it waited for the lock. */
+export class ClaimExpiredError extends ServiceError {}
+
 /** The claims of one lock. */
 export class Queue {
     readonly #scope: Scope;
@@ -97,15 +102,41 @@ export class Queue {
     readonly #common: string;
     readonly #call: CallOptions;
 
-    constructor(scope: Scope, name: string, { timeoutMs, signal }: CallOptions) {
+    constructor(scope: Scope, name: string, { timeoutMs, signal }: CallOptions, common?: string) {
         this.#scope = scope;
         this.#name = checkText("name", name);
-        this.#common = `lock:{${name}}`;
+        this.#common = common ?? `lock:{${name}}`;
         this.#call = { timeoutMs, signal };
     }
 
     async claims(call: CallOptions = this.#call): Promise<Claim[]> {
         return readClaims(await new Scan(this.#scope, { ...call, prefix: `${this.#common}:` }).toArray());
+    }
+
+    /** Yields the current claims, and again after each change. Continues through outages and compactions. */
+    async *changes(): AsyncGenerator<Claim[], never, undefined> {
+        for (;;) {
+            let watch: Watch | undefined;
+            try {
+                // Watch before reading, so that no change is missed.
+                watch = await this.#watchClaims(this.#call);
+                do {
+                    yield await this.claims();
+                } while (!(await watch.next()).done);
+            } catch (error) {
+                if (!isTransient(error)) {
+                    throw error;
+                }
+            } finally {
+                await watch?.close();
+            }
+            await sleepUntil(performance.now() + PAUSE_MS, [this.#call.signal, this.#scope.core.pool.closed]);
+        }
+    }
+
+    /** Waits indefinitely, and therefore always returns the lock. */
+    async lock(options: LockOptions): Promise<Lock> {
+        return (await this.acquire(options, Number.POSITIVE_INFINITY)) as Lock;
     }
 
     /** Takes a place and waits for its turn; undefined if others held the lock for all of the wait. */
@@ -169,8 +200,7 @@ export class Queue {
                 // A lock that is free needs no watch, and is had however short the wait is.
                 return (await this.#holds(token, this.#call)) || (await this.#watchUntil(token, wait));
             } catch (error) {
-                const passes = error instanceof DeadlineError || hasReason(error, "POSITION_COLLECTED");
-                if (!passes || (error instanceof DeadlineError && wait.remainingMs === 0)) {
+                if (!isTransient(error) || (error instanceof DeadlineError && wait.remainingMs === 0)) {
                     throw error;
                 }
                 await sleepUntil(wait.within(PAUSE_MS), [signal, core.pool.closed]);
@@ -195,7 +225,7 @@ export class Queue {
 
     async #watch(token: bigint, call: CallOptions): Promise<true> {
         // From before the look, so that nothing is missed in between.
-        const watch = await Watch.start(this.#scope, { ...call, prefix: `${this.#common}:`, keysOnly: true });
+        const watch = await this.#watchClaims(call);
         while (!(await this.#holds(token, call))) {
             // Nothing but the end of others' claims brings the turn.
             let commit = await watch.next();
@@ -206,13 +236,21 @@ export class Queue {
         return true;
     }
 
+    #watchClaims(call: CallOptions): Promise<Watch> {
+        return Watch.start(this.#scope, { ...call, prefix: `${this.#common}:`, keysOnly: true });
+    }
+
     async #holds(token: bigint, call: CallOptions): Promise<boolean> {
         const own = (await this.claims(call)).find((claim) => claim.token === token);
         if (!own) {
-            throw new ServiceError("NOT_FOUND", `the claim of lock "${this.#name}" expired while it waited`);
+            throw new ClaimExpiredError("NOT_FOUND", `the claim of lock "${this.#name}" expired while it waited`);
         }
         return own.holds;
     }
+}
+
+function isTransient(error: unknown): boolean {
+    return error instanceof DeadlineError || hasReason(error, "POSITION_COLLECTED");
 }
 
 /** The removal of a claim goes on after its caller has left. If it fails, the claim expires. */

@@ -53,11 +53,16 @@ export class Positions {
         this.#parts = [...rest, { start, end, place }].sort(byStart);
     }
 
+    /** Whether the other position is later for any key. */
+    isBehind(other: Positions): boolean {
+        return this.#parts.some((own) => other.#parts.some((part) => part.place > own.place && overlap(part, own)));
+    }
+
     toWire(): pb.WatchPosition[] {
         return this.#parts.map(({ start, end, place }) => ({ start: fromBinary(start), end: fromBinary(end), place }));
     }
 
     store(): Buffer {
-        return Buffer.from(pb.WatchStarted.encode({ positions: this.toWire() }).finish());
+        return Buffer.from(pb.WatchStarted.encode({ positions: this.toWire(), afterTimestamp: 0n }).finish());
     }
 }

@@ -5,6 +5,7 @@
 import { checkMs, checkSignal } from "./arguments.js";
 import { AbortError } from "./errors.js";
 import type * as pb from "./generated/kv/v1/kv.js";
+import { detached } from "./hooks.js";
 import { expire, remove } from "./requests/write.js";
 import type { Scope } from "./scope.js";
 import { Deadline, ignore, sleepUntil } from "./waiting.js";
@@ -36,7 +37,7 @@ export class Renewal {
         this.key = key;
         this.#scope = scope;
         this.#until = sentAt + ttlMs;
-        void this.#renew(ttlMs, sentAt);
+        void detached(() => this.#renew(ttlMs, sentAt));
     }
 
     get lasts(): boolean {
@@ -71,6 +72,12 @@ export class Renewal {
         return !(this.#ending.signal.aborted || this.#scope.core.pool.closed.aborted);
     }
 
+    #warn(message: string): undefined {
+        if (this.#isRenewed) {
+            this.#scope.core.settings.logger?.warn(message);
+        }
+    }
+
     /** It lasts from when the last renewal was sent that succeeded. After one that failed the next may still be in time. */
     async #renew(ttlMs: number, writtenAt: number): Promise<void> {
         const { signal } = this.#ending;
@@ -80,11 +87,12 @@ export class Renewal {
             await sleepUntil(sentAt + everyMs, [signal, this.#scope.core.pool.closed]);
             sentAt = performance.now();
             const exists = await expire(this.#scope, this.key, leased(ttlMs), new Deadline(everyMs, signal)).catch(
-                ignore,
+                (error: unknown) => this.#warn(`cannot renew ${this.key}: ${error}`),
             );
             if (exists) {
                 this.#until = sentAt + ttlMs;
             } else if (exists === false) {
+                this.#warn(`${this.key} has expired or was deleted`);
                 this.#isRemoved = true;
                 this.#ending.abort();
             }

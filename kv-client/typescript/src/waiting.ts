@@ -92,6 +92,36 @@ export function sleepUntil(moment: number, signals: Signals): Promise<undefined>
     return race<undefined>(undefined, moment, signals);
 }
 
+/** Runs tasks until one ends or a signal aborts, then aborts the others and waits for them, ignoring their errors. */
+export async function firstOf(
+    signals: Signals,
+    tasks: readonly ((signal: AbortSignal) => Promise<void>)[],
+): Promise<void> {
+    const ending = new AbortController();
+    const running = tasks.map((task) => task(ending.signal));
+    try {
+        await race(Promise.race(running), Number.POSITIVE_INFINITY, signals);
+    } finally {
+        ending.abort();
+        await Promise.allSettled(running);
+    }
+}
+
+/** A condition variable: `notify` wakes all current waiters. */
+export class Notifier {
+    #next = new AbortController();
+
+    notify(): void {
+        // A reason of its own saves the stack trace of the default one.
+        this.#next.abort("notified");
+        this.#next = new AbortController();
+    }
+
+    wait(signals: Signals): Promise<undefined> {
+        return sleepUntil(Number.POSITIVE_INFINITY, [this.#next.signal, ...signals]);
+    }
+}
+
 /** For `catch`, where a failure changes nothing. */
 export function ignore(): undefined {
     return undefined;

@@ -44,6 +44,8 @@ export class Mock {
     readonly followers: string[] = [];
     /** How long it takes to list routes. */
     routesMs = 0;
+    /** Whether it ignores the start timestamp of a watch, like a node before feature level 14. */
+    isOld = false;
     answer: (request: Request, authorization: string) => Response = () => ({
         $case: "put",
         value: { header: { shardId: 1n, epoch: 1n, nodeId: 1n, timestamp: 77n }, commitTimestamp: 77n },
@@ -112,8 +114,9 @@ export class Mock {
             stream.on("data", ({ request }: pb.WatchRequest) => {
                 if (request?.$case === "start") {
                     const { after } = request.value;
+                    const afterTimestamp = this.isOld ? 0n : request.value.afterTimestamp;
                     const positions = after.length > 0 ? after : [{ start: NO_BYTES, end: NO_BYTES, place: 1n }];
-                    stream.write({ watchId: 1n, response: { $case: "started", value: { positions } } });
+                    stream.write({ watchId: 1n, response: { $case: "started", value: { positions, afterTimestamp } } });
                     this.watches.push({ start: request.value, stream });
                 }
             });

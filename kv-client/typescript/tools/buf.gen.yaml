@@ -34,6 +34,5 @@ plugins:
           - kv.v1.LeaseCaller
           - kv.v1.ParticipateRequest
           - kv.v1.ParticipateResponse
-          - kv.v1.TraceContext
           - kv.v1.TransactRequest
           - kv.v1.TransactResponse

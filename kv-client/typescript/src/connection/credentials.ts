@@ -18,6 +18,8 @@ const LOGIN_MS = 5000;
 
 export interface Proof {
     /** An API key from `kvctl api-key create`, or a login token. */
+    readonly token?: string | undefined;
+    /** Another name for `token`. */
     readonly bearer?: string | undefined;
     /**
      * The path of a file with a token or key. It is read again when the token is older than 10 s, and when a node refuses
@@ -44,20 +46,24 @@ export class Credentials {
     #pass: Pass | undefined;
     #expiresMs = Number.POSITIVE_INFINITY;
 
-    constructor({ bearer, tokenFile, tokenProvider, user, password }: Proof) {
+    constructor({ token, bearer, tokenFile, tokenProvider, user, password }: Proof) {
+        if (token !== undefined && bearer !== undefined) {
+            throw invalid("bearer", "is another name for token: set only one of them");
+        }
+        const [field, fixed] = token === undefined ? ["bearer", bearer] : ["token", token];
         if (tokenFile !== undefined || tokenProvider !== undefined) {
-            this.source = toSource({ bearer, tokenFile, tokenProvider, user, password });
+            this.source = toSource({ token, bearer, tokenFile, tokenProvider, user, password });
         } else if (user === undefined && password === undefined) {
-            if (bearer !== undefined && !(typeof bearer === "string" && PRINTABLE.test(bearer.trim()))) {
-                throw invalid("bearer", "must be an API key or a token: a non-empty string without spaces");
+            if (fixed !== undefined && !(typeof fixed === "string" && PRINTABLE.test(fixed.trim()))) {
+                throw invalid(field, "must be an API key or a token: a non-empty string without spaces");
             }
-            this.#pass = { bearer: bearer?.trim() ?? "", since: 0 };
+            this.#pass = { bearer: fixed?.trim() ?? "", since: 0 };
         } else if (typeof user !== "string" || typeof password !== "string") {
             throw invalid("user", "must be set together with a password, and both must be strings");
-        } else if (bearer === undefined) {
+        } else if (fixed === undefined) {
             this.#login = { user, password };
         } else {
-            throw invalid("bearer", "cannot be combined with user and password");
+            throw invalid(field, "cannot be combined with user and password");
         }
     }
 

@@ -5,6 +5,7 @@
 import { deleting, putting } from "../arguments.js";
 import type { Entry } from "../data.js";
 import type * as pb from "../generated/kv/v1/kv.js";
+import { withJson } from "../json.js";
 import { type Binary, compare, contains, fromBinary, type KeyRange, toBinary } from "../keys.js";
 
 /** Null stands for a key that does not exist, undefined for one of which nothing is known. */
@@ -25,7 +26,7 @@ export class Footprint {
     look(key: Binary): Found | undefined {
         const written = this.writes.get(key);
         const found = written === undefined ? this.#asRead(key) : written && { value: written.value, version: 0n };
-        return found && { key: fromBinary(key), value: Buffer.from(found.value), version: found.version };
+        return found && withJson({ key: fromBinary(key), value: Buffer.from(found.value), version: found.version });
     }
 
     noteRead(key: Binary, found: Found): void {

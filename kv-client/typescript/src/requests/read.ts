@@ -12,7 +12,7 @@ import type { Scope } from "../scope.js";
 import type { Deadline } from "../waiting.js";
 
 /** So many requests of one call are under way at once. */
-const FAN_OUT_MAX = 16;
+export const FAN_OUT_MAX = 16;
 
 /** How to read. */
 export interface Reading {
@@ -32,7 +32,7 @@ export async function get(
     key: Buffer,
     { read, deadline, reserve = 0n }: Reading,
 ): Promise<pb.KeyValue | undefined> {
-    const { response } = await execute<"get">(scope, {
+    const { response } = await execute(scope, "get", {
         kind: kindOf(read),
         target: key,
         bytes: key.length,
@@ -72,7 +72,7 @@ export async function getMany(
 }
 
 async function getTogether(scope: Scope, keys: Buffer[], { read, deadline }: Reading): Promise<pb.KeyValue[]> {
-    const { response } = await execute<"batchGet">(scope, {
+    const { response } = await execute(scope, "batchGet", {
         kind: kindOf(read),
         target: keys[0] ?? NO_BYTES,
         others: keys,

@@ -1,17 +1,20 @@
-// Paginated range scans, fetched as the caller consumes them.
+// Paginated range scans, fetched as the caller consumes them, and counts.
 //
 // Invariants: entries are ordered by encoded key; a key that exists throughout the scan is returned exactly once, even
 // if shards split or merge.
 
 import { type CheckedBounds, checkCount, NO_BYTES, toBounds, toEntry, toRead } from "../arguments.js";
-import type { Entry, ScanOptions } from "../data.js";
-import { execute, knownRoutes } from "../execute.js";
+import type { CountOptions, Entry, ScanOptions } from "../data.js";
+import { UNSENT } from "../errors.js";
+import { type Answer, execute, knownRoutes } from "../execute.js";
+import { unsupported } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
 import {
     type Binary,
     contains,
     encode,
     encodeRange,
+    fromBinary,
     isEmpty,
     type KeyRange,
     toBinary,
@@ -35,6 +38,8 @@ export interface Plan {
     readonly limit: number;
     readonly pageSize: number;
     readonly keysOnly: boolean;
+    readonly reverse?: boolean;
+    readonly countOnly?: boolean;
     readonly reserve: bigint;
     /** Of a page that is asked for now. */
     readonly deadline: () => Deadline;
@@ -61,18 +66,8 @@ export class Scan implements AsyncIterable<Entry> {
 
     /** @internal */
     constructor(scope: Scope, options: ScanOptions) {
-        const bounds = toBounds(options);
-        const { read, limit, pageSize = PAGE_SIZE, keysOnly, timeoutMs, signal } = options;
         this.#scope = scope;
-        this.#plan = {
-            bounds,
-            read: toRead(read),
-            limit: toLimit(limit),
-            pageSize: checkCount("pageSize", pageSize, 1, PAGE_ENTRIES_MAX),
-            keysOnly: Boolean(keysOnly),
-            reserve: 0n,
-            deadline: () => scope.deadline({ timeoutMs, signal }),
-        };
+        this.#plan = toPlan(scope, options);
     }
 
     async *[Symbol.asyncIterator](): AsyncGenerator<Entry, void, undefined> {
@@ -95,6 +90,30 @@ export class Scan implements AsyncIterable<Entry> {
     }
 }
 
+export async function count(scope: Scope, options: CountOptions): Promise<number> {
+    let total = 0;
+    for await (const page of followCursors(scope, { ...toPlan(scope, options), keysOnly: true, countOnly: true })) {
+        // An older node returns the keys instead of their number.
+        total += Number(page.count ?? page.entries.length);
+    }
+    return total;
+}
+
+function toPlan(scope: Scope, options: ScanOptions): Plan {
+    const bounds = toBounds(options);
+    const { read, limit, pageSize = PAGE_SIZE, keysOnly, reverse, timeoutMs, signal } = options;
+    return {
+        bounds,
+        read: toRead(read),
+        limit: toLimit(limit),
+        pageSize: checkCount("pageSize", pageSize, 1, PAGE_ENTRIES_MAX),
+        keysOnly: Boolean(keysOnly),
+        reverse: Boolean(reverse),
+        reserve: 0n,
+        deadline: () => scope.deadline({ timeoutMs, signal }),
+    };
+}
+
 export function toLimit(limit: number = Number.POSITIVE_INFINITY): number {
     return limit === Number.POSITIVE_INFINITY ? limit : checkCount("limit", limit, 0);
 }
@@ -103,6 +122,9 @@ export function toLimit(limit: number = Number.POSITIVE_INFINITY): number {
 export async function* pages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], void, undefined> {
     if (plan.limit === 0 || isEmpty(plan.bounds.keys)) {
         return;
+    }
+    if (plan.reverse) {
+        return yield* reversePages(scope, plan);
     }
     const routes = await knownRoutes(scope, plan.deadline());
     const unread = parts(routes, encodeRange(routes, plan.bounds.keys) ?? wholeKeyspace(routes));
@@ -133,6 +155,34 @@ export async function* pages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], 
     }
 }
 
+async function* reversePages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], void, undefined> {
+    let left = plan.limit;
+    for await (const page of followCursors(scope, plan)) {
+        if (!page.reverse) {
+            throw unsupported("reverse scans").toError(UNSENT);
+        }
+        const entries = page.entries.slice(0, left).map(toEntry);
+        left -= entries.length;
+        yield entries;
+        if (left === 0) {
+            return;
+        }
+    }
+}
+
+/** Reads pages whose shard the node finds from the cursor. */
+async function* followCursors(scope: Scope, plan: Plan): AsyncGenerator<pb.ScanResponse, void, undefined> {
+    if (isEmpty(plan.bounds.keys)) {
+        return;
+    }
+    let cursor = NO_BYTES;
+    do {
+        const { response } = await requestPage(scope, plan, cursor, plan.deadline());
+        yield response;
+        cursor = response.cursor;
+    } while (cursor.length > 0);
+}
+
 /** One for each shard that is known. Together they are all of the range: over a hole the part before goes on. */
 function parts(routes: Routes, range: KeyRange): KeyRange[] {
     const later = routes.shards
@@ -142,18 +192,8 @@ function parts(routes: Routes, range: KeyRange): KeyRange[] {
 }
 
 async function readPage(scope: Scope, plan: Plan, part: KeyRange, { position, cursor }: Place): Promise<Page> {
-    const { read, keysOnly, reserve } = plan;
-    const { prefix, start, end } = plan.bounds;
     const deadline = plan.deadline();
-    const pageSize = Math.min(plan.pageSize, plan.limit);
-    const asked = { prefix, start, end, pageSize, cursor, keysOnly, read, pattern: NO_BYTES };
-    const { response, route } = await execute<"scan">(scope, {
-        kind: kindOf(read),
-        target: position,
-        bytes: prefix.length + start.length + end.length + cursor.length,
-        deadline,
-        message: (header) => ({ $case: "scan", value: { ...asked, header: { ...header, reserve } } }),
-    });
+    const { response, route } = await requestPage(scope, plan, cursor, deadline, position);
     // A shard that was merged meanwhile also answers what others were or will be asked for.
     const routes = await knownRoutes(scope, deadline);
     const encoded = ({ key }: pb.KeyValue): Binary => encode(routes, toBinary(key));
@@ -170,4 +210,26 @@ async function readPage(scope: Scope, plan: Plan, part: KeyRange, { position, cu
     // This shard is done; the part goes on in the next one if it was split.
     const goesOn = route.end !== "" && contains(part, route.end);
     return { part, entries, next: goesOn ? { position: route.end, cursor } : undefined };
+}
+
+/** Asks the shard at `position`. Without a position, the node chooses the shard. */
+function requestPage(
+    scope: Scope,
+    plan: Plan,
+    cursor: Buffer,
+    deadline: Deadline,
+    position?: Binary,
+): Promise<Answer<"scan">> {
+    const { read, keysOnly, reserve, reverse = false, countOnly = false } = plan;
+    const { prefix, start, end, keys } = plan.bounds;
+    const pageSize = Math.min(plan.pageSize, plan.limit);
+    const asked = { prefix, start, end, pageSize, cursor, keysOnly, reverse, countOnly, read, pattern: NO_BYTES };
+    return execute(scope, "scan", {
+        kind: kindOf(read),
+        target: position ?? fromBinary(keys.start),
+        isRoutedByNode: position === undefined,
+        bytes: prefix.length + start.length + end.length + cursor.length,
+        deadline,
+        message: (header) => ({ $case: "scan", value: { ...asked, header: { ...header, reserve } } }),
+    });
 }

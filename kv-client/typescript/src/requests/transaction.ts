@@ -24,6 +24,7 @@ import type { Bounds, Data, Entry, Lifetime } from "../data.js";
 import { DeadlineError, hasReason, invalid, KvError } from "../errors.js";
 import { execute, knownRoutes } from "../execute.js";
 import { FIELDS } from "../fields.js";
+import { withJson } from "../json.js";
 import { type Binary, compare, encodeRange, fromBinary, isEmpty, toBinary } from "../keys.js";
 import type { Scope } from "../scope.js";
 import { Deadline, ignore, race, sleepUntil } from "../waiting.js";
@@ -97,7 +98,7 @@ export async function transact<T>(
             }
             const committed = await run.conclude(ended);
             if (committed) {
-                return committed;
+                return withJson(committed);
             }
         } finally {
             run.end();
@@ -259,7 +260,7 @@ class Run {
         const footprint = this.#open();
         footprint.requests++;
         footprint.noteRead(key, found);
-        return found ? { ...found, value: Buffer.from(found.value) } : undefined;
+        return found ? withJson({ ...found, value: Buffer.from(found.value) }) : undefined;
     }
 
     async #fetch(key: Binary, reserve: bigint): Promise<Found> {
@@ -343,7 +344,7 @@ class Run {
     /** Waits for its turn; without keys, ends it. Without its turn a transaction takes its chances. */
     async #takeTurn(held: readonly Binary[], deadline: Deadline): Promise<void> {
         const keys = held.map(fromBinary);
-        await execute<"takeTurn">(this.#scope, {
+        await execute(this.#scope, "takeTurn", {
             kind: "read",
             // All ask the same node.
             target: NO_BYTES,

@@ -5,13 +5,14 @@
 // changes that the caller has consumed.
 
 import { isUint8Array } from "node:util/types";
-import { toBounds, toEntry, toKey } from "../arguments.js";
+import { checkUint64, toBounds, toEntry, toKey } from "../arguments.js";
 import { type Stream, WATCH } from "../connection/channel.js";
 import type { Link } from "../connection/link.js";
 import type { Bounds, CallOptions, Data, Entry } from "../data.js";
 import { DeadlineError, invalid, type KvError, UNSENT, UnreachableError } from "../errors.js";
-import { Failure, lost, type Silence, Told, timedOut } from "../failure.js";
+import { Failure, lost, type Silence, Told, timedOut, unsupported } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
+import { withJson } from "../json.js";
 import { isEmpty, type KeyRange, rangeOf } from "../keys.js";
 import { Positions } from "../positions.js";
 import type { Scope } from "../scope.js";
@@ -32,6 +33,8 @@ export interface WatchOptions extends Bounds, CallOptions {
     readonly previous?: boolean | undefined;
     /** Resumes from the `position` of an earlier watch of the same keys, from a client in any language. */
     readonly after?: Uint8Array | undefined;
+    /** Delivers exactly the changes after a snapshot or version, to follow a listing without a gap. */
+    readonly afterVersion?: { readonly at: bigint } | bigint | undefined;
 }
 
 /** A change to one key. */
@@ -78,7 +81,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     #positions: Positions;
     #feed: Feed | undefined;
 
-    private constructor(scope: Scope, options: WatchOptions, signal: AbortSignal | undefined) {
+    private constructor(scope: Scope, options: WatchOptions, signal: AbortSignal | undefined, slots?: pb.SlotRange) {
         const { keysOnly, previous, after } = options;
         const wishes = {
             keysOnly: Boolean(keysOnly),
@@ -87,16 +90,16 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
             withoutDeletes: false,
         };
         this.#scope = scope;
-        this.#start = { keys: toKeys(options), slots: undefined, ...wishes };
+        this.#start = { keys: toKeys(options), slots, afterTimestamp: toAfterTimestamp(options), ...wishes };
         this.#positions = toPositions(after);
         this.#signal = signal;
         this.#unlisten = signal && onAbort(signal, () => this.#stop());
     }
 
     /** @internal */
-    static async start(scope: Scope, options: WatchOptions): Promise<Watch> {
+    static async start(scope: Scope, options: WatchOptions, slots?: pb.SlotRange): Promise<Watch> {
         const deadline = scope.deadline(options);
-        const watch = new Watch(scope, options, deadline.signal);
+        const watch = new Watch(scope, options, deadline.signal, slots);
         try {
             await watch.#open(deadline);
             return watch;
@@ -200,6 +203,10 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         if (ended && ended.reason !== "UNAUTHENTICATED" && isFinal(ended)) {
             throw ended.toError(UNSENT);
         }
+        if (this.#goesOn()) {
+            const { core, name } = this.#scope;
+            core.settings.logger?.debug(`resuming a watch in ${name}: ${ended?.message ?? "its stream broke"}`);
+        }
         await this.#pause(performance.now() + PAUSE_MIN_MS * Math.random());
         await this.#open(new Deadline(Number.POSITIVE_INFINITY));
     }
@@ -263,6 +270,8 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         }
         link.accepted();
         this.#positions = positions;
+        // From now on, the positions say where to resume.
+        this.#start.afterTimestamp = 0n;
         core.answered(address);
         return undefined;
     }
@@ -288,8 +297,11 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         if (first.response?.$case === "ended") {
             return Told.read(first.response.value);
         }
-        const positions =
-            first.response?.$case === "started" ? Positions.from(first.response.value.positions) : undefined;
+        const started = first.response?.$case === "started" ? first.response.value : undefined;
+        if (started && started.afterTimestamp !== start.afterTimestamp) {
+            return unsupported("watches that start after a version");
+        }
+        const positions = started && Positions.from(started.positions);
         return positions ?? lost(channel.address, "the node sent no start position for the watch", true);
     }
 
@@ -312,6 +324,20 @@ function toKeys(options: WatchOptions): pb.StartWatch["keys"] {
     return start.length + end.length > 0 ? { $case: "range", value: { start, end } } : undefined;
 }
 
+function toAfterTimestamp({ after, afterVersion }: WatchOptions): bigint {
+    if (afterVersion === undefined) {
+        return 0n;
+    }
+    if (after !== undefined) {
+        throw invalid("afterVersion", "cannot be combined with after");
+    }
+    const version = checkUint64("afterVersion", typeof afterVersion === "object" ? afterVersion?.at : afterVersion);
+    if (version === 0n) {
+        throw invalid("afterVersion", "must be above 0");
+    }
+    return version;
+}
+
 function toPositions(after: Uint8Array | undefined): Positions {
     const positions = after === undefined ? new Positions() : isUint8Array(after) && Positions.load(after);
     if (!positions) {
@@ -329,12 +355,14 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
         }
         if (entry) {
             const { key, value, commitTimestamp: version } = entry;
-            steps.at(-1)?.events.push({
-                key,
-                value: deleted ? undefined : value,
-                version,
-                previous: previous && toEntry(previous),
-            });
+            steps.at(-1)?.events.push(
+                withJson({
+                    key,
+                    value: deleted ? undefined : value,
+                    version,
+                    previous: previous && toEntry(previous),
+                }),
+            );
         }
     }
     return [...steps, { events: [], range, place: position?.place ?? 0n }];

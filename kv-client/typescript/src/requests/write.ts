@@ -1,10 +1,11 @@
 // The requests that need a session for exactly-once retries: single-key writes, batches and snapshots.
 
 import { NO_BYTES, toEntry } from "../arguments.js";
-import type { BatchResult, CompareAndSetResult, Deleted } from "../data.js";
+import type { BatchResult, CompareAndSetResult, Deleted, Incremented } from "../data.js";
 import { invalid } from "../errors.js";
 import { execute } from "../execute.js";
 import type * as pb from "../generated/kv/v1/kv.js";
+import { withJson } from "../json.js";
 import { BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX } from "../limits.js";
 import type { Scope } from "../scope.js";
 import type { Deadline } from "../waiting.js";
@@ -25,7 +26,7 @@ export interface Writes {
 }
 
 export async function put(scope: Scope, { key, value, expiry }: pb.PutOperation, deadline: Deadline): Promise<bigint> {
-    const { response } = await execute<"put">(scope, {
+    const { response } = await execute(scope, "put", {
         kind: "write",
         target: key,
         bytes: key.length + value.length,
@@ -36,14 +37,29 @@ export async function put(scope: Scope, { key, value, expiry }: pb.PutOperation,
 }
 
 export async function remove(scope: Scope, key: Buffer, deadline: Deadline): Promise<Deleted> {
-    const { response } = await execute<"delete">(scope, {
+    const { response } = await execute(scope, "delete", {
         kind: "write",
         target: key,
         bytes: key.length,
         deadline,
         message: (header) => ({ $case: "delete", value: { header, key } }),
     });
-    return { version: response.commitTimestamp, deleted: response.deleted };
+    return withJson({ version: response.commitTimestamp, deleted: response.deleted });
+}
+
+export async function increment(
+    scope: Scope,
+    change: Omit<pb.IncrementRequest, "header">,
+    deadline: Deadline,
+): Promise<Incremented> {
+    const { response } = await execute(scope, "increment", {
+        kind: "write",
+        target: change.key,
+        bytes: change.key.length,
+        deadline,
+        message: (header) => ({ $case: "increment", value: { header, ...change } }),
+    });
+    return withJson({ value: response.value, version: response.commitTimestamp });
 }
 
 export async function compareAndSet(
@@ -51,7 +67,7 @@ export async function compareAndSet(
     change: { condition: pb.Condition; newValue: Buffer | undefined; expiry: pb.Expiry | undefined },
     deadline: Deadline,
 ): Promise<CompareAndSetResult> {
-    const { response } = await execute<"compareAndSet">(scope, {
+    const { response } = await execute(scope, "compareAndSet", {
         kind: "write",
         target: change.condition.key,
         bytes: conditionBytes(change.condition) + (change.newValue?.length ?? 0),
@@ -59,7 +75,7 @@ export async function compareAndSet(
         message: (header) => ({ $case: "compareAndSet", value: { header, ...change } }),
     });
     return response.succeeded
-        ? { applied: true, version: response.commitTimestamp }
+        ? withJson({ applied: true, version: response.commitTimestamp })
         : { applied: false, current: response.current && toEntry(response.current) };
 }
 
@@ -73,7 +89,7 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     if (!target) {
         throw invalid("operations", "a batch needs at least one operation");
     }
-    const { response } = await execute<"batchWrite">(scope, {
+    const { response } = await execute(scope, "batchWrite", {
         kind: "write",
         target,
         others: keys,
@@ -87,7 +103,7 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     });
     const { succeeded, commitTimestamp, deleted, failedCondition, current } = response;
     return succeeded
-        ? { applied: true, version: commitTimestamp, deleted }
+        ? withJson({ applied: true, version: commitTimestamp, deleted })
         : { applied: false, failedCondition, current: current && toEntry(current) };
 }
 
@@ -104,7 +120,7 @@ export async function expire(
 }
 
 export async function takeSnapshot(scope: Scope, keepMs: number, deadline: Deadline): Promise<bigint> {
-    const { response } = await execute<"takeSnapshot">(scope, {
+    const { response } = await execute(scope, "takeSnapshot", {
         kind: "write",
         // Any node can lead it.
         target: NO_BYTES,

@@ -52,6 +52,14 @@ export interface RequestHeader {
   reserve: bigint;
   seenTimestamp: bigint;
   link: bigint;
+  trace: TraceContext | undefined;
+}
+
+export interface TraceContext {
+  traceHigh: bigint;
+  traceLow: bigint;
+  spanId: bigint;
+  sampled: boolean;
 }
 
 export interface ResponseHeader {
@@ -116,6 +124,37 @@ export interface DeleteResponse {
   header: ResponseHeader | undefined;
   commitTimestamp: bigint;
   deleted: boolean;
+}
+
+export interface DeleteRangeRequest {
+  header: RequestHeader | undefined;
+  start: Buffer;
+  end: Buffer;
+  prefix: Buffer;
+  all: boolean;
+  cursor: Buffer;
+  dryRun: boolean;
+}
+
+export interface DeleteRangeResponse {
+  header: ResponseHeader | undefined;
+  deleted: bigint;
+  commitTimestamp: bigint;
+  cursor: Buffer;
+  atomic: boolean;
+}
+
+export interface IncrementRequest {
+  header: RequestHeader | undefined;
+  key: Buffer;
+  delta: bigint;
+  expiry: Expiry | undefined;
+}
+
+export interface IncrementResponse {
+  header: ResponseHeader | undefined;
+  commitTimestamp: bigint;
+  value: bigint;
 }
 
 export interface Condition {
@@ -221,12 +260,16 @@ export interface ScanRequest {
   keysOnly: boolean;
   read: ReadOptions | undefined;
   pattern: Buffer;
+  reverse: boolean;
+  countOnly: boolean;
 }
 
 export interface ScanResponse {
   header: ResponseHeader | undefined;
   entries: KeyValue[];
   cursor: Buffer;
+  count?: bigint | undefined;
+  reverse: boolean;
 }
 
 export interface WatchRequest {
@@ -247,6 +290,7 @@ export interface StartWatch {
   previous: boolean;
   withoutPuts: boolean;
   withoutDeletes: boolean;
+  afterTimestamp: bigint;
 }
 
 export interface SlotRange {
@@ -278,6 +322,7 @@ export interface WatchResponse {
 
 export interface WatchStarted {
   positions: WatchPosition[];
+  afterTimestamp: bigint;
 }
 
 export interface WatchChanges {
@@ -306,6 +351,8 @@ export interface PipelineCall {
     | { $case: "scan"; value: ScanRequest }
     | { $case: "takeSnapshot"; value: TakeSnapshotRequest }
     | { $case: "takeTurn"; value: TakeTurnRequest }
+    | { $case: "deleteRange"; value: DeleteRangeRequest }
+    | { $case: "increment"; value: IncrementRequest }
     | undefined;
 }
 
@@ -322,6 +369,8 @@ export interface PipelineReply {
     | { $case: "failure"; value: Failure }
     | { $case: "takeSnapshot"; value: TakeSnapshotResponse }
     | { $case: "takeTurn"; value: TakeTurnResponse }
+    | { $case: "deleteRange"; value: DeleteRangeResponse }
+    | { $case: "increment"; value: IncrementResponse }
     | undefined;
 }
 
@@ -461,6 +510,7 @@ function createBaseRequestHeader(): RequestHeader {
     reserve: 0n,
     seenTimestamp: 0n,
     link: 0n,
+    trace: undefined,
   };
 }
 
@@ -519,6 +569,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
         throw new globalThis.Error("value provided for field message.link of type uint64 too large");
       }
       writer.uint32(96).uint64(message.link);
+    }
+    if (message.trace !== undefined) {
+      TraceContext.encode(message.trace, writer.uint32(106).fork()).join();
     }
     return writer;
   },
@@ -630,6 +683,102 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             }
 
             message.link = reader.uint64() as bigint;
+            continue;
+          }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.trace = TraceContext.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseTraceContext(): TraceContext {
+  return { traceHigh: 0n, traceLow: 0n, spanId: 0n, sampled: false };
+}
+
+export const TraceContext: MessageFns<TraceContext> = {
+  encode(message: TraceContext, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.traceHigh !== 0n) {
+      if (BigInt.asUintN(64, message.traceHigh) !== message.traceHigh) {
+        throw new globalThis.Error("value provided for field message.traceHigh of type fixed64 too large");
+      }
+      writer.uint32(9).fixed64(message.traceHigh);
+    }
+    if (message.traceLow !== 0n) {
+      if (BigInt.asUintN(64, message.traceLow) !== message.traceLow) {
+        throw new globalThis.Error("value provided for field message.traceLow of type fixed64 too large");
+      }
+      writer.uint32(17).fixed64(message.traceLow);
+    }
+    if (message.spanId !== 0n) {
+      if (BigInt.asUintN(64, message.spanId) !== message.spanId) {
+        throw new globalThis.Error("value provided for field message.spanId of type fixed64 too large");
+      }
+      writer.uint32(25).fixed64(message.spanId);
+    }
+    if (message.sampled !== false) {
+      writer.uint32(32).bool(message.sampled);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TraceContext {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTraceContext();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.traceHigh = reader.fixed64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.traceLow = reader.fixed64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.spanId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.sampled = reader.bool();
             continue;
           }
         }
@@ -1415,6 +1564,378 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
             }
 
             message.deleted = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseDeleteRangeRequest(): DeleteRangeRequest {
+  return {
+    header: undefined,
+    start: Buffer.alloc(0),
+    end: Buffer.alloc(0),
+    prefix: Buffer.alloc(0),
+    all: false,
+    cursor: Buffer.alloc(0),
+    dryRun: false,
+  };
+}
+
+export const DeleteRangeRequest: MessageFns<DeleteRangeRequest> = {
+  encode(message: DeleteRangeRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      RequestHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.start.length !== 0) {
+      writer.uint32(18).bytes(message.start);
+    }
+    if (message.end.length !== 0) {
+      writer.uint32(26).bytes(message.end);
+    }
+    if (message.prefix.length !== 0) {
+      writer.uint32(34).bytes(message.prefix);
+    }
+    if (message.all !== false) {
+      writer.uint32(40).bool(message.all);
+    }
+    if (message.cursor.length !== 0) {
+      writer.uint32(50).bytes(message.cursor);
+    }
+    if (message.dryRun !== false) {
+      writer.uint32(56).bool(message.dryRun);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteRangeRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteRangeRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = RequestHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.start = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.end = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.prefix = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.all = reader.bool();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.cursor = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.dryRun = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseDeleteRangeResponse(): DeleteRangeResponse {
+  return { header: undefined, deleted: 0n, commitTimestamp: 0n, cursor: Buffer.alloc(0), atomic: false };
+}
+
+export const DeleteRangeResponse: MessageFns<DeleteRangeResponse> = {
+  encode(message: DeleteRangeResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      ResponseHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.deleted !== 0n) {
+      if (BigInt.asUintN(64, message.deleted) !== message.deleted) {
+        throw new globalThis.Error("value provided for field message.deleted of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.deleted);
+    }
+    if (message.commitTimestamp !== 0n) {
+      if (BigInt.asUintN(64, message.commitTimestamp) !== message.commitTimestamp) {
+        throw new globalThis.Error("value provided for field message.commitTimestamp of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.commitTimestamp);
+    }
+    if (message.cursor.length !== 0) {
+      writer.uint32(34).bytes(message.cursor);
+    }
+    if (message.atomic !== false) {
+      writer.uint32(40).bool(message.atomic);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteRangeResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteRangeResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = ResponseHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.deleted = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.commitTimestamp = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.cursor = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.atomic = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseIncrementRequest(): IncrementRequest {
+  return { header: undefined, key: Buffer.alloc(0), delta: 0n, expiry: undefined };
+}
+
+export const IncrementRequest: MessageFns<IncrementRequest> = {
+  encode(message: IncrementRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      RequestHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.key.length !== 0) {
+      writer.uint32(18).bytes(message.key);
+    }
+    if (message.delta !== 0n) {
+      if (BigInt.asIntN(64, message.delta) !== message.delta) {
+        throw new globalThis.Error("value provided for field message.delta of type sint64 too large");
+      }
+      writer.uint32(24).sint64(message.delta);
+    }
+    if (message.expiry !== undefined) {
+      Expiry.encode(message.expiry, writer.uint32(34).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): IncrementRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseIncrementRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = RequestHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.key = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.delta = reader.sint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.expiry = Expiry.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseIncrementResponse(): IncrementResponse {
+  return { header: undefined, commitTimestamp: 0n, value: 0n };
+}
+
+export const IncrementResponse: MessageFns<IncrementResponse> = {
+  encode(message: IncrementResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      ResponseHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.commitTimestamp !== 0n) {
+      if (BigInt.asUintN(64, message.commitTimestamp) !== message.commitTimestamp) {
+        throw new globalThis.Error("value provided for field message.commitTimestamp of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.commitTimestamp);
+    }
+    if (message.value !== 0n) {
+      if (BigInt.asIntN(64, message.value) !== message.value) {
+        throw new globalThis.Error("value provided for field message.value of type sint64 too large");
+      }
+      writer.uint32(24).sint64(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): IncrementResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseIncrementResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = ResponseHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.commitTimestamp = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.value = reader.sint64() as bigint;
             continue;
           }
         }
@@ -2490,6 +3011,8 @@ function createBaseScanRequest(): ScanRequest {
     keysOnly: false,
     read: undefined,
     pattern: Buffer.alloc(0),
+    reverse: false,
+    countOnly: false,
   };
 }
 
@@ -2521,6 +3044,12 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.pattern.length !== 0) {
       writer.uint32(74).bytes(message.pattern);
+    }
+    if (message.reverse !== false) {
+      writer.uint32(80).bool(message.reverse);
+    }
+    if (message.countOnly !== false) {
+      writer.uint32(88).bool(message.countOnly);
     }
     return writer;
   },
@@ -2610,6 +3139,22 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.pattern = Buffer.from(reader.bytes());
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.reverse = reader.bool();
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.countOnly = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2624,7 +3169,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
 };
 
 function createBaseScanResponse(): ScanResponse {
-  return { header: undefined, entries: [], cursor: Buffer.alloc(0) };
+  return { header: undefined, entries: [], cursor: Buffer.alloc(0), count: undefined, reverse: false };
 }
 
 export const ScanResponse: MessageFns<ScanResponse> = {
@@ -2637,6 +3182,15 @@ export const ScanResponse: MessageFns<ScanResponse> = {
     }
     if (message.cursor.length !== 0) {
       writer.uint32(26).bytes(message.cursor);
+    }
+    if (message.count !== undefined) {
+      if (BigInt.asUintN(64, message.count) !== message.count) {
+        throw new globalThis.Error("value provided for field message.count of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.count);
+    }
+    if (message.reverse !== false) {
+      writer.uint32(40).bool(message.reverse);
     }
     return writer;
   },
@@ -2676,6 +3230,22 @@ export const ScanResponse: MessageFns<ScanResponse> = {
             }
 
             message.cursor = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.count = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.reverse = reader.bool();
             continue;
           }
         }
@@ -2774,6 +3344,7 @@ function createBaseStartWatch(): StartWatch {
     previous: false,
     withoutPuts: false,
     withoutDeletes: false,
+    afterTimestamp: 0n,
   };
 }
 
@@ -2810,6 +3381,12 @@ export const StartWatch: MessageFns<StartWatch> = {
     }
     if (message.withoutDeletes !== false) {
       writer.uint32(80).bool(message.withoutDeletes);
+    }
+    if (message.afterTimestamp !== 0n) {
+      if (BigInt.asUintN(64, message.afterTimestamp) !== message.afterTimestamp) {
+        throw new globalThis.Error("value provided for field message.afterTimestamp of type uint64 too large");
+      }
+      writer.uint32(88).uint64(message.afterTimestamp);
     }
     return writer;
   },
@@ -2905,6 +3482,14 @@ export const StartWatch: MessageFns<StartWatch> = {
             }
 
             message.withoutDeletes = reader.bool();
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.afterTimestamp = reader.uint64() as bigint;
             continue;
           }
         }
@@ -3225,13 +3810,19 @@ export const WatchResponse: MessageFns<WatchResponse> = {
 };
 
 function createBaseWatchStarted(): WatchStarted {
-  return { positions: [] };
+  return { positions: [], afterTimestamp: 0n };
 }
 
 export const WatchStarted: MessageFns<WatchStarted> = {
   encode(message: WatchStarted, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.positions) {
       WatchPosition.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.afterTimestamp !== 0n) {
+      if (BigInt.asUintN(64, message.afterTimestamp) !== message.afterTimestamp) {
+        throw new globalThis.Error("value provided for field message.afterTimestamp of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.afterTimestamp);
     }
     return writer;
   },
@@ -3255,6 +3846,14 @@ export const WatchStarted: MessageFns<WatchStarted> = {
             }
 
             message.positions.push(WatchPosition.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.afterTimestamp = reader.uint64() as bigint;
             continue;
           }
         }
@@ -3474,6 +4073,12 @@ export const PipelineCall: MessageFns<PipelineCall> = {
       case "takeTurn":
         TakeTurnRequest.encode(message.request.value, writer.uint32(90).fork()).join();
         break;
+      case "deleteRange":
+        DeleteRangeRequest.encode(message.request.value, writer.uint32(106).fork()).join();
+        break;
+      case "increment":
+        IncrementRequest.encode(message.request.value, writer.uint32(114).fork()).join();
+        break;
     }
     return writer;
   },
@@ -3571,6 +4176,22 @@ export const PipelineCall: MessageFns<PipelineCall> = {
             message.request = { $case: "takeTurn", value: TakeTurnRequest.decode(reader, reader.uint32()) };
             continue;
           }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.request = { $case: "deleteRange", value: DeleteRangeRequest.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.request = { $case: "increment", value: IncrementRequest.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3626,6 +4247,12 @@ export const PipelineReply: MessageFns<PipelineReply> = {
         break;
       case "takeTurn":
         TakeTurnResponse.encode(message.response.value, writer.uint32(98).fork()).join();
+        break;
+      case "deleteRange":
+        DeleteRangeResponse.encode(message.response.value, writer.uint32(114).fork()).join();
+        break;
+      case "increment":
+        IncrementResponse.encode(message.response.value, writer.uint32(122).fork()).join();
         break;
     }
     return writer;
@@ -3730,6 +4357,22 @@ export const PipelineReply: MessageFns<PipelineReply> = {
             }
 
             message.response = { $case: "takeTurn", value: TakeTurnResponse.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.response = { $case: "deleteRange", value: DeleteRangeResponse.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.response = { $case: "increment", value: IncrementResponse.decode(reader, reader.uint32()) };
             continue;
           }
         }

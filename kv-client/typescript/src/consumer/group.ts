@@ -1,0 +1,155 @@
+// The stored form of a consumer group, which the clients of all languages share.
+//
+// `consumer:{NAME}` holds the number of partitions, a space, and the watched prefix. Below it, `:part:N` holds the
+// acknowledged position of partition N, `:reader:N` is the lock of its reader, and all members share the lock `:members`.
+//
+// Not here: consuming changes (member, partition), inspecting and deleting groups (admin).
+
+import { checkCount, checkText, LINEARIZABLE, toBounds, toEntry, toKey, toWrites } from "../arguments.js";
+import type { Batch, BatchResult, CallOptions, Data, Entry, Operation } from "../data.js";
+import { invalid } from "../errors.js";
+import { SLOTS, toBinary } from "../keys.js";
+import { Queue } from "../lock.js";
+import { FAN_OUT_MAX, get } from "../requests/read.js";
+import { Watch, type WatchOptions } from "../requests/watch.js";
+import { batch } from "../requests/write.js";
+import type { Scope } from "../scope.js";
+
+export const STATE_PREFIX = "consumer:{";
+
+const PARTITIONS = 8;
+
+/** Each partition costs a watch and a lock. */
+const PARTITIONS_MAX = 256;
+
+export interface ResetConsumerOptions extends CallOptions {
+    /** Starts a new or reset group at the `position` of a watch of the same keys, instead of now. */
+    readonly after?: Uint8Array | undefined;
+}
+
+export interface GroupOptions extends ResetConsumerOptions {
+    /** The keys to consume. Must match an existing group's prefix. By default, that prefix or all keys. */
+    readonly prefix?: Data | undefined;
+    /** For a new group: 1 to 256, by default 8. Bounds the number of active members. */
+    readonly partitions?: number | undefined;
+}
+
+export class Group {
+    readonly scope: Scope;
+    readonly name: string;
+    readonly key: string;
+    readonly prefix: Buffer;
+    /** The numbers of all partitions. */
+    readonly partitions: readonly number[];
+
+    private constructor(scope: Scope, name: string, prefix: Buffer, partitions: number) {
+        this.scope = scope;
+        this.name = name;
+        this.key = definitionKey(name);
+        this.prefix = prefix;
+        this.partitions = Array.from({ length: partitions }, (_, number) => number);
+    }
+
+    static parse(scope: Scope, name: string, value: Buffer): Group | undefined {
+        const [head = ""] = /^\d+ /.exec(toBinary(value)) ?? [];
+        const count = Number(head);
+        return count > 0 && count <= SLOTS ? new Group(scope, name, value.subarray(head.length), count) : undefined;
+    }
+
+    static async find(scope: Scope, name: string, call: CallOptions): Promise<Group | undefined> {
+        const entry = await read(scope, definitionKey(name), call);
+        const group = entry && Group.parse(scope, name, entry.value);
+        if (entry && !group) {
+            throw invalid("name", `the key ${entry.key} is not a valid consumer definition`);
+        }
+        return group;
+    }
+
+    static async findOrCreate(scope: Scope, name: string, options: GroupOptions): Promise<Group> {
+        const { prefix } = toBounds(options);
+        const partitions = checkCount("partitions", options.partitions ?? PARTITIONS, 1, PARTITIONS_MAX);
+        const wanted = new Group(scope, name, prefix, partitions);
+        for (;;) {
+            const found = await Group.find(scope, name, options);
+            if (found) {
+                if (options.prefix !== undefined && !found.prefix.equals(prefix)) {
+                    throw invalid("prefix", `consumer "${name}" watches the prefix "${found.prefix}", not "${prefix}"`);
+                }
+                return found;
+            }
+            const conditions = [{ key: wanted.key, exists: false }];
+            const operations = [{ put: wanted.key, value: wanted.value }, ...(await wanted.startPositions(options))];
+            if ((await wanted.write({ conditions, operations }, options)).applied) {
+                return wanted;
+            }
+        }
+    }
+
+    get value(): Buffer {
+        return Buffer.concat([Buffer.from(`${this.partitions.length} `), this.prefix]);
+    }
+
+    members(call: CallOptions): Queue {
+        return new Queue(this.scope, `consumer ${this.name}`, call, `${this.key}:members`);
+    }
+
+    reader(partition: number, call: CallOptions): Queue {
+        return new Queue(this.scope, `consumer ${this.name}`, call, `${this.key}:reader:${partition}`);
+    }
+
+    /** Reads the acknowledged position of a partition. */
+    checkpoint(partition: number, call: CallOptions): Promise<Entry | undefined> {
+        return read(this.scope, this.#positionKey(partition), call);
+    }
+
+    write(writes: Batch, call: CallOptions): Promise<BatchResult> {
+        return batch(this.scope, toWrites(writes), this.scope.deadline(call));
+    }
+
+    /** Watches the hash slots of one partition. */
+    watch(partition: number, options: WatchOptions): Promise<Watch> {
+        const firstSlot = (number: number): number => Math.floor((SLOTS * number) / this.partitions.length);
+        const slots = { first: firstSlot(partition), last: firstSlot(partition + 1) - 1 };
+        return Watch.start(this.scope, { ...options, prefix: this.prefix }, slots);
+    }
+
+    /** Returns the position of a partition at `after`, or at the current time. */
+    async position(partition: number, options: ResetConsumerOptions): Promise<Buffer> {
+        const watch = await this.watch(partition, { ...options, keysOnly: true });
+        await watch.close();
+        return watch.position;
+    }
+
+    /** Returns the writes that move every partition to `after`, or to the current time. */
+    startPositions(options: ResetConsumerOptions): Promise<Operation[]> {
+        return this.mapPartitions(async (number) => ({
+            put: this.#positionKey(number),
+            value: await this.position(number, options),
+        }));
+    }
+
+    /** Runs a bounded number of calls at once. */
+    async mapPartitions<T>(work: (partition: number) => Promise<T>): Promise<T[]> {
+        const results: T[] = [];
+        for (let first = 0; first < this.partitions.length; first += FAN_OUT_MAX) {
+            results.push(...(await Promise.all(this.partitions.slice(first, first + FAN_OUT_MAX).map(work))));
+        }
+        return results;
+    }
+
+    #positionKey(partition: number): string {
+        return `${this.key}:part:${partition}`;
+    }
+}
+
+function definitionKey(name: string): string {
+    if (/[{}]/.test(checkText("name", name))) {
+        throw invalid("name", "must not contain braces");
+    }
+    return `${STATE_PREFIX}${name}}`;
+}
+
+async function read(scope: Scope, key: string, call: CallOptions): Promise<Entry | undefined> {
+    const found = await get(scope, toKey(key, "name"), { read: LINEARIZABLE, deadline: scope.deadline(call) });
+    return found && toEntry(found);
+}
