@@ -29,6 +29,8 @@ class Node(grpc.GenericRpcHandler):
 
     def __init__(self, *scripts: list[pb.WatchResponse]) -> None:
         self.address = ""
+        self.is_old = False
+        """Whether it ignores the start timestamp of a watch, like a node before feature level 14."""
         self.starts: queue.Queue[pb.StartWatch] = queue.Queue()
         self.said: list[object] = []
         self._scripts = list(scripts)
@@ -56,7 +58,9 @@ class Node(grpc.GenericRpcHandler):
     def _watch(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
         start = pb.WatchRequest.FromString(next(requests)).start
         self.starts.put(start)
-        yield pb.WatchResponse(started=pb.WatchStarted(positions=start.after or [at(1)])).SerializeToString()
+        started = pb.WatchStarted(positions=start.after or [at(1)])
+        started.after_timestamp = 0 if self.is_old else start.after_timestamp
+        yield pb.WatchResponse(started=started).SerializeToString()
         yield from (told.SerializeToString() for told in self._scripts.pop(0))
         if self._scripts:
             context.abort(grpc.StatusCode.UNAVAILABLE, "it breaks")

@@ -45,7 +45,7 @@ def repository(folder: Path) -> str:
 
 
 def install(project: Path, command: str, url: str) -> None:
-    """Into a new environment. The pip of these tools serves it, since one of its own takes seconds to install."""
+    """Into the project's environment. It uses the pip of these tools, since its own takes seconds to install."""
     venv.create(project / "venv", symlinks=True)
     pip = f'pip() {{ "{sys.executable}" -m pip --python venv/bin/python --disable-pip-version-check --quiet "$@"; }}'
     env = os.environ | {"FOLDER": str(SOURCE.parents[1]), "REPOSITORY": url, "PIP_COMPILE": "0"}
@@ -67,6 +67,7 @@ def main(scratch: Path, cache: str) -> None:
         if (printed := program(project, ten_lines)) != "ann has 90\n":
             sys.exit(f"the ten lines printed {printed!r}")
     project = projects[0]
+    install(project, re.findall(r"`(pip install .*\[otel].*?)`", README)[0], url)
     program(project, "\n".join(block for block in others if "Tls(" not in block))
     (project / "ten_lines.py").write_text(ten_lines)
     (project / "others.py").write_text("\n".join(others))

@@ -28,6 +28,10 @@ export function failure(reason: string): pb.Failure {
     return { code: grpc.status.FAILED_PRECONDITION, message: reason, details };
 }
 
+export function refusal(reason: string): Response {
+    return { $case: "failure", value: failure(reason) };
+}
+
 export function stored(key: string, commitTimestamp: bigint): pb.KeyValue {
     return { key: Buffer.from(key), value: Buffer.from("v"), commitTimestamp, leaseId: 0n, expiresMs: 0n };
 }
@@ -64,6 +68,11 @@ export class Mock {
         t.after(() => server.forceShutdown());
         mock.address = `127.0.0.1:${port}`;
         return mock;
+    }
+
+    /** Answers each call with the next response. */
+    script(...responses: Response[]): void {
+        this.answer = () => responses.shift();
     }
 
     kill(): void {

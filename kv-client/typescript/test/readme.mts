@@ -20,6 +20,11 @@ const TSC = fileURLToPath(new URL("../../node_modules/.bin/tsc", import.meta.url
 /** What blocks print, by their headings. */
 const PRINTED: Record<string, RegExp> = {
     Data: /^booked\n.*seat:7 belonged to user:1\n$/s,
+    "Counters and ranges": /^5n\n1\n1 true\n$/,
+    "List, then watch": /^flag:dark is on\nflag:dark is gone\n$/,
+    Elections: /^10.0.0.7:80 true\n$/,
+    Consumers: /^order:7 is paid\n$/,
+    "Logging, metrics and tracing": /^get took \d+ ms\n$/m,
     Transactions: /^welcome\n$/,
     Watches: /^color:sky is blue\n$/,
     Leases: /^not registered any more\n$/,
@@ -73,6 +78,7 @@ test("the ten lines lead to a transaction, installed from a folder and from a gi
 
 test("every block has the right types, and all but that of TLS run", async () => {
     const beginning = `import { connect } from "kv-client";\nawait using kv = await connect("${ENDPOINT}");\n`;
+    await run(packed, "npm", "install", "--save-exact", `@opentelemetry/api@${locked()["@opentelemetry/api"]}`);
     const later = blocks("ts");
     for (const [index, { code }] of later.entries()) {
         writeFileSync(join(packed, `block${index}.mts`), beginning + code);

@@ -96,6 +96,7 @@ test("whoever aborts its wait for a lock takes its claim back", async (t) => {
                     header: undefined,
                     entries: [stored("lock:{r}:a", 1n), stored("lock:{r}:b", 2n)],
                     cursor: NO_BYTES,
+                    reverse: false,
                 },
             };
         }

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import { AbortError, ClosedError, connect, type Watch, type WatchOptions } from "kv-client";
+import { Changes } from "#internal/consumer/changes";
 import { Positions } from "#internal/positions";
 import { failure, Mock, NO_BYTES, stored } from "./mock.mjs";
 import { PATIENT, until } from "./support.mjs";
@@ -97,4 +98,27 @@ test("a watch of a keyspace that was never read goes on at a node that is no end
     await until(() => second.watches.length === 1);
     tell(second, { a: 2n });
     assert.equal(await next, "a");
+});
+
+test("a watch after a snapshot resumes by its position alone", async (t) => {
+    const { node, watch } = await watching(t, { afterVersion: { at: 7n } });
+    node.watches[0]?.stream.end();
+    const next = nextKeys(watch);
+    await until(() => node.watches.length === 2);
+    tell(node, { a: 8n });
+    assert.equal(await next, "a");
+    const starts = node.watches.map(({ start }) => `${start.afterTimestamp} ${start.after.length}`);
+    assert.deepEqual(starts, ["7 0", "0 1"]);
+});
+
+test("a consumer's position omits a commit that arrived after its poll timed out", async (t) => {
+    const { node, watch } = await watching(t);
+    const changes = new Changes(watch);
+    const first = watch.position;
+    assert.equal(await changes.poll(0), undefined);
+    tell(node, { a: 2n, "consumer:{g}": 2n });
+    await until(() => reached(watch) === 2n);
+    assert.deepEqual(changes.position, first);
+    assert.equal((await changes.poll(0))?.map(({ key }) => key).join(), "a");
+    assert.deepEqual(changes.position, watch.position);
 });

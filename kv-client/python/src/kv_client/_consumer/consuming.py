@@ -5,9 +5,9 @@ from time import monotonic
 
 from .. import _arguments as arguments
 from .._background import first_of
-from .._requests.lease import Kept, owner_or_process
-from .._requests.lock import acquire
+from .._requests.lease import owner_or_process
 from .._scope import Scope
+from .._waiting import Cell
 from ..data import Data, Seconds
 from .delivery import PendingDelivery
 from .group import find_or_create
@@ -23,18 +23,26 @@ def member_options(owner: str | None, ttl: Seconds, batch_size: int) -> MemberOp
 class Consuming:
     """The caller's end of a member."""
 
-    def __init__(self, scope: Scope, member: Member, membership: Kept) -> None:
+    def __init__(self, scope: Scope, member: Member) -> None:
         self.scope = scope
         self._ready = member.ready
-        self._job = scope.core.background.spawn_detached(_run(member, membership))
+        self._joined: Cell[bool] = Cell()
+        self._job = scope.core.background.spawn_detached(_run(member, self._joined))
 
     @staticmethod
     async def join(
         scope: Scope, name: str, prefix: Data | None, partitions: int, after: bytes | None, options: MemberOptions
     ) -> "Consuming":
         group = await find_or_create(scope, name, prefix, partitions, after)
-        membership = await acquire(scope, group.members, "shared", options.owner, options.ttl, None)
-        return Consuming(scope, Member(scope.behind(), group, options), membership)
+        consuming = Consuming(scope, Member(scope.behind(), group, options))
+        try:
+            await scope.wait(inf, consuming._joined, consuming._job.ended)
+            if not consuming._joined.value:
+                await consuming._job.result(scope.wait)
+        except BaseException:
+            consuming.stop()
+            raise
+        return consuming
 
     async def receive(self, timeout: Seconds | None) -> PendingDelivery | None:
         return await self._ready.take(self.scope, monotonic() + arguments.patience(timeout, "timeout"))
@@ -48,7 +56,9 @@ class Consuming:
         await self.scope.wait(inf, self._job.ended, self.scope.core.closed)
 
 
-async def _run(member: Member, membership: Kept) -> None:
+async def _run(member: Member, joined: Cell[bool]) -> None:
+    membership = await member.lock(member.group.members, "shared")
+    joined.set(True)
     readers = [PartitionReader(member, number).run() for number in range(member.group.partitions)]
     stopped = member.scope.wait(inf, member.ready.closed, member.scope.core.closed)
     await first_of(member.stay(membership), *readers, stopped)

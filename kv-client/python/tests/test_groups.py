@@ -1,0 +1,156 @@
+"""The parts of consumers and elections that the shared driver does not reach, against one real node."""
+
+import asyncio
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import kv_client as kv
+from fakes import LIMITS, PATIENT, eventually
+from kv_client._consumer import admin, partition
+
+HOST = f"127.73.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+"""Differs between concurrent runs."""
+ADDRESS = f"{HOST}:17001"
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[kv.Client]:
+    made = kv.Client(ADDRESS, **LIMITS)
+
+    def is_ready() -> bool:
+        with suppress(kv.KvError):
+            return made.put("ready", "", timeout=1) > 0
+        return False
+
+    program = Path(os.environ["KV_SPEC"]).with_name("kv-node")
+    flags = ["--bootstrap", f"--listen={ADDRESS}", f"--http-listen={HOST}:17101", "--memory-budget=512MiB"]
+    with (
+        tempfile.TemporaryDirectory() as data,
+        subprocess.Popen([program, f"--data-dir={data}", *flags], env={}) as node,
+    ):
+        try:
+            eventually(is_ready)
+            yield made
+        finally:
+            made.close()
+            node.kill()
+
+
+def join(client: kv.Client, name: str) -> kv.Consumer:
+    return client.consumer(name, prefix=f"{name}/", partitions=1, ttl=PATIENT, owner="tester")
+
+
+def receive(consumer: kv.Consumer, *values: bytes) -> kv.Delivery:
+    delivery = consumer.receive(PATIENT)
+    assert delivery
+    assert tuple(event.value for event in delivery.events) == values
+    return delivery
+
+
+def test_changes_are_redelivered_until_they_commit_with_the_callers_writes(client: kv.Client) -> None:
+    with join(client, "atomic") as consumer:
+        client.put("atomic/a", "1")
+        receive(consumer, b"1")  # garbage collection releases it
+        delivery = receive(consumer, b"1")
+        with pytest.raises(ZeroDivisionError):
+            delivery.transaction(lambda _: 1 / 0)
+        delivery = receive(consumer, b"1")
+        assert not delivery.acknowledge([kv.Put("out", "0")], when=[kv.Condition("out", exists=True)])
+        assert delivery.acknowledge([kv.Put("out", "1")])
+        with pytest.raises(kv.KvError, match="already ended"):
+            delivery.transaction(lambda run: run.put("out", "twice"))
+        client.put("atomic/a", "2")
+        out = receive(consumer, b"2").transaction(lambda run: run.get("out"))
+        assert (out and out.text) == "1"
+        client.put("atomic/a", "3")
+        assert receive(consumer, b"3").is_held
+    assert list(consumer) == []
+
+
+def test_an_async_loop_redelivers_what_it_did_not_acknowledge(client: kv.Client) -> None:
+    async def consume() -> list[bytes | None]:
+        seen = []
+        async with (
+            kv.AsyncClient(ADDRESS, **LIMITS) as own,
+            own.consumer("loop", prefix="loop/", ttl=PATIENT) as consumer,
+        ):
+            await own.put("loop/a", "1")
+            async for delivery in consumer:
+                seen += [event.value for event in delivery.events]
+                if len(seen) == 2:
+                    await delivery.transaction(lambda run: run.get("out"))
+                    await own.delete("loop/a")
+                elif len(seen) == 3:
+                    await consumer.leave()
+        return seen
+
+    assert asyncio.run(asyncio.wait_for(consume(), PATIENT)) == [b"1", b"1", None]
+    assert client.delete_consumer("loop")
+
+
+def test_a_group_is_listed_inspected_reset_and_deleted(client: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin, "BACKLOG_TIMEOUT", PATIENT)
+    with join(client, "admin") as consumer:
+        version = client.put("admin/a", "1")
+        delivery = receive(consumer, b"1")
+        assert kv.ConsumerListing("admin", b"admin/", 1) in client.consumers()
+        state = client.consumer_state("admin")
+        assert state
+        assert [(part.reader and part.reader.owner, part.waiting) for part in state.partitions] == [("tester", version)]
+        with pytest.raises(kv.KvError, match="has members"):
+            client.delete_consumer("admin")
+        assert client.reset_consumer("admin")
+        with pytest.raises(kv.KvError, match="was reset"):
+            delivery.acknowledge()
+        client.put("admin/a", "2")
+        receive(consumer, b"2").acknowledge()
+    assert client.delete_consumer("admin")
+    assert list(client.scan("consumer:{admin}")) == []
+    assert client.consumer_state("admin") is None
+
+
+def test_a_member_rejoins_after_its_membership_expired(client: kv.Client) -> None:
+    with join(client, "expired") as consumer:
+        [claim] = client.scan("consumer:{expired}:members:")
+        client.delete(claim.key)
+        eventually(lambda: list(client.scan("consumer:{expired}:members:")))
+        client.put("expired/a", "1")
+        assert receive(consumer, b"1").acknowledge()
+
+
+def test_an_idle_partition_stores_its_position(client: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def position() -> list[bytes]:
+        return [entry.value for entry in client.scan("consumer:{idle}:part:")]
+
+    monkeypatch.setattr(partition, "IDLE_CHECKPOINT_INTERVAL", 0.05)
+    with client.consumer("idle", partitions=1, ttl=PATIENT) as consumer:
+        first = position()
+        eventually(lambda: position() != first)
+        assert consumer.receive(0) is None
+
+
+def test_closing_the_client_fails_a_waiting_consumer(client: kv.Client) -> None:
+    with ThreadPoolExecutor(1) as other, kv.Client(ADDRESS, **LIMITS) as own:
+        consumer = join(own, "closed")
+        client.put("closed/a", "1")
+        receive(consumer, b"1").acknowledge()
+        waiting = other.submit(consumer.receive)
+    assert isinstance(waiting.exception(PATIENT), kv.ClosedError)
+    consumer.leave()
+
+
+def test_a_campaign_times_out_and_closing_an_observer_ends_its_loop(client: kv.Client) -> None:
+    election = client.election("scheduler")
+    with election.campaign("a", ttl=PATIENT) as term, ThreadPoolExecutor(1) as other, election.observe() as leaders:
+        assert next(leaders) == kv.Leader("a", term.token)
+        rest = other.submit(list, leaders)
+        with pytest.raises(kv.LockBusyError):
+            election.campaign("b", wait=0)
+    assert rest.result(PATIENT) == []
