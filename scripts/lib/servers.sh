@@ -10,6 +10,8 @@ BENCH_ETCD_VERSION=3.7.5
 PSQL_VERSION=18.6
 KEYCLOAK_VERSION=26.4.0
 HELM_VERSION=4.2.0
+# Debian's Prometheus is built without discovery in Kubernetes.
+KUBERNETES_PROMETHEUS_VERSION=2.34.0
 # The Go modules that define the custom resources of the Helm chart.
 PROMETHEUS_OPERATOR_MODULE=github.com/prometheus-operator/prometheus-operator@v0.85.0
 CERT_MANAGER_MODULE=github.com/cert-manager/cert-manager@v1.19.1
@@ -62,6 +64,7 @@ install_servers() {
     for package in "${SERVERS_ON_PATH[@]}" "postgresql-$PSQL_VERSION" "redis-server-$REDIS_8_VERSION" "valkey-server-$VALKEY_9_VERSION"; do
         install_conda "${package%-*}" "${package##*-}" || true
     done
+    install_conda prometheus "$KUBERNETES_PROMETHEUS_VERSION" || true
     install_keycloak || true
     install_crds || true
 }
@@ -101,6 +104,7 @@ export_servers() {
         PATH+=":$TOOLS/$package/bin"
     done
     export KUBERNETES_CRDS="${KUBERNETES_CRDS:-$CRD_DIRECTORY}"
+    export KUBERNETES_PROMETHEUS="${KUBERNETES_PROMETHEUS:-$TOOLS/prometheus-$KUBERNETES_PROMETHEUS_VERSION/bin/prometheus}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

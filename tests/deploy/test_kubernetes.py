@@ -38,9 +38,11 @@ from test_chart import ALL_VALUES, CHART
 from test_monitoring import PROMETHEUS, query
 from tiers import long_tier
 
-PROGRAMS = ("helm", "kubectl", "kube-apiserver", "etcd", "prometheus", "rclone", "openssl", "curl", "ip")
+# A build that can discover pods, which Debian's cannot.
+PROMETHEUS_PROGRAM = os.environ.get("KUBERNETES_PROMETHEUS", "prometheus")
+PROGRAMS = ("helm", "kubectl", "kube-apiserver", "etcd", PROMETHEUS_PROGRAM, "rclone", "openssl", "curl", "ip")
 STS_RESPONSE = b"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>
-<AccessKeyId>id</AccessKeyId><SecretAccessKey>key</SecretAccessKey><SessionToken>session</SessionToken>
+<AccessKeyId>test-id</AccessKeyId><SecretAccessKey>test-secret</SecretAccessKey><SessionToken>session</SessionToken>
 <Expiration>2100-01-01T00:00:00Z</Expiration>
 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
 
@@ -175,9 +177,8 @@ class Kubernetes(unittest.TestCase):
         address = f"{NET}.92:{spare_port()}"
         store = plane.directory / "s3"
         (store / "bucket").mkdir(parents=True)
-        self.start(
-            "rclone", "serve", "s3", "--quiet", "--config=", f"--addr={address}", "--auth-key=id,key", str(store)
-        )
+        flags = ["--quiet", "--config=", f"--addr={address}", "--auth-key=test-id,test-secret"]
+        self.start("rclone", "serve", "s3", *flags, str(store))
         sts = self.enterContext(token_service(plane))
         threading.Thread(target=sts.serve_forever).start()
         self.addCleanup(sts.shutdown)
@@ -195,7 +196,7 @@ class Kubernetes(unittest.TestCase):
         with self.assertRaisesRegex(OSError, "401"):
             get(f"http://{nodes[0].host}:{HTTP_PORT}/metrics")
         flags = [f"--config.file={prometheus_config(plane)}", f"--storage.tsdb.path={plane.directory / 'tsdb'}"]
-        self.start("prometheus", f"--web.listen-address={PROMETHEUS}", "--log.level=error", *flags)
+        self.start(PROMETHEUS_PROGRAM, f"--web.listen-address={PROMETHEUS}", "--log.level=error", *flags)
         until(lambda: self.assertEqual(instances('kv_ready{cluster="test/kv"} == 1'), {"kv-0", "kv-1", "kv-2"}))
         until(lambda: self.assertEqual(query('ALERTS{alertname=~"KvNode.*|KvPod.*"}'), []))
         nodes[2].kill()
