@@ -1,4 +1,4 @@
-"""Counters, counts, reverse scans, range deletion and list-then-watch, through REST and kvctl on a real node."""
+"""Counters, counts, reverse scans, range deletion and list-then-watch, through REST and kvctl on real nodes."""
 
 import json
 import unittest
@@ -17,7 +17,7 @@ class Ranges(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster(1))
+        cls.nodes = cls.enterClassContext(cluster(3))
         cls.node = cls.nodes[0]
 
     def document(self, command: str) -> Json:

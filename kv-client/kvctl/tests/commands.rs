@@ -220,11 +220,11 @@ async fn commands_from_a_file_end_with_the_code_of_what_was_not_done() {
 async fn how_a_line_should_be_does_not_depend_on_variables() {
     let usage = |variables: &[(&str, &str)]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").args(["get"]).envs(variables.iter().copied());
+        command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").args(["ttl"]).envs(variables.iter().copied());
         String::from_utf8(command.output().unwrap().stderr).unwrap()
     };
     let expected = usage(&[]);
-    assert!(expected.contains("Usage: kvctl get <KEY>"), "{expected}");
+    assert!(expected.contains("Usage: kvctl ttl <KEY>"), "{expected}");
     assert_eq!(usage(&[("KV_ENDPOINTS", "127.0.0.1:1"), ("KV_KEYSPACE", "users")]), expected);
 }
 

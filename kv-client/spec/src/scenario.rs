@@ -190,7 +190,9 @@ impl Player<'_> {
                 })
             }
             "increment" => {
-                let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "delta": words.at(2)?});
+                // A script must quote a negative number.
+                let delta = words.at(2)?.trim_matches(['"', '\'']);
+                let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "delta": delta});
                 let result = self.driver.ask("increment", fields).await;
                 result.map(|result| format!("value {}", text(&result, "/value").unwrap_or_default()))
             }
