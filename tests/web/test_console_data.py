@@ -71,7 +71,7 @@ class Data(WithUsers):
     def test_large_counts_are_marked_until_they_are_completed(self) -> None:
         self.log_in("ann", "keys")
         for kind, before in {"hash": "sample of", "range": "a/ 1,000+ b/ 100"}.items():
-            self.create(kind, f"--kind={kind}")
+            self.create(kind, f"--{kind}")
             self.put(kind, [f"a/{number}" for number in range(MANY_KEYS)] + [f"b/{number}" for number in range(100)])
             self.open(f"keys?keyspace={kind}&prefix=")
             self.shows(".browser", before)
@@ -153,6 +153,7 @@ class Data(WithUsers):
         self.page.get_by_label("Key", exact=True).fill("order/7")
         self.press("Find")
         expect(self.page.locator("#audit td:nth-child(4)")).to_have_text(["audited"])
+        expect(self.page.locator("#audit .state")).to_have_text(["allowed"])
         self.follow("Verify integrity")
         expect(self.page.locator("#logs .state")).to_have_text(["intact"] * 4)
         self.look("audit-verified")

@@ -44,8 +44,9 @@ class History(InBrowser):
 
         def hover() -> None:
             age = int(chart.get_attribute("data-until") or 0) // 1000 - end
+            span = 10 * (chart.locator("[data-values]").first.get_attribute("data-values") or "").count("|")
             width = chart.locator("svg").evaluate("plot => plot.clientWidth") - 1
-            chart.locator("svg").hover(position={"x": width * (1 - age / 590), "y": 60})
+            chart.locator("svg").hover(position={"x": width * (1 - age / span), "y": 60})
             *_, time, name, value, _, _ = self.page.locator(".cursor").inner_text().split()
             self.assertEqual((time, name), (clock, "reads"))
             self.assertAlmostEqual(float(value), count / 10, delta=0.5)

@@ -44,7 +44,12 @@ impl AuditLine {
 
     fn outcome(&self) -> Markup {
         html! {
-            (state(if self.outcome == "ok" { Tone::Good } else { Tone::Bad }, field(&self.outcome)))
+            @match self.outcome.as_str() {
+                "ok" => { (state(Tone::Good, "ok")) }
+                // Reads and writes of keys are logged before they run.
+                "asked" => { (state(Tone::Calm, "allowed")) }
+                error => { (state(Tone::Bad, "error")) " " span.dim { (field(error)) } }
+            }
             @if self.again > 0 { span.dim { " and " (human::count(self.again as usize, "more time")) } }
             @if self.lost > 0 { p { (state(Tone::Warn, human::count(self.lost as usize, "earlier event") + " lost")) } }
         }

@@ -4,7 +4,7 @@
 //! Not here: the formats of these keys (kv-client, `latest::stored`).
 
 use kv_client::latest::stored::{self, StoredConsumer};
-use kv_client::{LockClaim, LockMode};
+use kv_client::{LockClaim, LockMode, Timestamp};
 use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
 use kv_proto::pb::v1::{KeyValue, ScanRequest};
 use kv_view::human;
@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use super::PageResult;
 use super::context::PageContext;
 use super::keys::brief;
-use super::parts::{Tone, ago, card, facts, incomplete, keyspace_choice, known, refusal, state};
+use super::parts::{Tone, card, clock, facts, incomplete, keyspace_choice, known, refusal, state};
 use super::scan::BoundedScan;
 use super::table::Table;
 use crate::url;
@@ -76,6 +76,11 @@ fn refresh() -> Markup {
     html! { button data-refresh { "Refresh" } }
 }
 
+/// Renders the time of a write. An age would go stale, because these pages do not refresh.
+fn written(version: Timestamp) -> Markup {
+    clock(version.millis(), "full")
+}
+
 fn owner(name: &str) -> Markup {
     known((!name.is_empty()).then(|| brief(name.as_bytes())))
 }
@@ -93,7 +98,7 @@ fn lock_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
             LockMode::Among(most) => format!("semaphore of {most}"),
         })
         .right("Fencing token", |(_, claim)| html! { code { (claim.token.0) } })
-        .right("Requested", |(_, claim)| ago(claim.token.millis()))
+        .right("Requested", |(_, claim)| written(claim.token))
         .render(context, "No locks or elections found.");
     card(human::count(locks.len(), "lock"), refresh(), table)
 }
@@ -141,7 +146,7 @@ fn consumer_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
         .text("Prefix", watched)
         .number("Members", human::grouped, |group| Some(group.members.len() as u64))
         .number("Parts", human::grouped, |group| Some(group.parts.len() as u64))
-        .right("Last checkpoint", |group| known(group.parts.iter().map(|part| part.saved.millis()).max().map(ago)))
+        .right("Last checkpoint", |group| known(group.parts.iter().map(|part| part.saved).max().map(written)))
         .render(context, "No consumer groups found.");
     card(title, refresh(), table)
 }
@@ -150,12 +155,12 @@ fn consumer(context: &PageContext, group: &StoredConsumer) -> Markup {
     let about = facts(&[("State", consumer_state(group)), ("Prefix", watched(group))]);
     let members = Table::<&LockClaim>::new("members", &group.members)
         .prose("Member", |member| owner(&member.owner))
-        .right("Joined", |member| ago(member.token.millis()))
+        .right("Joined", |member| written(member.token))
         .render(context, "No program is reading this group.");
     let parts = Table::new("parts", group.parts.iter().enumerate())
         .text("Part", |(number, _)| *number)
         .prose("Reader", |(_, part)| known(part.reader.as_ref().map(|reader| owner(&reader.owner))))
-        .right("Last checkpoint", |(_, part)| ago(part.saved.millis()))
+        .right("Last checkpoint", |(_, part)| written(part.saved))
         .render(context, "");
     html! {
         (card(brief(group.name.as_bytes()), refresh(), about))

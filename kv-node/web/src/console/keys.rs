@@ -30,7 +30,7 @@ use self::redis_values::RedisValue;
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, chosen};
-use super::parts::{card, empty, facts, keyspace_choice, known, refusal, tabs};
+use super::parts::{card, clock, empty, facts, keyspace_choice, known, refusal, tabs};
 use super::table::Table;
 use crate::problem::{Problem, invalid};
 use crate::rest::keys;
@@ -234,7 +234,7 @@ async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
             ("Type", html! { (collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value))) }),
             ("Size", known(size)),
             ("Expires", expiry(entry)),
-            ("Written", html! { (human::moment(Timestamp(entry.commit_timestamp).millis())) }),
+            ("Written", clock(Timestamp(entry.commit_timestamp).millis(), "full")),
             ("Version", html! { (entry.commit_timestamp) }),
         ]))
         (content)

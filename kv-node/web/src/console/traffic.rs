@@ -17,6 +17,8 @@ use super::parts::{card, tabs};
 const WINDOWS: [(&str, &str); 3] = [("600", "10 min"), ("3600", "1 hour"), ("86400", "1 day")];
 /// The style sheet has a colour and a dash pattern for this many lines.
 const LINES_MAX: usize = 5;
+/// Two minutes at the finest resolution, so that the three labels of the time axis differ.
+const POINTS_MIN: usize = 13;
 
 /// The nodes that the charts show.
 #[derive(Clone, Copy)]
@@ -29,8 +31,9 @@ pub(super) enum ChartScope {
 /// Renders the card, with `controls` in its header.
 pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: Markup) -> PageResult {
     let window_seconds = context.text("window").parse().unwrap_or(0);
-    let activity =
+    let mut activity =
         ActivityView::of(&context.call.ask(GetActivityRequest { window_seconds, ..Default::default() }).await?);
+    trim_start(&mut activity);
     let content = match scope {
         ChartScope::Cluster => totals(&activity, &activity.points, "slowest node"),
         ChartScope::EachNode => by_node(&activity),
@@ -40,6 +43,15 @@ pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: M
         }
     };
     Ok(card("Requests", html! { (controls) (tabs(context, "window", &WINDOWS)) }, content))
+}
+
+/// Drops the steps before the history begins, so that a new cluster's lines fill the charts.
+fn trim_start(activity: &mut ActivityView) {
+    let spare = activity.points.len().saturating_sub(POINTS_MIN);
+    let empty = activity.points.iter().take(spare).take_while(|point| !point.recorded).count();
+    for points in activity.nodes.iter_mut().map(|node| &mut node.points).chain([&mut activity.points]) {
+        points.drain(..empty.min(points.len()));
+    }
 }
 
 type Measure = fn(&PointView) -> u64;
