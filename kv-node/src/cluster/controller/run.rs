@@ -36,7 +36,7 @@ use super::plan::plan;
 use super::step::{AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use super::transfers::Transfers;
 use crate::catalog::current::CurrentCatalog;
-use crate::catalog::edits::splits;
+use crate::catalog::edits::{levels, splits};
 use crate::catalog::store;
 use crate::catalog::{Records, view};
 use crate::cluster::host::Host;
@@ -86,6 +86,15 @@ const NODES_AT_ONCE: usize = 32;
 
 /// Longest wait for one step on a group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether reachable nodes are about to elect a new shard's leader or to persist a pending feature level. A caller
+/// waits for both, and only a poll reveals them.
+fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
+    let is_pending = records.cluster.as_ref().map(levels::of_cluster).is_some_and(|(level, next)| next > level);
+    let mut members = records.nodes.values().filter(|node| view::is_member(node));
+    (is_pending || records.shards.values().any(|shard| shard.creating))
+        && members.all(|node| observed.levels.contains_key(&node.node_id))
+}
 
 /// The placement controller. Every node has one, which is active while the node leads shard 1.
 pub struct Controller {
@@ -219,7 +228,7 @@ impl Controller {
         let observed = Arc::new(observed);
         self.observation.store(Some(Arc::clone(&observed)));
         if plan(&records, &observed).is_empty() {
-            return records.actions.values().any(crate::catalog::records::runs);
+            return records.actions.values().any(crate::catalog::records::runs) || awaits_nodes(&records, &observed);
         }
         // There is work to do, so plan again from a linearizable read.
         let records = match store::read(replica).await {
