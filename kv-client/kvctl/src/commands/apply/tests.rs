@@ -60,6 +60,8 @@ fn problems_name_their_line_and_field() {
         (b"users:\n  a: b: c", "line 2: not valid YAML"),
         (b"[users.a]\nroles = x", "line 2: not valid TOML"),
         (b"users: {}\n---\nroles: {}", "line 3: a second YAML document"),
+        (b"users:\n\xc2\xa0 a:", "line 2: contains a no-break space"),
+        (b"backup_schedules: {a: {target: 's3://id:key@b'}}", "line 1: backup_schedules.a.target: the URL has"),
         (b"users: !include x", "line 1: YAML tags"),
         (b"user: {}", "line 1: user: unknown section"),
         (b"users:\n- name: a", "line 1: users: expected a mapping"),
@@ -80,6 +82,13 @@ fn problems_name_their_line_and_field() {
         let found = outcome("{}", file, false);
         assert!(found.starts_with(expected), "{expected}: {found}");
     }
+}
+
+#[test]
+fn an_empty_toml_file_is_refused_too() {
+    let mut problems = Vec::new();
+    Manifest::parse(Vec::new(), Path::new("a.toml"), &mut problems);
+    assert!(problems[0].to_string().contains("the file is empty"));
 }
 
 #[test]

@@ -61,7 +61,15 @@ pub(super) fn parse(bytes: Vec<u8>, file: &Path) -> Result<Node, Problem> {
     if let Some(index) = text.lines().position(|line| line.contains('\0')) {
         return Err(syntax(index + 1, "contains a NUL character: the file is damaged or is not text"));
     }
+    if let Some(index) = text.lines().position(has_misplaced_no_break_space) {
+        return Err(syntax(index + 1, "contains a no-break space (U+00A0): write an ordinary space"));
+    }
     if is_toml(&text, file) { parse_toml(&text) } else { YamlReader::new(&text).document() }
+}
+
+/// Text that was copied from a web page may have these spaces, which YAML would add to a key or value.
+fn has_misplaced_no_break_space(line: &str) -> bool {
+    line.split(['"', '\'', '#']).next().is_some_and(|unquoted| unquoted.contains('\u{a0}'))
 }
 
 fn syntax(line: usize, message: impl Into<String>) -> Problem {
@@ -86,6 +94,9 @@ fn parse_toml(text: &str) -> Result<Node, Problem> {
     let table = DeTable::parse(text).map_err(|error| {
         syntax(line_at(error.span().map_or(0, |span| span.start)), format!("not valid TOML: {}", error.message()))
     })?;
+    if table.get_ref().is_empty() {
+        return Ok(Node { line: 1, content: Content::Null });
+    }
     Ok(toml_node(&DeValue::Table(table.into_inner()), 0, &line_at))
 }
 

@@ -57,7 +57,7 @@ impl Context {
         let mut restarted = None;
         match command {
             UpgradeCommand::Status => {}
-            UpgradeCommand::Finish => self.finish_upgrade().await?,
+            UpgradeCommand::Finish => self.finish_upgrade(self.global.timeout).await?,
             UpgradeCommand::Run(args) => {
                 let nodes = self.restart_nodes(args).await?;
                 if args.trial.dry_run {
@@ -66,7 +66,7 @@ impl Context {
                     return self.show_dry_run(&format!("restart {subject}{then}"), "restarted_nodes", nodes);
                 }
                 if !args.no_finish {
-                    self.finish_upgrade().await?;
+                    self.finish_upgrade(args.node_timeout).await?;
                 }
                 restarted = Some(("restarted_nodes".to_owned(), json!(nodes)));
             }
@@ -81,10 +81,10 @@ impl Context {
     }
 
     /// Raises the feature level, and waits until it is active.
-    async fn finish_upgrade(&self) -> Result<(), Failure> {
+    async fn finish_upgrade(&self, limit: Duration) -> Result<(), Failure> {
         let request = FinishUpgradeRequest {};
         let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
-        let until = Instant::now() + self.global.timeout;
+        let until = Instant::now() + limit;
         while self.feature_levels().await?.0 < asked.next_feature_level {
             if Instant::now() + POLL_INTERVAL > until {
                 let why = format!("feature level {} is pending and not active yet", asked.next_feature_level);

@@ -50,7 +50,7 @@ pub(crate) struct RunArgs {
     all: bool,
     /// Time limit for the restart command, and then for the node to catch up
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse_timer)]
-    node_timeout: Duration,
+    pub(super) node_timeout: Duration,
     /// Time for clients to reconnect after a node has caught up; the cluster is then checked again
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_timer)]
     pause: Duration,
