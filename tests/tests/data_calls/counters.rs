@@ -226,7 +226,7 @@ async fn a_repeated_increment_returns_its_first_result_whatever_happened_to_its_
     let mut admin = site.cluster.admin().await?;
     let mut shards = Vec::new();
     for (name, options) in KEYSPACES {
-        let keyspace = site.keyspace(name, &format!("--range --shards 1{options}")).await?;
+        let keyspace = site.keyspace(name, &format!("--range{options}")).await?;
         keyspace.put("z", "40").await?;
         shards.push((keyspace, admin.shard_ids(name).await?.pop().context("a shard")?));
     }

@@ -140,7 +140,7 @@ async fn a_space_quota_stops_only_increments_and_a_rate_limit_also_counts_range_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redis_keyspace_refuses_counters_and_range_deletions_and_kvctl_counts_whole_values() -> Result<()> {
     let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
-    let keyspace = site.keyspace("redis1", "--range --retention 1h").await?;
+    let keyspace = site.keyspace("redis1", "--shards 2 --retention 1h").await?;
     let redis = site.client.redis(1);
     let elements = large_list(&redis, "list").await?;
     let version = keyspace.snapshot().await?.timestamp();
@@ -149,16 +149,14 @@ async fn a_redis_keyspace_refuses_counters_and_range_deletions_and_kvctl_counts_
         refuses(&Call::WRITES, &keyspace, "list", "Redis").await,
         refuses(&Call::WRITES, &keyspace, "number", "Redis").await,
         expect_refusal(keyspace.delete_all().await, "Redis"),
+        refuses(&[Call::Reverse], &keyspace, "list", "reverse").await,
     ])?;
     expect_list(&redis, "list", &elements).await?;
     ensure!(execute(&redis, "GET number").await? == Reply::Bulk("1".into()));
 
     let counted = site.run("-k redis1 scan --count").await?;
     ensure!(counted.trim() == "2", "{counted}");
-    let forward = site.run("-k redis1 scan --keys-only").await?;
-    let reverse = site.run("-k redis1 scan --keys-only --reverse").await?;
-    ensure!(reverse.len() == forward.len() && reverse.find("number") < reverse.find("list"), "{reverse}");
-    let mut watch = keyspace.watch().range("a", "z").after_version(version).await?;
+    let mut watch = keyspace.watch().prefix("n").after_version(version).await?;
     expect_events(&mut watch, &["number".to_owned()], Some("1")).await?;
     site.cluster.finish().await
 }
