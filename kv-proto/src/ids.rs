@@ -80,20 +80,10 @@ pub const LEASE_PREFIX: &str = "lease:";
 pub const LOCK_PREFIX: &str = "lock:{";
 /// The key prefix of consumer groups. The group's name follows.
 pub const CONSUMER_PREFIX: &str = "consumer:{";
-/// The hexadecimal digits that end the key of a lock claim.
-const CLAIM_ID_DIGITS: usize = 16;
 /// The hexadecimal digits of a lease's id.
 const LEASE_DIGITS: usize = 16;
 /// The keyspace of the catalog: a range keyspace named "system", not writable through `kv.v1`.
 pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(1);
-
-/// Whether a key has the form of a claim of a lock or of a consumer's member (docs/clients.md).
-#[must_use]
-pub fn is_claim_key(key: &[u8]) -> bool {
-    let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
-    [LOCK_PREFIX, CONSUMER_PREFIX].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
-        && key.rsplit(|byte| *byte == b':').next().is_some_and(is_id)
-}
 
 impl LeaseId {
     /// Returns the key that represents the lease, in the same keyspace as its attached keys. It exists while the lease

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kv_proto::ids::{CONSUMER_PREFIX, LeaseId, is_claim_key};
+use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX, LeaseId};
 use kv_proto::redis_rows::{is_internal, user_key};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,9 @@ use crate::listing::{Listed, MANIFEST, file, list_with};
 use crate::manifest::{Manifest, from_file, to_file};
 use crate::part::Entry;
 use crate::target::Target;
+
+/// The hexadecimal digits that end the key of a lock claim.
+const CLAIM_ID_DIGITS: usize = 16;
 
 /// The number of users' keys in each keyspace of a backup. Backups of earlier builds and resumed keyspaces have no
 /// count.
@@ -79,6 +82,13 @@ pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
         || LeaseId::of_key(key).is_some()
         || is_claim_key(key)
         || is_bookmark(key, &entry.value))
+}
+
+/// Whether a key has the form of a claim of a lock or of a consumer's member (docs/clients.md).
+pub(crate) fn is_claim_key(key: &[u8]) -> bool {
+    let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
+    [LOCK_PREFIX, CONSUMER_PREFIX].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+        && key.rsplit(|byte| *byte == b':').next().is_some_and(is_id)
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::Keyspace;
 use kv_client::latest::bulk::{self, WriteGroup};
 use kv_proto::ids::CONSUMER_PREFIX;
-use kv_proto::ids::is_claim_key;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
 use kv_proto::redis_rows::database;
@@ -24,7 +23,7 @@ use parking_lot::Mutex;
 
 use crate::bookmark::is_bookmark;
 use crate::error::{ErrorContext as _, Result};
-use crate::key_counts::is_user_key;
+use crate::key_counts::{is_claim_key, is_user_key};
 use crate::part::Entry;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};

@@ -14,7 +14,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use bytes::Bytes;
 use kv_proto::bookmark;
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{CONSUMER_PREFIX, LeaseId, is_claim_key};
+use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX, LeaseId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::{DELETE_RANGE_BYTES_MAX, DELETE_RANGE_KEYS_MAX, KEY_BYTES_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::condition::Expected;
@@ -104,7 +104,7 @@ pub(super) fn listing(request: &DeleteRangeRequest) -> ScanRequest {
 /// Returns whether a key holds the state of a lease, a lock, a consumer group or replication, not a user's data.
 fn is_kept(key: &[u8]) -> bool {
     LeaseId::of_key(key).is_some()
-        || is_claim_key(key)
+        || key.starts_with(LOCK_PREFIX.as_bytes())
         || key.starts_with(CONSUMER_PREFIX.as_bytes())
         || bookmark::is_reserved(key)
 }
