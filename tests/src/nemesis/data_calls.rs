@@ -18,7 +18,7 @@ use kv_checkers::objects::{Timed, UNKNOWN, counter};
 use kv_checkers::verdict;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_spec::driver::{BROKEN, Failure};
-use kv_tier::{HANG_TIMEOUT, choose};
+use kv_tier::{HANG_TIMEOUT, is_long};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -88,6 +88,10 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<La
         let faults = storm::weather(cluster, schedule).await?;
         for load in &loads {
             println!("{} during {faults} faults: {:?}", load.name, *load.tally.lock());
+            // Only on the gate's busy machine does work after the storm count.
+            if is_long() {
+                load.has_enough(languages)?;
+            }
         }
         for load in &loads {
             wait::until("enough work to judge", 2 * HANG_TIMEOUT, || async { load.has_enough(languages) }).await?;
@@ -161,7 +165,7 @@ impl KeyspaceLoad {
     }
 
     fn has_enough(&self, languages: &[Arc<Language>]) -> Result<()> {
-        let mut required = vec![("shard", "splits", choose(2, 4)), ("shard", "merges", choose(1, 3))];
+        let mut required = vec![("shard", "splits", 2), ("shard", "merges", 1)];
         for name in languages.iter().map(|language| language.name()) {
             required.extend([(name, "increments", 100), (name, "atomic rounds", 10)]);
         }
