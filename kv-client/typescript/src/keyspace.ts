@@ -123,8 +123,8 @@ export class Keyspace {
     }
 
     /**
-     * Deletes the keys in `[start, end)`. One bound may be empty, for none. A large range takes several transactions, and
-     * a failure after some keys were deleted is a `PartialDeleteError`. Leases, locks and consumer groups are kept.
+     * Deletes the keys in `[start, end)`. One bound may be empty, for none. A large range takes several transactions.
+     * A failure after some keys were deleted is a `PartialDeleteError`. Leases, locks and consumer groups are kept.
      */
     async deleteRange(start: Data, end: Data, options?: DeleteRangeOptions): Promise<RangeDeleted> {
         // Unlike in a scan, an undefined bound is an error, so that a forgotten argument does not widen the range.

@@ -1,7 +1,7 @@
 // Polls the watch of a partition with a timeout.
 //
-// Invariant: `position` covers only the commits that `poll` has returned. The watch's own position may be ahead, because
-// a read that has timed out continues.
+// Invariant: `position` covers only the commits that `poll` has returned. The watch's own position may be ahead,
+// because a read that has timed out continues.
 
 import { setImmediate } from "node:timers/promises";
 import { toBinary } from "../keys.js";
@@ -22,8 +22,8 @@ export class Changes {
     }
 
     /**
-     * Returns the next commit, or undefined on timeout. Omits the state of consumer groups, or each acknowledgement would
-     * cause a delivery. After an error, every later call repeats it.
+     * Returns the next commit, or undefined on timeout. Omits the state of consumer groups, or each acknowledgement
+     * would cause a delivery. After an error, every later call repeats it.
      */
     async poll(until: number): Promise<WatchEvent[] | undefined> {
         this.#next ??= this.#read();

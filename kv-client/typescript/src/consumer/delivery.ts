@@ -101,7 +101,7 @@ export class Delivery implements Disposable {
     }
 
     #outdated(): ServiceError {
-        const why = `partition ${this.partition} moved to another member or was reset, or this delivery has already ended`;
+        const why = `partition ${this.partition} moved to another member or was reset, or this delivery has ended`;
         return new ServiceError("REFUSED", `${why}: unacknowledged changes will be redelivered`);
     }
 }

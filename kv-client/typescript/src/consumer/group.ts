@@ -1,7 +1,7 @@
 // The stored form of a consumer group, which the clients of all languages share.
 //
 // `consumer:{NAME}` holds the number of partitions, a space, and the watched prefix. Below it, `:part:N` holds the
-// acknowledged position of partition N, `:reader:N` is the lock of its reader, and all members share the lock `:members`.
+// acknowledged position of partition N, `:reader:N` is the lock of its reader, and all members share `:members`.
 //
 // Not here: consuming changes (member, partition), inspecting and deleting groups (admin).
 

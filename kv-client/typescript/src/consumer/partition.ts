@@ -1,7 +1,7 @@
 // Reads one partition of a consumer group while it is assigned to this member.
 //
-// Invariants: a delivery follows only after the previous one is acknowledged; a reassigned partition is released as soon
-// as the application holds no delivery from it.
+// Invariants: a delivery follows only after the previous one is acknowledged; a reassigned partition is released as
+// soon as the application holds no delivery from it.
 
 import type { Condition, Entry } from "../data.js";
 import { ServiceError } from "../errors.js";
