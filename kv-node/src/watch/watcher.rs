@@ -28,7 +28,7 @@ use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, W
 use kv_proto::positions::{Positions, position as encode_position};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::{Change, ReadView};
+use kv_raft::data_engine::{Change, ReadKeys, ReadView};
 use kv_raft::replica::ReadMode;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, interval, sleep};
@@ -47,6 +47,10 @@ use crate::security::access::caller::{Caller, KeyScope};
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const OPEN_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long a new watch waits for prepared transactions, which may have been acknowledged already. A transaction that
+/// takes longer is delivered as a change.
+const TRANSACTION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Number of further nodes to try when a position is compacted on the first. This normally covers all replicas.
 const OTHERS_MAX: usize = 2;
@@ -288,7 +292,12 @@ impl Watcher {
             let after = self.options.committed_after;
             let read = replica.read(self.start_mode());
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
-            let read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, after.0))?;
+            let mut read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, after.0))?;
+            if matches!(self.start_mode(), ReadMode::Stale { .. })
+                && let Ok(Ok(settled)) = tokio::time::timeout(TRANSACTION_WAIT_MAX, replica.settled(ReadKeys::Range(&range), None)).await
+            {
+                read = settled;
+            }
             if !read.range().covers(&range) {
                 return Err(not_ready("its shards are changing"));
             }
