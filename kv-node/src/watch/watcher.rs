@@ -294,7 +294,8 @@ impl Watcher {
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
             let mut read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, after.0))?;
             if matches!(self.start_mode(), ReadMode::Stale { .. })
-                && let Ok(Ok(settled)) = tokio::time::timeout(TRANSACTION_WAIT_MAX, replica.settled(ReadKeys::Range(&range), None)).await
+                && let Ok(Ok(settled)) =
+                    tokio::time::timeout(TRANSACTION_WAIT_MAX, replica.settled(ReadKeys::Range(&range), None)).await
             {
                 read = settled;
             }
