@@ -74,7 +74,13 @@ pub struct Bundle {
 /// Builds the bundle.
 #[must_use]
 pub fn build(sources: Sources) -> Bundle {
-    let Sources { catalog, facts, events, activity, slow_requests, reports } = sources;
+    let Sources { catalog, mut facts, events, activity, slow_requests, reports } = sources;
+    // The details after the colon describe the controller's next step, which can name a split key.
+    if let Some(balance) = &mut facts.balance
+        && let Some(colon) = balance.waiting.find(':')
+    {
+        balance.waiting.truncate(colon);
+    }
     let kinds = kinds(&facts.keyspaces);
     let mut missing = facts.unanswered.clone();
     let events = part("events", events, &mut missing).events;
@@ -152,19 +158,41 @@ fn redact_urls(value: &mut Value) {
 
 fn redact_url(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
-    let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, _)| (rest, "?(hidden)"));
+    let (rest, query) = match rest.split_once('?') {
+        // The question mark may be part of a password.
+        Some((_, query)) if query.contains('@') => ("", "(hidden)"),
+        Some((rest, _)) => (rest, "?(hidden)"),
+        None => (rest, ""),
+    };
     let (user, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, rest)| ("(hidden)@", rest));
     format!("{scheme}://{user}{rest}{query}")
 }
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::GetBalanceResponse;
+
     use super::*;
+
+    #[test]
+    fn the_key_of_a_pending_split_is_omitted() {
+        let waiting = "another step has priority: shard 2 epoch 1 at node 1: split off shard 3 at private".to_owned();
+        let Bundle { content, .. } = build(Sources {
+            catalog: Catalog::default(),
+            facts: Facts { balance: Some(GetBalanceResponse { waiting, ..Default::default() }), ..Facts::default() },
+            events: Err(String::new()),
+            activity: Err(String::new()),
+            slow_requests: Err(String::new()),
+            reports: Vec::new(),
+        });
+        assert!(content.contains("another step has priority") && !content.contains("private"), "{content}");
+    }
 
     #[test]
     fn credentials_in_urls_are_hidden() {
         let mut document = json!({ "a": ["PUT https://id:se/c@ret@host/b?token=x failed", "s3://b/p"] });
         redact_urls(&mut document);
         assert_eq!(document, json!({ "a": ["PUT https://(hidden)@host/b?(hidden) failed", "s3://b/p"] }));
+        assert_eq!(redact_url("https://id:se?cret@host"), "https://(hidden)");
     }
 }
