@@ -48,9 +48,19 @@ async fn every_node_is_restarted_once_and_no_request_fails() -> Result<()> {
     kvctl::expect(&cluster.endpoints(), &["keyspace", "create", "idle"], 0).await?;
     ensure!(run(&mut cluster, RESTART, &[], 0).await?.0.is_empty(), "nodes of this build were restarted");
     ensure!(run(&mut cluster, RESTART, &["--all", "--dry-run"], 0).await?.0.is_empty(), "a dry run restarted nodes");
+    for number in 1..=3 {
+        cluster.node_mut(number).set_known_level(Some(NEWEST + 1));
+    }
     let load = Load { writers: 3, ..Load::default() }.start(&cluster.client().await?);
     let (restarted, messages) = run(&mut cluster, RESTART, &["--all", "--pause=0s", "--node-timeout=60s"], 0).await?;
     ensure!(restarted == [1, 2, 3], "{messages}");
+    ensure!(cluster.admin().await?.catalog().await?.feature_level == NEWEST, "--all finished the upgrade");
+    ensure!(run(&mut cluster, RESTART, &["--node-timeout=60s"], 0).await?.0.is_empty());
+    wait::until("the upgrade to be finished", Duration::from_secs(60), || async {
+        ensure!(cluster.admin().await?.catalog().await?.feature_level == NEWEST + 1);
+        Ok(())
+    })
+    .await?;
     let figures = load.verify().await?;
     ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
     cluster.finish().await

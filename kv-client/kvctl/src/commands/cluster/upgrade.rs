@@ -62,10 +62,10 @@ impl Context {
                 let nodes = self.restart_nodes(args).await?;
                 if args.trial.dry_run {
                     let subject = if nodes.is_empty() { "no node".to_owned() } else { human::nodes(&nodes) };
-                    let then = if args.no_finish { "" } else { ", then finish the upgrade" };
+                    let then = if args.finishes() { ", then finish the upgrade" } else { "" };
                     return self.show_dry_run(&format!("restart {subject}{then}"), "restarted_nodes", nodes);
                 }
-                if !args.no_finish {
+                if args.finishes() {
                     self.finish_upgrade(args.node_timeout).await?;
                 }
                 restarted = Some(("restarted_nodes".to_owned(), json!(nodes)));

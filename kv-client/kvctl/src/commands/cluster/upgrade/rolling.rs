@@ -45,7 +45,7 @@ pub(crate) struct RunArgs {
     /// The version that nodes must report afterwards. Default: the build of this kvctl
     #[arg(long, value_name = "VERSION")]
     to: Option<String>,
-    /// Also restart nodes that already run that version, as after a configuration change
+    /// Also restart nodes that already run that version, as after a configuration change; implies --no-finish
     #[arg(long)]
     all: bool,
     /// Time limit for the restart command, and then for the node to catch up
@@ -59,9 +59,17 @@ pub(crate) struct RunArgs {
     allow_downtime: bool,
     /// Keep the feature level, so that a rollback stays possible
     #[arg(long)]
-    pub(super) no_finish: bool,
+    no_finish: bool,
     #[command(flatten)]
     pub(super) trial: DryRun,
+}
+
+impl RunArgs {
+    /// Whether to raise the feature level afterwards. A restart for a configuration change must not end the
+    /// possibility of a rollback.
+    pub(super) fn finishes(&self) -> bool {
+        !self.no_finish && !self.all
+    }
 }
 
 impl Context {
