@@ -106,3 +106,11 @@ class Ranges(unittest.TestCase):
         }.items():
             lines = kvctl(self.nodes, "-o", "json", "watch", *options.split()).splitlines()
             self.assertEqual([change["value"] for line in lines for change in json.loads(line)["changes"]], values)
+
+    def test_a_watch_lists_the_same_rows_as_a_scan(self) -> None:
+        self.document("redis -n 3 RPUSH list " + " ".join(f"{number:0200}" for number in range(500)))
+        command = ["-k", "redis3", "watch", "--list", "--keys-only", "--idle", "200ms"]
+        lines = kvctl(self.nodes, "-o", "json", *command).splitlines()
+        listed = [line for line in lines if json.loads(line)["position"] is None]
+        self.assertEqual(len(listed), len(self.document("-k redis3 scan --keys-only")["entries"]))
+        self.assertEqual(kvctl(self.nodes, *command).split(), ["put", "list"])

@@ -11,7 +11,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::TryStreamExt as _;
 use kv_client::{Entry, Event, Snapshot, Timestamp, Watch, WatchPosition};
-use kv_proto::redis_rows::is_internal;
 use serde_json::{Map, Value, json};
 
 use crate::commands::data::put_get_del::entry_json;
@@ -144,9 +143,7 @@ impl Context {
         let scan = snapshot.scan().prefix(self.key(args.prefix.as_deref().unwrap_or_default())?);
         let mut entries = if args.keys_only { scan.keys_only().stream() } else { scan.stream() };
         while let Some(entry) = entries.try_next().await.map_err(failed)? {
-            if !is_internal(&entry.key) {
-                show(entry)?;
-            }
+            show(entry)?;
         }
         Ok(snapshot)
     }
