@@ -79,7 +79,7 @@ impl Server {
                 // The shards' counts are inexact for a retry after a split or merge. Conditions make them unnecessary.
                 let listed = deletion.batch_keys();
                 response.deleted = if deletion.is_atomic() { listed } else { listed.min(written.deleted.into()) };
-                response.commit_timestamp = written.commit_timestamp;
+                response.commit_timestamp = if listed == 0 { 0 } else { written.commit_timestamp };
                 response.header = written.header;
                 deletion.deleted();
             }

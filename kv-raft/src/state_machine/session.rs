@@ -497,37 +497,37 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn stored_sessions_are_loaded_as_they_were(
-                uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..4), 1..60),
-            ) {
-                let mut sessions = Sessions::default();
-                let mut stored = BTreeMap::new();
-                for (step, (client, sequence, lowest, kind)) in (1u64..).zip(uses) {
-                    let commit = Timestamp(at(step * 100).0 + step);
-                    let tag = tag(client, sequence.max(lowest), lowest);
-                    sessions.advance(commit);
-                    if sessions.admit(&tag) != Admission::Stale {
-                        let counted = Arc::new(CounterReply { commit, value: step.to_string().into() });
-    let outcome = [written(commit), Some(Outcome::Counted(counted)), Some(Outcome::Refused), None];
-                        sessions.settle(&tag, outcome[usize::from(kind)].clone());
-                    }
-                    for (client, row) in sessions.take_changed() {
-                        match row {
-                            Some(row) => stored.insert(client, row),
-                            None => stored.remove(&client),
-                        };
-                    }
+        #[test]
+        fn stored_sessions_are_loaded_as_they_were(
+            uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..4), 1..60),
+        ) {
+            let mut sessions = Sessions::default();
+            let mut stored = BTreeMap::new();
+            for (step, (client, sequence, lowest, kind)) in (1u64..).zip(uses) {
+                let commit = Timestamp(at(step * 100).0 + step);
+                let tag = tag(client, sequence.max(lowest), lowest);
+                sessions.advance(commit);
+                if sessions.admit(&tag) != Admission::Stale {
+                    let counted = Arc::new(CounterReply { commit, value: step.to_string().into() });
+                    let outcome = [written(commit), Some(Outcome::Counted(counted)), Some(Outcome::Refused), None];
+                    sessions.settle(&tag, outcome[usize::from(kind)].clone());
                 }
-                let mut loaded = Sessions::new(sessions.clock());
-                for (client, row) in &stored {
-                    loaded.load(*client, row).unwrap();
+                for (client, row) in sessions.take_changed() {
+                    match row {
+                        Some(row) => stored.insert(client, row),
+                        None => stored.remove(&client),
+                    };
                 }
-                prop_assert_eq!(loaded.total, loaded.by_client.values().map(|session| session.outcomes.len()).sum::<usize>());
-                prop_assert_eq!(loaded.total, sessions.total);
-                prop_assert_eq!(loaded.by_client, sessions.by_client);
-                prop_assert_eq!(loaded.by_use, sessions.by_use);
-                prop_assert_eq!(loaded.with_outcomes, sessions.with_outcomes);
             }
+            let mut loaded = Sessions::new(sessions.clock());
+            for (client, row) in &stored {
+                loaded.load(*client, row).unwrap();
+            }
+            prop_assert_eq!(loaded.total, loaded.by_client.values().map(|session| session.outcomes.len()).sum::<usize>());
+            prop_assert_eq!(loaded.total, sessions.total);
+            prop_assert_eq!(loaded.by_client, sessions.by_client);
+            prop_assert_eq!(loaded.by_use, sessions.by_use);
+            prop_assert_eq!(loaded.with_outcomes, sessions.with_outcomes);
         }
+    }
 }

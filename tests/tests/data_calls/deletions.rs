@@ -37,6 +37,14 @@ async fn a_range_deletion_is_atomic_within_its_limits_and_complete_beyond_them()
         }
     }
     report(results)?;
+
+    // One key is left, but a serializable deletion would have to lock the empty shards too.
+    let sparse = wide.delete_prefix("k/").await?;
+    ensure!(sparse.deleted == 1 && !sparse.atomic, "{sparse:?}");
+    for keyspace in [&hashed, &sorted] {
+        let empty = keyspace.delete_range("k/", "k/03").await?;
+        ensure!(empty.deleted == 0 && empty.atomic && empty.version.0 == 0, "{empty:?}");
+    }
     site.cluster.finish().await
 }
 

@@ -3,7 +3,7 @@
 //! | the range | its batch requires | isolation |
 //! |---|---|---|
 //! | fits a range condition | exactly the listed keys | serializable |
-//! | spans hash slots or too many shards | the versions on which two listings in a row agree | snapshot |
+//! | spans hash slots | the versions on which two listings in a row agree | one commit, which may miss new keys |
 //! | is too large, or keeps changing | nothing; there may be many batches | none |
 //!
 //! Invariants: one cursor always yields the same batch, so a session deduplicates its retries; even a forged cursor
@@ -130,14 +130,16 @@ impl<'r> Deletion<'r> {
     ) -> Result<Self, ServiceError> {
         let scan = listing(request);
         let (start, end) = user_keys(&scan);
-        let has_range_condition =
-            space.range(&start, &end, 0).is_ok_and(|range| shards_in(&range) <= TRANSACTION_SHARDS_MAX);
+        let contiguous = space.range(&start, &end, 0).ok();
+        let has_range_condition = contiguous.is_some();
+        // A range condition involves every shard of the range, even those without keys.
+        let is_atomic = contiguous.is_none_or(|range| shards_in(&range) <= TRANSACTION_SHARDS_MAX);
         let mut deletion = Self {
             request,
             space,
             range: KeyRange::new(start, end).ok_or_else(|| ServiceError::invalid("end", "must come after start"))?,
             scan_fingerprint: Bounds::new(space.id, space.layout, &scan).fingerprint(),
-            progress: Progress { is_atomic: true, has_range_condition, reservation, ..Progress::default() },
+            progress: Progress { is_atomic, has_range_condition, reservation, ..Progress::default() },
         };
         if !request.cursor.is_empty() {
             deletion.progress = deletion.decode_cursor().ok_or(ServiceError::CursorMismatch)?;
@@ -227,9 +229,12 @@ impl<'r> Deletion<'r> {
     /// Pages are read at different times, so an atomic deletion verifies its listing: by the batch's range condition,
     /// or else by a second listing.
     fn end_listing(&mut self) {
-        let batch_verifies = self.progress.has_range_condition && self.batch_keys() > 0;
-        if batch_verifies || !self.is_atomic() || self.request.dry_run {
+        if !self.is_atomic() || self.request.dry_run {
             return self.begin_batch();
+        }
+        if self.progress.has_range_condition {
+            // Even an empty listing needs its batch: a key that is renamed between shards can evade every page.
+            return self.progress.set_phase(Phase::Delete);
         }
         let listing = BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.progress.keys);
         match self.progress.previous_listing.replace(listing) {
@@ -355,6 +360,15 @@ mod tests {
             assert_eq!((deletion.phase(), deletion.is_atomic()), (Phase::Delete, is_atomic));
             assert_eq!(deletion.batch().conditions.len(), usize::from(is_atomic));
         }
+    }
+
+    #[test]
+    fn an_empty_listing_is_verified_by_a_range_condition() {
+        let request = request();
+        let mut deletion = resume(&request, Layout::Range).unwrap();
+        deletion.listed(ScanResponse::default());
+        let batch = deletion.batch();
+        assert_eq!((deletion.phase(), batch.conditions.len(), batch.operations.len()), (Phase::Delete, 1, 0));
     }
 
     #[test]
