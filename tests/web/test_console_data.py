@@ -20,7 +20,7 @@ class Data(WithUsers):
     """Each test has its own keys."""
 
     def create(self, keyspace: str, *arguments: str) -> None:
-        kvctl(self.nodes, "keyspace", "create", keyspace, "--shards=1", *arguments)
+        kvctl(self.nodes, "keyspace", "create", keyspace, *arguments)
         await_catalog(self.nodes)
 
     def put(self, keyspace: str, keys: list[str]) -> None:
