@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (0f1e53651b569bf6).
+# Generated from deploy/helm/kv by scripts/manifests (4a50b7141b64f4b7).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -141,6 +141,14 @@ class Kubernetes(unittest.TestCase):
         self.assertEqual(after["metadata"]["uid"], before["metadata"]["uid"])
         self.assertEqual(node_of(plane.directory, plane.schedule(after, "kv-1", 1)).env["KV_ZONE"], "zone-1")
 
+    def test_an_upgrade_removes_at_most_one_pod(self) -> None:
+        plane = self.enterContext(control_plane())
+        plane.call("helm", "install", "kv", CHART, "--set=replicas=5")
+        with self.assertRaisesRegex(AssertionError, "replicas would drop from 5 to 3"):
+            plane.call("helm", "upgrade", "kv", CHART, "--set=image.tag=next")
+        plane.call("helm", "upgrade", "kv", CHART, "--set=replicas=4")
+        self.assertEqual(plane.get("statefulset", "kv")["spec"]["replicas"], 4)
+
     @unittest.skipUnless(os.geteuid() == 0, "needs root for a network namespace")
     def test_the_whole_chart_serves_backs_up_and_is_scraped(self) -> None:
         self.enterContext(private_network())

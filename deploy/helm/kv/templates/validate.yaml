@@ -5,6 +5,12 @@
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) }}
 {{- $errors = append $errors (printf "the name %q must begin with a letter and have at most 52 of a-z, 0-9 and '-': set fullnameOverride" $name) }}
 {{- end }}
+{{- /* Helm resets the values that an upgrade omits, and Kubernetes would stop the surplus pods together. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if gt (sub .spec.replicas $.Values.replicas) 1 }}
+{{- $errors = append $errors (printf "replicas would drop from %v to %v, which can leave shards without a quorum: keep the number, or drain and remove one node at a time" .spec.replicas $.Values.replicas) }}
+{{- end }}
+{{- end }}
 {{- if lt (include "kv.mebibytes" .Values.memory.budget | int) 128 }}
 {{- $errors = append $errors "memory.budget must be at least 128Mi" }}
 {{- end }}
