@@ -28,6 +28,9 @@ const CLOSED_MS: u64 = 500;
 /// The time after the end of a tick at which the neighbours have copied it. Queries omit younger ticks.
 pub const COPIED_MS: u64 = 2000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of consecutive polls that must find a node silent before it is reported as down. A busy machine causes
+/// shorter silences. Counting polls instead of time also ignores a stall of the observer.
+const SILENT_POLLS_MIN: u32 = 5;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of removed nodes, by descending id, whose histories a restarted node fetches again.
 const REMOVED_NODES_MAX: usize = 5;
@@ -45,6 +48,26 @@ fn neighbours(shared: &NodeShared) -> BTreeSet<u64> {
     history::neighbours(shared.node().0, &shared.view.load().members().map(|node| node.node_id).collect())
 }
 
+/// Turns liveness polls into `down` and `up` events.
+#[derive(Default)]
+struct OutageDetector {
+    /// The consecutive polls that found each node silent. A node that was never alive has no entry, because its outage
+    /// began before this node could observe it.
+    silent_polls: BTreeMap<u64, u32>,
+}
+
+impl OutageDetector {
+    fn observe(&mut self, node: u64, is_alive: bool) -> Option<Description> {
+        if is_alive {
+            let polls = self.silent_polls.insert(node, 0)?;
+            return (polls >= SILENT_POLLS_MIN).then(|| ("up", format!("Node {node} responds again")));
+        }
+        let polls = self.silent_polls.get_mut(&node)?;
+        *polls = polls.saturating_add(1);
+        (*polls == SILENT_POLLS_MIN).then(|| ("down", format!("Node {node} stopped responding")))
+    }
+}
+
 async fn record_events(shared: &NodeShared) {
     let own = shared.node().0;
     let record = |(kind, what): Description| {
@@ -53,20 +76,13 @@ async fn record_events(shared: &NodeShared) {
     };
     record(("start", format!("Node {own} started with version {VERSION}")));
     let mut before = shared.view.load_full();
-    let mut was_alive = BTreeMap::new();
+    let mut outages = OutageDetector::default();
     let mut since_us = 0;
     loop {
         sleep(POLL_INTERVAL).await;
         for node in neighbours(shared) {
             let is_alive = shared.host.context().transport().alive(NodeId(node));
-            match (was_alive.get(&node).copied(), is_alive) {
-                (Some(true), false) => record(("down", format!("Node {node} stopped responding"))),
-                (Some(false), true) => record(("up", format!("Node {node} responds again"))),
-                // The outage began before this node could observe it.
-                (None, false) => continue,
-                _ => {}
-            }
-            was_alive.insert(node, is_alive);
+            outages.observe(node, is_alive).into_iter().for_each(record);
         }
 
         let mut won = shared.host.context().timeline().events(since_us, u64::MAX);
@@ -139,4 +155,19 @@ async fn fetch(shared: &NodeShared, holder: u64, node_id: u64, since_ms: u64) ->
     let next_since_ms = response.next_since_ms;
     shared.activity.history.lock().merge(node_id, response);
     Some(next_since_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_silence_is_reported_as_an_outage() {
+        let kinds = |polls: &str| -> Vec<&'static str> {
+            let mut outages = OutageDetector::default();
+            polls.chars().filter_map(|poll| outages.observe(2, poll == '+')).map(|(kind, _)| kind).collect()
+        };
+        assert!(kinds("------+-+----+----+").is_empty());
+        assert_eq!(kinds("+-----++-+-------"), ["down", "up", "down"]);
+    }
 }
