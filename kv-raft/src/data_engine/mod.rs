@@ -54,6 +54,7 @@ use crate::{background, failpoint};
 
 pub(crate) use self::changes::buffer::ChunkChanges;
 pub use self::changes::buffer::{Change, ChangeSubscription, Changes, Gap};
+pub(crate) use self::changes::idle_periods::IdlePeriods;
 pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::error::{CreateError, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
@@ -245,6 +246,7 @@ impl DataEngine {
             inherited: InheritedChanges::default(),
             joined_at: Timestamp(0),
             merges: Arc::default(),
+            idle_periods: IdlePeriods::default(),
         };
         let replica_state = Arc::new(LocalReplicaState::new(shard, replica, retention, progress));
         let mut batch = WriteBatch::default();

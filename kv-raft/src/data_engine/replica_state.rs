@@ -19,6 +19,7 @@ use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
 use super::changes::buffer::ChangeBuffer;
+use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
 use super::expired::NextExpiry;
@@ -93,6 +94,7 @@ pub(crate) struct Progress {
     pub(crate) joined_at: Timestamp,
     /// The timestamps under which merges stored the journal entries that they carried over, in ascending order.
     pub(crate) merges: Arc<[Timestamp]>,
+    pub(crate) idle_periods: IdlePeriods,
 }
 
 impl Progress {
@@ -128,6 +130,7 @@ impl Progress {
             pins: self.pins.rows(),
             joined_at: Some(self.joined_at.0),
             merges: self.merges.iter().filter(|merge| **merge > self.safepoint).map(|merge| merge.0).collect(),
+            idle_periods: self.idle_periods.rows(self.safepoint),
         }
     }
 }
@@ -221,6 +224,7 @@ impl LocalReplicaState {
             inherited: InheritedChanges::load(&record.inherited, extents),
             joined_at: applied.journal_complete_since(),
             merges: applied.merge_timestamps(),
+            idle_periods: IdlePeriods::load(&applied.idle_periods),
         };
         let retention = Duration::from_millis(record.retention_ms);
         let replica_state = Self::new(shard, ReplicaId(record.replica), retention, progress);

@@ -246,6 +246,7 @@ impl Core {
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
                         }
+                        progress.idle_periods.record(progress.last_commit, commit, replica_state.retention());
                         progress.last_commit = commit;
                         progress.safepoint = replica_state.safepoint_at(overlay.pins_mut(), commit, progress.safepoint);
                         answers.push(reply);

@@ -20,7 +20,7 @@ use crate::admin_command::{MergePiece, PieceJournal};
 use crate::command::Lifetime;
 use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
-use crate::data_engine::{DataError, PinnedSnapshots, Progress, RowKind, Table, keys};
+use crate::data_engine::{DataError, IdlePeriods, PinnedSnapshots, Progress, RowKind, Table, keys};
 
 /// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied
 /// row a timestamp.
@@ -100,6 +100,8 @@ impl Core {
         progress.range = wider;
         progress.range_epoch += 1;
         (progress.last_commit, progress.safepoint, progress.pins) = (last_commit, safepoint, pins);
+        // The absorbed keys may have changed while this shard was idle.
+        progress.idle_periods = IdlePeriods::default();
         match journal {
             Some(journal) => self.absorb_journal(progress, journal, batch),
             None => progress.joined_at = last_commit,

@@ -24,8 +24,8 @@ use super::sink::ReceivedSnapshot;
 use crate::clock::millis;
 use crate::data_engine::rows::{self, SummaryRow};
 use crate::data_engine::{
-    Areas, DataEngine, DataError, DbSnapshot, Extent, InheritedChanges, Journal, LocalReplicaState, PinnedSnapshots,
-    Progress, SafepointGuard, Store, Table, format1, keys,
+    Areas, DataEngine, DataError, DbSnapshot, Extent, IdlePeriods, InheritedChanges, Journal, LocalReplicaState,
+    PinnedSnapshots, Progress, SafepointGuard, Store, Table, format1, keys,
 };
 use crate::failpoint;
 use crate::pins::{PinGuard, PinSet};
@@ -241,6 +241,7 @@ fn announced(
         inherited: InheritedChanges::default(),
         joined_at: state.journal_complete_since(),
         merges: state.merge_timestamps(),
+        idle_periods: IdlePeriods::load(&state.idle_periods),
     };
     let epoch = summary.retention_epoch;
     Ok((progress, summary.retention_ms.map(|retention_ms| (retention_ms, epoch))))

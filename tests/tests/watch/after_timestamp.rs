@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kv_client::{BatchResult, Client};
 use kv_proto::errors::Explained;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{StartWatch, WatchPosition, WatchRequest, WatchResponse};
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse};
 use kv_proto::timestamp::Timestamp;
 use kv_tests::cluster::Cluster;
 use kv_tests::raw;
 use kv_tests::settings::Settings;
 use kv_tier::HANG_TIMEOUT;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 /// Enough keys for every shard to hold some.
@@ -127,6 +128,79 @@ async fn a_watch_after_a_snapshot_or_transaction_has_no_gap_or_duplicate() -> Re
         watch.expect(KEYS, values).await?;
     }
     cluster.restart(1).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_after_a_timestamp_has_no_gap_or_duplicate_across_a_merge() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    let client = cluster.client().await?;
+    write_all(&client, "listed").await?;
+    let snapshot = client.snapshot().keep(HOUR).await?.timestamp();
+    let written = write_all(&client, "1").await?;
+    let deleted = write_all(&client, DELETED).await?;
+    let running = Watch::start(&cluster, 1, after(written)).await?;
+    let resumed = StartWatch { after: running.start_position.clone(), ..Default::default() };
+    let mut admin = cluster.admin().await?;
+    let shard = *admin.shard_ids("default").await?.first().context("no shards")?;
+    admin.join(shard).await?;
+    write_all(&client, "2").await?;
+    running.expect(KEYS, &[DELETED, "2"]).await?;
+
+    let cases: [(StartWatch, &[&str]); 4] = [
+        (after(snapshot), &["1", DELETED, "2"]),
+        (after(written), &[DELETED, "2"]),
+        (resumed, &[DELETED, "2"]),
+        (after(deleted), &["2"]),
+    ];
+    for (start, values) in &cases {
+        Watch::start(&cluster, 1, start.clone()).await?.expect(KEYS, values).await?;
+    }
+    empty_change_buffers(&mut cluster).await?;
+    for (start, values) in cases {
+        Watch::start(&cluster, 2, start).await?.expect(KEYS, values).await?;
+    }
+    cluster.finish().await
+}
+
+/// Creates a keyspace with retention whose two shards meet at `m`. Returns a request that resumes before any write.
+async fn unwritten_keyspace(cluster: &Cluster, name: &str, retention: Duration) -> Result<StartWatch> {
+    let request = CreateKeyspaceRequest {
+        name: name.to_owned(),
+        kind: KeyspaceKind::Range.into(),
+        retention_seconds: retention.as_secs(),
+        split_keys: vec!["m".into()],
+        shards: 2,
+        ..Default::default()
+    };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let header = Some(RequestHeader { keyspace: name.to_owned(), ..Default::default() });
+    let start = StartWatch { header, ..Default::default() };
+    Ok(StartWatch { after: Watch::start(cluster, 1, start.clone()).await?.start_position, ..start })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_position_from_before_the_first_write_is_valid_unless_a_change_is_lost() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let short_retention = Duration::from_secs(1);
+    let kept = unwritten_keyspace(&cluster, "kept", HOUR).await?;
+    let lost = unwritten_keyspace(&cluster, "lost", short_retention).await?;
+    let client = cluster.client().await?;
+    client.keyspace("kept").put("a", "1").await?;
+    client.keyspace("kept").put("z", "1").await?;
+    // The right shard loses a change while the left shard is idle. The merged shard must not count as idle.
+    client.keyspace("lost").put("z", "1").await?;
+    sleep(short_retention * 2).await;
+    client.keyspace("lost").put("z", "2").await?;
+    client.keyspace("lost").put("a", "2").await?;
+    let mut admin = cluster.admin().await?;
+    let shard = *admin.shard_ids("lost").await?.first().context("no shards")?;
+    admin.join(shard).await?;
+    empty_change_buffers(&mut cluster).await?;
+
+    Watch::start(&cluster, 2, kept).await?.expect(2, &["1"]).await?;
+    let error = Watch::start(&cluster, 2, lost).await.err().context("the watch skipped a lost change")?;
+    ensure!(error.to_string().contains("POSITION_COLLECTED"), "{error}");
     cluster.finish().await
 }
 

@@ -130,6 +130,7 @@ impl ReadView {
 
     /// Fails unless the journal holds all changes after the position.
     pub fn journal_complete_since(&self, position: Timestamp) -> Result<(), DataError> {
+        let position = self.progress().idle_periods.advance(position);
         let oldest = self.progress().joined_at;
         if position < oldest { Err(DataError::TooOld { asked: position, oldest }) } else { self.readable(position) }
     }

@@ -3,4 +3,5 @@
 
 pub(super) mod buffer;
 pub(super) mod catch_up;
+pub(super) mod idle_periods;
 pub(super) mod inherited;

@@ -106,6 +106,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             pins: Vec::new(),
             joined_at: None,
             merges: Vec::new(),
+            idle_periods: [].into(),
         }
     }
 }

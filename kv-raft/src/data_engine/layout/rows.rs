@@ -291,6 +291,9 @@ pub(crate) struct AppliedRow {
     /// The timestamps under which merges stored the journal entries that they carried over. From feature level 12 on.
     #[prost(uint64, repeated, tag = "8")]
     pub(crate) merges: Vec<u64>,
+    /// The start and end of long periods without a commit. Older builds drop the field.
+    #[prost(btree_map = "uint64, uint64", tag = "9")]
+    pub(crate) idle_periods: BTreeMap<u64, u64>,
 }
 
 /// A pinned snapshot: `at` stays readable until `until`.

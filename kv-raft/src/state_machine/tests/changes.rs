@@ -115,6 +115,27 @@ async fn what_is_not_noted_is_said_to_be_gone() {
     assert_eq!((gone(SHARD, Timestamp(1)), gone(SHARD, joined_at)), (Some(joined_at), None));
 }
 
+#[tokio::test]
+async fn the_position_of_an_idle_shard_is_valid_until_the_next_commit_leaves_the_retention() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = replica(dir.path(), HOUR);
+    let at = |minute: u64| Timestamp::from_millis(minute * 60_000);
+    let write = |minute| reply_to(&machine, &batch(minute, at(minute), &[put(b"a", b"1")]));
+    let count_after = |position| {
+        let found = engine.view(SHARD).unwrap().changes_after(position, &KeyRange::all(), usize::MAX);
+        found.ok().map(|found| found.changes.len())
+    };
+    write(100);
+    assert_eq!(count_after(Timestamp(1)), Some(1));
+    write(300);
+    write(359);
+    assert_eq!([Timestamp(1), Timestamp(at(100).0 - 1), at(100)].map(count_after), [None, None, Some(2)]);
+    write(360);
+    assert_eq!(count_after(at(100)), None);
+    write(400);
+    assert_eq!(count_after(at(300)), Some(3));
+}
+
 /// A replica that is made anew begins with what is wanted by now, and must come to what the others hold.
 #[tokio::test]
 async fn the_retention_changes_at_one_entry_for_all_replicas() {
