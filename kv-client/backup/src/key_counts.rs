@@ -71,12 +71,14 @@ impl KeyCounts {
     }
 }
 
-/// Whether a row is a user's key, and not a part of a Redis value, a Redis script, a lease, a lock claim, or the state
+/// Whether a row is a user's key, and not a part of a Redis value, a Redis script, a lease, or the state of a lock,
 /// of a consumer or of replication.
 pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
     let key = &entry.key;
-    // In a Redis database, a key with the prefix of consumers is an application's key with a hash tag.
-    let is_reserved = if is_database { user_key(key).is_none() } else { key.starts_with(CONSUMER_PREFIX.as_bytes()) };
+    let is_lock = key.starts_with(LOCK_PREFIX.as_bytes()) && key.ends_with(b"}");
+    let is_consumer = key.starts_with(CONSUMER_PREFIX.as_bytes());
+    // In a Redis database, both forms are an application's keys with a hash tag.
+    let is_reserved = if is_database { user_key(key).is_none() } else { is_lock || is_consumer };
     !(is_reserved
         || is_internal(key)
         || LeaseId::of_key(key).is_some()
@@ -105,13 +107,14 @@ mod tests {
             let entry = Entry { key, ..Entry::default() };
             [false, true].map(|is_database| is_user_key(&entry, is_database))
         };
-        for key in ["user:1", "lease:flat", "lock:{door}", "replicate:state"] {
+        for key in ["user:1", "lease:flat", "lock:{door}:7", "replicate:state"] {
             assert_eq!(counted(key.into()), [true, true], "{key}");
         }
         assert_eq!(counted(head_key(&Bytes::new())), [true, true]);
         for key in [LeaseId(7).key(), "lock:{a}:00000000000000a7".into(), Sort::Page.key(Slot::of(b"a"), &[b"1"])] {
             assert_eq!(counted(key.clone()), [false, false], "{key:?}");
         }
+        assert_eq!(counted("lock:{door}".into()), [false, true]);
         assert_eq!(counted("consumer:{mails}:part:0".into()), [false, true]);
         assert_eq!(counted(Sort::Script.key(Slot::of(b"a"), &[b"1"])), [true, false]);
     }
