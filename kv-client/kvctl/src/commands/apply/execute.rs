@@ -19,6 +19,9 @@ use crate::io::exit::Failure;
 /// ready, which leaves no margin within the default timeout.
 const CREATE_KEYSPACE_TIMEOUT: Duration = Duration::from_secs(15);
 
+const MISSING_SCHEDULE_HINT: &str =
+    "the schedule may be missing now, and then takes no backups: fix the cause and apply the file again";
+
 impl Context {
     pub(super) async fn execute_change(&self, change: &Change) -> Result<(), Failure> {
         let doing = format!("{} {}", change.action.verb(), change.subject());
@@ -54,12 +57,12 @@ impl Context {
             }
             Kind::Schedule => {
                 // The protocol has no call that updates a schedule.
+                let warn = |failure: Failure| failure.advise(MISSING_SCHEDULE_HINT);
                 if change.action == Action::Update {
-                    self.delete_object(doing, change).await?;
+                    self.delete_object(doing, change).await.map_err(warn)?;
                 }
                 let request = CreateBackupScheduleRequest { schedule: Some(requests::schedule(change, now_ms())) };
-                let created = self.write(doing, admin.create_backup_schedule(request)).await;
-                created.map_err(|failure| failure.advise("the schedule may be missing now: apply the file again"))?;
+                self.write(doing, admin.create_backup_schedule(request)).await.map_err(warn)?;
                 Vec::new()
             }
         })

@@ -30,6 +30,9 @@ const CONCURRENT_NODES: usize = 32;
 /// Maximum size of one node's metrics.
 const METRICS_BYTES_MAX: usize = 64 << 20;
 
+const NEEDS_LOGIN: &str = "the HTTP port needs a login or an API key, not the cluster secret: \
+                           repeat with --user NAME, or with KV_TOKEN_FILE set to a file with an API key";
+
 /// Subcommands of `debug`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum DebugCommand {
@@ -109,7 +112,7 @@ impl Context {
         poll_fn(|context| channel.poll_ready(context)).await?;
         let response = channel.call(request).await?;
         if response.status() == http::StatusCode::UNAUTHORIZED {
-            return Err("the HTTP port needs a login or an API key, not the cluster secret".into());
+            return Err(NEEDS_LOGIN.into());
         }
         if !response.status().is_success() {
             return Err(format!("HTTP status {}", response.status()).into());
