@@ -17,6 +17,7 @@ pub mod settings;
 pub mod schedules;
 pub mod access;
 pub mod entries;
+pub mod redis_commands;
 pub mod human;
 pub mod text;
 pub mod document;

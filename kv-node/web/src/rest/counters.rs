@@ -10,6 +10,7 @@ use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::redis_rows::database;
 use kv_view::entries::KeyView;
+use kv_view::redis_commands;
 
 use super::fields;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
@@ -49,9 +50,9 @@ async fn increment_key(call: Arc<Call>, input: Increment) -> RestResult<Incremen
     let delta = input.delta.unwrap_or(1);
     let expiry = fields::expiry("", (input.ttl, input.ttl_ms), None, None, None)?;
     let (value, version) = if let Some(database) = database(&input.keyspace) {
-        let request = |header| ExecuteRequest { header, database, commands: redis_commands(&key, delta, expiry) };
-        let mut response = call.write(&input.keyspace, request).await?;
-        (redis_value(response.replies.pop().map(Reply::from))?, None)
+        let ttl_ms = if let Some(When::AfterMs(ms)) = expiry.and_then(|expiry| expiry.when) { Some(ms) } else { None };
+        let commands = redis_commands::increment(&key, delta, ttl_ms);
+        (redis_integer(&call, &input.keyspace, database, commands).await?, None)
     } else {
         let request = |header| pb::IncrementRequest { header, key: key.clone(), delta, expiry };
         let response = call.write(&input.keyspace, request).await?;
@@ -60,19 +61,20 @@ async fn increment_key(call: Arc<Call>, input: Increment) -> RestResult<Incremen
     Ok(Incremented { key: KeyView::of(&key), value: value.to_string(), version })
 }
 
-/// Returns the equivalent Redis transaction, because nodes refuse `Increment` in a Redis database.
-fn redis_commands(key: &Bytes, delta: i64, expiry: Option<pb::Expiry>) -> Vec<Command> {
-    let add = Command { words: vec!["INCRBY".into(), key.clone(), delta.to_string().into()] };
-    let Some(When::AfterMs(ttl_ms)) = expiry.and_then(|expiry| expiry.when) else { return vec![add] };
-    let words = vec!["SET".into(), key.clone(), "0".into(), "NX".into(), "PX".into(), ttl_ms.to_string().into()];
-    vec![Command { words }, add]
-}
-
-fn redis_value(reply: Option<Reply>) -> RestResult<i64> {
+/// Runs a Redis transaction, and returns its last reply, which must be an integer.
+pub(super) async fn redis_integer(
+    call: &Call,
+    keyspace: &str,
+    database: u32,
+    commands: Vec<Vec<Bytes>>,
+) -> RestResult<i64> {
+    let commands: Vec<_> = commands.into_iter().map(|words| Command { words }).collect();
+    let request = |header| ExecuteRequest { header, database, commands: commands.clone() };
+    let reply = call.write(keyspace, request).await?.replies.pop().map(Reply::from);
     let why = match reply {
         Some(Reply::Integer(value)) => return Ok(value),
         Some(Reply::Error(text)) => text.into_owned(),
-        Some(_) | None => "INCRBY returned no integer".to_owned(),
+        Some(_) | None => "the command returned no integer".to_owned(),
     };
     Err(ServiceError::Refused { why, force: String::new() }.into())
 }

@@ -8,17 +8,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_proto::pb::v1 as pb;
-use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::redis_rows::database;
 use kv_view::entries::redis_key_range;
+use kv_view::redis_commands::{self, DELETE_KEYS_MAX};
 
+use super::counters::redis_integer;
 use super::fields;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
-
-/// The number of Redis keys in one deleting batch. Even the longest keys then fit in a request.
-const PAGE_KEYS: i32 = 500;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -69,7 +67,7 @@ outputs! {
         deleted: u64,
         /// Whether the deletion was one transaction.
         atomic: bool,
-        /// The version of the last commit, or null if nothing was committed.
+        /// The version of the last commit; null if nothing was committed, and in a Redis database.
         version: Option<String>,
     }
 }
@@ -85,7 +83,7 @@ impl RangeDeleted {
 
 /// Returns the scan of the users' keys within the bounds, or `None` if there can be none.
 fn key_scan(keyspace: &str, prefix: Bytes, start: Bytes, end: Bytes) -> RestResult<Option<pb::ScanRequest>> {
-    let scan = pb::ScanRequest { page_size: PAGE_KEYS, keys_only: true, ..Default::default() };
+    let scan = pb::ScanRequest { page_size: DELETE_KEYS_MAX.into(), keys_only: true, ..Default::default() };
     if database(keyspace).is_none() {
         return Ok(Some(pb::ScanRequest { prefix, start, end, ..scan }));
     }
@@ -142,8 +140,8 @@ async fn delete_range(call: Arc<Call>, input: DeleteRange) -> RestResult<RangeDe
     let request =
         pb::DeleteRangeRequest { prefix, start, end, all: input.all, dry_run: call.is_dry, ..Default::default() };
     let mut total = RangeDeleted::default();
-    let done = if database(&input.keyspace).is_some() {
-        delete_redis_keys(&call, &input.keyspace, request, &mut total).await
+    let done = if let Some(database) = database(&input.keyspace) {
+        delete_redis_keys(&call, &input.keyspace, database, request, &mut total).await
     } else {
         delete_in_steps(&call, &input.keyspace, request, &mut total).await
     };
@@ -171,11 +169,11 @@ async fn delete_in_steps(
     }
 }
 
-/// Deletes whole Redis values page by page, because nodes refuse `DeleteRange` in a Redis database. The sweep then frees
-/// the pages of large values.
+/// Deletes whole Redis values page by page.
 async fn delete_redis_keys(
     call: &Call,
     keyspace: &str,
+    database: u32,
     request: pb::DeleteRangeRequest,
     total: &mut RangeDeleted,
 ) -> RestResult<()> {
@@ -187,13 +185,8 @@ async fn delete_redis_keys(
     loop {
         let page = call.read(keyspace, |header| pb::ScanRequest { header, ..scan.clone() }).await?;
         if !page.entries.is_empty() {
-            let batch = |header| pb::BatchWriteRequest {
-                header,
-                conditions: Vec::new(),
-                operations: page.entries.iter().map(deletion).collect(),
-            };
-            let written = call.write(keyspace, batch).await?;
-            total.add_step(written.deleted.into(), written.commit_timestamp);
+            let command = redis_commands::delete(page.entries.iter().map(|head| &head.key));
+            total.deleted += redis_integer(call, keyspace, database, vec![command]).await?.unsigned_abs();
         }
         if page.cursor.is_empty() {
             return Ok(());
@@ -201,8 +194,4 @@ async fn delete_redis_keys(
         call.check_deadline()?;
         scan.cursor = page.cursor;
     }
-}
-
-fn deletion(entry: &pb::KeyValue) -> pb::WriteOperation {
-    pb::WriteOperation { operation: Some(Operation::Delete(pb::DeleteOperation { key: entry.key.clone() })) }
 }

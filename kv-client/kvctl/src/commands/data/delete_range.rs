@@ -8,11 +8,11 @@
 use std::io::IsTerminal as _;
 
 use bytes::Bytes;
-use kv_backup::redis_values::release_pages;
-use kv_client::{BatchResult, DeleteRangeError, RangeDeleted, Scan};
+use kv_client::{DeleteRangeError, Error, Outcome, RangeDeleted, Redis, RedisError, Reply, Scan, ServiceError};
 use kv_proto::redis_rows::database;
 use kv_view::entries::redis_key_range;
 use kv_view::human;
+use kv_view::redis_commands::{self, DELETE_KEYS_MAX};
 use serde_json::{Map, Value, json};
 
 use crate::context::Context;
@@ -106,11 +106,11 @@ impl Context {
     async fn delete_within(&self, bounds: &RangeBounds, dry_run: bool) -> Result<RangeDeleted, DeleteRangeError> {
         let RangeBounds { prefix, start, end } = bounds;
         let keyspace = self.here();
-        if database(keyspace.name()).is_some() {
+        if let Some(database) = database(keyspace.name()) {
             let mut total = RangeDeleted::default();
             let Some(range) = redis_key_range(prefix, start, end) else { return Ok(total) };
             let scan = keyspace.scan().start(range.start()).end(range.end());
-            let done = self.delete_redis_keys(scan, dry_run, &mut total).await;
+            let done = delete_redis_keys(&self.client.redis(database), scan, dry_run, &mut total).await;
             return done.map(|()| total).map_err(|error| DeleteRangeError::new(total.deleted, error));
         }
         let delete = if !prefix.is_empty() {
@@ -122,34 +122,37 @@ impl Context {
         };
         if dry_run { delete.dry_run().await } else { delete.await }
     }
+}
 
-    /// Deletes whole Redis values page by page, because nodes refuse a range deletion in a Redis database.
-    async fn delete_redis_keys(&self, scan: Scan, dry_run: bool, total: &mut RangeDeleted) -> kv_client::Result<()> {
-        if dry_run {
-            total.deleted = scan.count().await?;
+/// Deletes whole Redis values page by page.
+async fn delete_redis_keys(redis: &Redis, scan: Scan, dry_run: bool, total: &mut RangeDeleted) -> Result<(), Error> {
+    if dry_run {
+        total.deleted = scan.count().await?;
+        return Ok(());
+    }
+    let scan = scan.keys_only().page_size(DELETE_KEYS_MAX.into());
+    let mut cursor = None;
+    loop {
+        let page = scan.clone().page(cursor).await?;
+        if !page.entries.is_empty() {
+            let command = redis_commands::delete(page.entries.iter().map(|head| &head.key));
+            total.deleted += deleted_count(redis.execute(command).await)?;
+        }
+        cursor = page.next;
+        if cursor.is_none() {
             return Ok(());
         }
-        let keyspace = self.here();
-        let mut cursor = None;
-        loop {
-            let page = scan.clone().page(cursor).await?;
-            let batch = page.entries.iter().fold(keyspace.batch(), |batch, head| batch.delete(&head.key));
-            if !page.entries.is_empty()
-                && let BatchResult::Applied { version, deleted } = batch.await?
-            {
-                total.deleted += u64::from(deleted);
-                total.version = version;
-            }
-            for head in &page.entries {
-                // If this fails, the hourly sweep finds the pages.
-                let _ = release_pages(&keyspace, head).await;
-            }
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(());
-            }
-        }
     }
+}
+
+fn deleted_count(reply: Result<Reply, RedisError>) -> Result<u64, Error> {
+    let (why, outcome) = match reply {
+        Ok(Reply::Integer(count)) => return Ok(count.unsigned_abs()),
+        Ok(_) => ("DEL returned no integer".to_owned(), Outcome::Unknown),
+        Err(RedisError::Reply(why)) => (why, Outcome::NotApplied),
+        Err(RedisError::Request(error)) => return Err(error),
+    };
+    Err(Error::Service { error: ServiceError::Refused { why, force: String::new() }, outcome, attempts: 1 })
 }
 
 fn key_count(count: u64) -> String {

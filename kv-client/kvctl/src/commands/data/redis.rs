@@ -23,11 +23,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::{Redis, RedisError, Reply};
 use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
+use kv_view::redis_commands;
 use serde_json::json;
 
 pub(crate) use self::address::is_url;
 use self::kind::RedisType;
-use self::replies::{DATABASES, Words, failure, read_failure, refused, words};
+use self::replies::{DATABASES, failure, read_failure, refused};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::lifetime::millis;
@@ -116,8 +117,7 @@ impl Context {
         ttl: Option<Duration>,
         doing: &str,
     ) -> Result<i64, Failure> {
-        let create: Option<Words> = ttl.map(|ttl| words!["SET", key, "0", "NX", "PX", millis(ttl).to_string()]);
-        let commands = create.into_iter().chain([words!["INCRBY", key, delta.to_string()]]);
+        let commands = redis_commands::increment(key, delta, ttl.map(millis));
         let replies = self.writing(doing, self.client.redis(database).transaction(commands)).await;
         match replies.map_err(|error| failure(&error, doing))?.pop() {
             Some(Reply::Integer(value)) => Ok(value),
