@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use kv_client::{BatchResult, Client};
+use kv_client::{BatchResult, Client, Keyspace};
 use kv_proto::errors::Explained;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::start_watch::Keys;
@@ -77,10 +77,10 @@ async fn version(client: &Client, key: &'static str) -> Result<Timestamp> {
 }
 
 /// Writes all keys in one cross-shard transaction, and returns its commit timestamp.
-async fn write_all(client: &Client, value: &'static str) -> Result<Timestamp> {
+async fn write_all(keyspace: &Keyspace, value: &'static str) -> Result<Timestamp> {
     let keys = (0..KEYS).map(|key| format!("k{key}"));
     let batch = keys
-        .fold(client.batch(), |batch, key| if value == DELETED { batch.delete(key) } else { batch.put(key, value) });
+        .fold(keyspace.batch(), |batch, key| if value == DELETED { batch.delete(key) } else { batch.put(key, value) });
     let BatchResult::Applied { version, .. } = batch.await? else { bail!("the batch was refused") };
     Ok(version)
 }
@@ -99,12 +99,13 @@ async fn empty_change_buffers(cluster: &mut Cluster) -> Result<()> {
 async fn a_watch_after_a_snapshot_or_transaction_has_no_gap_or_duplicate() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().nodes(4).shards(2)).await?;
     let client = cluster.client().await?;
-    write_all(&client, "listed").await?;
+    let keyspace = client.keyspace("default");
+    write_all(&keyspace, "listed").await?;
     let snapshot = client.snapshot().keep(HOUR).await?.timestamp();
     // At least one shard applies a transaction at a position after its commit timestamp.
-    let written = write_all(&client, "1").await?;
-    let deleted = write_all(&client, DELETED).await?;
-    write_all(&client, "2").await?;
+    let written = write_all(&keyspace, "1").await?;
+    let deleted = write_all(&keyspace, DELETED).await?;
+    write_all(&keyspace, "2").await?;
     Watch::start(&cluster, 1, after(written)).await?.expect(KEYS, &[DELETED, "2"]).await?;
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("default").await?.first().context("no shards")?;
@@ -123,7 +124,7 @@ async fn a_watch_after_a_snapshot_or_transaction_has_no_gap_or_duplicate() -> Re
         }
     }
     cluster.node_mut(1).kill().await?;
-    write_all(&client, "3").await?;
+    write_all(&keyspace, "3").await?;
     for (watch, values) in watches {
         watch.expect(KEYS, values).await?;
     }
@@ -133,18 +134,22 @@ async fn a_watch_after_a_snapshot_or_transaction_has_no_gap_or_duplicate() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_after_a_timestamp_has_no_gap_or_duplicate_across_a_merge() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    let mut cluster = Cluster::of_three().await?;
+    // Without retention, a pinned snapshot can block the merge.
+    let header = unwritten_keyspace(&cluster, "merged", HOUR).await?.header;
+    let after = |timestamp| StartWatch { header: header.clone(), ..after(timestamp) };
     let client = cluster.client().await?;
-    write_all(&client, "listed").await?;
-    let snapshot = client.snapshot().keep(HOUR).await?.timestamp();
-    let written = write_all(&client, "1").await?;
-    let deleted = write_all(&client, DELETED).await?;
+    let keyspace = client.keyspace("merged");
+    write_all(&keyspace, "listed").await?;
+    let snapshot = keyspace.snapshot().keep(HOUR).await?.timestamp();
+    let written = write_all(&keyspace, "1").await?;
+    let deleted = write_all(&keyspace, DELETED).await?;
     let running = Watch::start(&cluster, 1, after(written)).await?;
-    let resumed = StartWatch { after: running.start_position.clone(), ..Default::default() };
+    let resumed = StartWatch { after: running.start_position.clone(), header: header.clone(), ..Default::default() };
     let mut admin = cluster.admin().await?;
-    let shard = *admin.shard_ids("default").await?.first().context("no shards")?;
+    let shard = *admin.shard_ids("merged").await?.first().context("no shards")?;
     admin.join(shard).await?;
-    write_all(&client, "2").await?;
+    write_all(&keyspace, "2").await?;
     running.expect(KEYS, &[DELETED, "2"]).await?;
 
     let cases: [(StartWatch, &[&str]); 4] = [
@@ -163,13 +168,13 @@ async fn a_watch_after_a_timestamp_has_no_gap_or_duplicate_across_a_merge() -> R
     cluster.finish().await
 }
 
-/// Creates a keyspace with retention whose two shards meet at `m`. Returns a request that resumes before any write.
+/// Creates a keyspace with retention whose two shards meet at `k2`. Returns a request that resumes before any write.
 async fn unwritten_keyspace(cluster: &Cluster, name: &str, retention: Duration) -> Result<StartWatch> {
     let request = CreateKeyspaceRequest {
         name: name.to_owned(),
         kind: KeyspaceKind::Range.into(),
         retention_seconds: retention.as_secs(),
-        split_keys: vec!["m".into()],
+        split_keys: vec!["k2".into()],
         shards: 2,
         ..Default::default()
     };
@@ -229,7 +234,7 @@ async fn without_history_a_watch_starts_only_if_it_has_missed_nothing() -> Resul
         ensure!(error.to_string().contains(expected), "{error} instead of {expected}");
     }
     client.put("{a}stable", "2").await?;
-    write_all(&client, "2").await?;
+    write_all(&client.keyspace("default"), "2").await?;
     stable.expect(1, &["2"]).await?;
     all.expect(KEYS + 1, &["2"]).await?;
     cluster.finish().await
