@@ -31,7 +31,7 @@ use crate::context::signals::{JobSignals, Session};
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::Output;
 
-/// How long `--consistency snapshot:now` and `watch --list` pin their snapshot. A large scan can take minutes.
+/// How long `--consistency snapshot:now` pins its snapshot. A large scan can take minutes.
 pub(crate) const SNAPSHOT_PIN_DURATION: Duration = Duration::from_secs(600);
 
 /// The state that a command runs with.

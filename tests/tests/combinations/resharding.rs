@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Keyspace, Redis, Reply};
-use kv_tests::gate;
 use kv_tests::settings::Settings;
+use kv_tests::{gate, wait};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -128,4 +128,46 @@ async fn an_export_is_one_snapshot_across_transactions_splits_and_merges() -> Re
     ensure!(export.wait().await?.success());
     ensure!(exported == BTreeSet::from_iter(all), "keys are missing: {exported:?}");
     site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_deletion_does_not_delay_merges() -> Result<()> {
+    let site = Site::start(Settings::default().nodes(1).shards(2)).await?;
+    keys("a/").iter().fold(site.client.batch(), |batch, key| batch.put(key, "1")).await?;
+    site.run("del --prefix a/ --yes").await?;
+    let mut admin = site.cluster.admin().await?;
+    let first = *admin.shard_ids("default").await?.first().context("a shard")?;
+    admin.join(first).await?;
+    Ok(())
+}
+
+/// Only the long tier waits for pins to expire.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_watch_pins_its_snapshot_only_until_it_has_caught_up() -> Result<()> {
+    const LONGER_THAN_A_PIN: Duration = Duration::from_secs(50);
+    let site = Site::start(Settings::default().nodes(1).shards(4)).await?;
+    let all = [keys("a/"), keys("b/"), keys("c/")].concat();
+    let old = "old".repeat(5000);
+    for part in all.iter().fold(site.client.batch(), |batch, key| batch.put(key, &old)).spread().await? {
+        part.result?;
+    }
+
+    // The listing fills the pipe and waits.
+    let mut watch = site.command(None, "watch --list")?.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let mut lines = BufReader::new(watch.stdout.take().context("its output")?).lines();
+    lines.next_line().await?;
+    tokio::time::sleep(kv_tier::choose(Duration::ZERO, LONGER_THAN_A_PIN)).await;
+    all.iter().fold(site.client.batch(), |batch, key| batch.put(key, "new")).await?;
+    for number in 1..2 * all.len() {
+        let line = lines.next_line().await?.context("the watch ended")?;
+        ensure!(line.ends_with("new") == (number >= all.len()), "line {number} has the wrong value");
+    }
+
+    if kv_tier::is_long() {
+        let first = *site.cluster.admin().await?.shard_ids("default").await?.first().context("a shard")?;
+        let merge = || async { site.cluster.admin().await?.join(first).await };
+        wait::until("a merge", 2 * LONGER_THAN_A_PIN, merge).await?;
+    }
+    ensure!(watch.try_wait()?.is_none(), "the watch ended");
+    Ok(())
 }

@@ -26,7 +26,7 @@ pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const SECRET: &str = "plaintext-that-must-not-be-found";
 
 /// Part of the refusal of a merge after which a snapshot would be unreadable.
-pub(crate) const SNAPSHOT_PREVENTS_MERGE: &str = "reads a snapshot that only one of the shards still has";
+pub(crate) const SNAPSHOT_PREVENTS_MERGE: &str = "a snapshot is still pinned";
 
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,

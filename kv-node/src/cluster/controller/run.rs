@@ -87,6 +87,9 @@ const NODES_AT_ONCE: usize = 32;
 /// Longest wait for one step on a group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
+const SNAPSHOT_PINNED: &str =
+    "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
+
 /// Whether reachable nodes are about to elect a new shard's leader or to persist a pending feature level. A caller
 /// waits for both, and only a poll reveals them.
 fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
@@ -408,8 +411,7 @@ impl Controller {
             failpoint!("merge.ceded");
             let taken = ask(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
             if taken.range_end == source.start {
-                refusal =
-                    Some("a client reads a snapshot that only one of the shards still has: try again later".to_owned());
+                refusal = Some(SNAPSHOT_PINNED.to_owned());
             }
             (ceded.range_epoch, taken)
         };

@@ -4,22 +4,31 @@
 //!
 //! Not here: reconnecting and resuming after a failure (kv-client's `watch`).
 
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use kv_client::{Entry, Event, Snapshot, Timestamp, Watch, WatchPosition};
 use serde_json::{Map, Value, json};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
 
+use self::snapshot_pin::SnapshotPin;
 use crate::commands::data::put_get_del::entry_json;
-use crate::context::{Context, SNAPSHOT_PIN_DURATION, signals};
+use crate::context::{Context, signals};
 use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::json::document as document_of;
 use crate::io::style::Tone;
 use crate::io::values;
+
+mod snapshot_pin;
+
+/// The most listed keys that are printed with one write.
+const LISTED_KEYS_PER_WRITE: usize = 256;
 
 /// The idle timeout without `--idle`: one month.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 86_400);
@@ -42,7 +51,7 @@ pub(crate) struct WatchArgs {
     /// First print the existing keys as puts, then their changes, with no gap and no duplicate
     #[arg(long, conflicts_with_all = ["from", "after_version"])]
     list: bool,
-    /// Exit after this many changes
+    /// Exit after this many changes; the keys that --list prints do not count
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Exit after this long without a change
@@ -90,8 +99,9 @@ impl Context {
     /// Runs `watch`.
     pub(crate) async fn watch(&self, args: &WatchArgs) -> Result<Exit, Failure> {
         let mut watch = self.watched(args)?;
-        if args.list {
-            watch = watch.after_version(self.unless_stopped(self.list_watched(args)).await?.timestamp());
+        let mut pinned = if args.list { Some(self.unless_stopped(self.list_watched(args)).await?) } else { None };
+        if let Some(pinned) = &pinned {
+            watch = watch.after_version(pinned.snapshot().timestamp());
         }
         let mut changes = watch.await.map_err(|error| error.read("watch"))?;
         if self.output.is_json() {
@@ -104,11 +114,24 @@ impl Context {
         let mut stopped = pin!(signals::requested(self.session));
         let mut left = args.limit.unwrap_or(u64::MAX);
         let mut exit = Exit::Ok;
+        let idle_timeout = args.idle.unwrap_or(FOREVER);
+        let mut idle = pin!(sleep(idle_timeout));
         while left > 0 {
-            let idle = tokio::time::sleep(args.idle.unwrap_or(FOREVER));
+            let renewal = sleep_until(pinned.as_ref().map_or_else(Instant::now, SnapshotPin::next_renewal));
             let next = tokio::select! {
                 next = changes.try_next() => next,
-                () = idle => break,
+                () = renewal, if pinned.is_some() => {
+                    pinned = pinned.filter(|pinned| pinned.is_needed_at(&changes.position()));
+                    if let Some(pinned) = &mut pinned {
+                        let started = Instant::now();
+                        pinned.renew().await;
+                        // No change was read meanwhile, so that time was not idle.
+                        let deadline = idle.deadline() + started.elapsed();
+                        idle.as_mut().reset(deadline);
+                    }
+                    continue;
+                }
+                () = &mut idle => break,
                 signal = &mut stopped => {
                     exit = signal;
                     break;
@@ -119,6 +142,7 @@ impl Context {
             left = left.saturating_sub(u64::try_from(shown).unwrap_or(u64::MAX));
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
             self.show_changes(&commit.events, &commit.previous, args.keys_only, ("position", position.into()))?;
+            idle.set(sleep(idle_timeout));
         }
         if !self.output.is_json() {
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
@@ -130,22 +154,41 @@ impl Context {
         Ok(exit)
     }
 
-    /// Prints the watched keys as of a new snapshot, and returns that snapshot.
-    async fn list_watched(&self, args: &WatchArgs) -> Result<Snapshot, Failure> {
+    /// Prints the watched keys as of a new snapshot, and returns its pin.
+    async fn list_watched(&self, args: &WatchArgs) -> Result<SnapshotPin, Failure> {
+        let mut pinned = SnapshotPin::take(self.here()).await.map_err(|error| error.read("list the keys"))?;
+        let snapshot = pinned.snapshot().clone();
+        tokio::select! {
+            listed = self.list_snapshot(&snapshot, args) => listed?,
+            never = pinned.keep_renewing() => match never {},
+        }
+        Ok(pinned)
+    }
+
+    async fn list_snapshot(&self, snapshot: &Snapshot, args: &WatchArgs) -> Result<(), Failure> {
         let failed = |error: kv_client::Error| error.read("list the keys");
-        let snapshot = self.here().snapshot().keep(SNAPSHOT_PIN_DURATION).await.map_err(failed)?;
-        // A watch cannot resume within the listing, so these documents have no position.
-        let show = |entry| self.show_changes(&[Event::Put(entry)], &[], args.keys_only, ("position", Value::Null));
         if let Some(key) = &args.watched {
-            snapshot.get(self.key(key)?).await.map_err(failed)?.map_or(Ok(()), show)?;
-            return Ok(snapshot);
+            let entry = snapshot.get(self.key(key)?).await.map_err(failed)?;
+            return self.show_listed(Vec::from_iter(entry), args.keys_only).await;
         }
         let scan = snapshot.scan().prefix(self.key(args.prefix.as_deref().unwrap_or_default())?);
-        let mut entries = if args.keys_only { scan.keys_only().stream() } else { scan.stream() };
-        while let Some(entry) = entries.try_next().await.map_err(failed)? {
-            show(entry)?;
+        let entries = if args.keys_only { scan.keys_only().stream() } else { scan.stream() };
+        let mut chunks = entries.ready_chunks(LISTED_KEYS_PER_WRITE);
+        while let Some(chunk) = chunks.next().await {
+            let entries = chunk.into_iter().collect::<Result<_, _>>().map_err(failed)?;
+            self.show_listed(entries, args.keys_only).await?;
         }
-        Ok(snapshot)
+        Ok(())
+    }
+
+    /// Writes on another thread, so that a slow reader of the output does not delay the snapshot's renewal.
+    async fn show_listed(&self, entries: Vec<Entry>, keys_only: bool) -> Result<(), Failure> {
+        // A watch cannot resume within the listing, so these documents have no position.
+        let format = |entry| self.format_changes(&[Event::Put(entry)], &[], keys_only, ("position", Value::Null));
+        let text: String = entries.into_iter().map(format).collect();
+        let output = self.output;
+        let written = spawn_blocking(move || output.raw(text.as_bytes())).await;
+        written.map_err(|error| Failure::local("write", Path::new("standard output"), &error.into()))?
     }
 
     fn watched(&self, args: &WatchArgs) -> Result<Watch, Failure> {
@@ -181,6 +224,16 @@ impl Context {
         keys_only: bool,
         more: (&str, Value),
     ) -> Result<(), Failure> {
+        self.output.raw(self.format_changes(events, previous, keys_only, more).as_bytes())
+    }
+
+    fn format_changes(
+        &self,
+        events: &[Event],
+        previous: &[Option<Entry>],
+        keys_only: bool,
+        more: (&str, Value),
+    ) -> String {
         if self.output.is_json() {
             let document = |(at, event): (usize, &Event)| {
                 let (mut document, change) = match event {
@@ -202,7 +255,7 @@ impl Context {
             let changes: Vec<Value> = events.iter().enumerate().map(document).collect();
             let (name, value) = more;
             let document = document_of(json!({ "changes": changes, name: value }));
-            return self.output.raw(format!("{document}\n").as_bytes());
+            return format!("{document}\n");
         }
         let style = self.output.style;
         let mut text = String::new();
@@ -226,6 +279,6 @@ impl Context {
             text.push_str(&line);
             text.push('\n');
         }
-        self.output.raw(text.as_bytes())
+        text
     }
 }

@@ -1,0 +1,57 @@
+//! The snapshot of `kvctl watch --list`. A snapshot delays merges and cannot be released, so its pin is short and is
+//! renewed while the command needs it.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kv_client::{Keyspace, Snapshot, Timestamp, WatchPosition};
+use tokio::time::{Instant, sleep_until};
+
+const PIN_DURATION: Duration = Duration::from_secs(30);
+
+/// Leaves time to repeat a failed renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A snapshot and the schedule of its renewals.
+pub(super) struct SnapshotPin {
+    keyspace: Keyspace,
+    snapshot: Snapshot,
+    renewed_at: Timestamp,
+    next_renewal: Instant,
+}
+
+impl SnapshotPin {
+    pub(super) async fn take(keyspace: Keyspace) -> kv_client::Result<Self> {
+        let next_renewal = Instant::now() + RENEWAL_INTERVAL;
+        let snapshot = keyspace.snapshot().keep(PIN_DURATION).await?;
+        Ok(Self { keyspace, renewed_at: snapshot.timestamp(), snapshot, next_renewal })
+    }
+
+    pub(super) fn snapshot(&self) -> &Snapshot {
+        &self.snapshot
+    }
+
+    pub(super) fn next_renewal(&self) -> Instant {
+        self.next_renewal
+    }
+
+    /// Returns whether a watch at this position is still catching up.
+    pub(super) fn is_needed_at(&self, position: &WatchPosition) -> bool {
+        !position.has_reached(self.renewed_at)
+    }
+
+    /// Extends the pin. A failure is ignored: if the snapshot expires, its readers report that.
+    pub(super) async fn renew(&mut self) {
+        if let Ok(renewal) = self.keyspace.snapshot().keep(PIN_DURATION).prolonging(&self.snapshot).await {
+            self.renewed_at = renewal.timestamp();
+        }
+        self.next_renewal = Instant::now() + RENEWAL_INTERVAL;
+    }
+
+    pub(super) async fn keep_renewing(&mut self) -> Infallible {
+        loop {
+            sleep_until(self.next_renewal).await;
+            self.renew().await;
+        }
+    }
+}
