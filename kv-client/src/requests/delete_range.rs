@@ -117,7 +117,11 @@ impl DeleteRange {
         self
     }
 
-    async fn run(self) -> Result<RangeDeleted, DeleteRangeError> {
+    /// Runs the deletion, and calls `progress` with the number of keys so far after each step but the last.
+    ///
+    /// # Errors
+    /// Fails in the same cases as awaiting the request.
+    pub async fn with_progress(self, mut progress: impl FnMut(u64)) -> Result<RangeDeleted, DeleteRangeError> {
         if !self.all && self.bounds == Bounds::default() {
             let invalid = ServiceError::invalid("prefix", "or a bound must not be empty: delete_all deletes every key");
             return Err(self.failure(Error::foreseen(invalid), 0));
@@ -131,6 +135,7 @@ impl DeleteRange {
             if step.cursor.is_empty() {
                 return Ok(RangeDeleted { atomic: step.atomic, ..total });
             }
+            progress(total.deleted);
             cursor = step.cursor;
         }
     }
@@ -168,6 +173,6 @@ impl IntoFuture for DeleteRange {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        Box::pin(self.with_progress(|_| {}))
     }
 }

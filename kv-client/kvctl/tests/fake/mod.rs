@@ -29,7 +29,7 @@ use administration::Administration;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(2);
 const SHARD: u64 = 4;
-/// A write of this key is never answered.
+/// A write of this key is never answered, nor is the second step of deleting this prefix.
 pub(crate) const UNANSWERED: &str = "unanswered";
 /// 2023-11-14T22:13:20Z.
 const FIRST_VERSION: u64 = 1_700_000_000_000 << 16;
@@ -194,7 +194,14 @@ impl Fake {
             Call::DeleteRange(delete) => {
                 let deleted = state.data.keys().filter(|key| key.starts_with(&delete.prefix)).count() as u64;
                 state.data.retain(|key, _| delete.dry_run || !key.starts_with(&delete.prefix));
-                Reply::DeleteRange(pb::DeleteRangeResponse { header, deleted, atomic: true, ..Default::default() })
+                let cursor = if delete.prefix == UNANSWERED { delete.prefix } else { Bytes::new() };
+                Reply::DeleteRange(pb::DeleteRangeResponse {
+                    header,
+                    deleted,
+                    cursor,
+                    atomic: true,
+                    ..Default::default()
+                })
             }
             Call::Transact(_) | Call::Increment(_) => {
                 return Err(ServiceError::invalid("operations", "no test sends it here"));
@@ -311,11 +318,15 @@ impl KvService for Fake {
         let fake = self.clone();
         let replies = request.into_inner().map(move |request| {
             let is_answered = |call: &pb::PipelineCall| {
-                let is_put = matches!(&call.request, Some(Call::Put(put)) if put.key == UNANSWERED);
-                if is_put {
+                let is_ignored = match &call.request {
+                    Some(Call::Put(put)) => put.key == UNANSWERED,
+                    Some(Call::DeleteRange(delete)) => delete.cursor == UNANSWERED,
+                    _ => false,
+                };
+                if is_ignored {
                     fake.unanswered.notify_one();
                 }
-                !is_put
+                !is_ignored
             };
             let replies = request?.calls.into_iter().filter(is_answered).map(|call| {
                 let answer = fake.answer(call.request.unwrap());

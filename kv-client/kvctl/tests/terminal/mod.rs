@@ -233,3 +233,16 @@ async fn a_range_deletion_shows_its_count_and_needs_confirmation() {
         assert_eq!(crate::run(&fake, &["scan", "--count"]).await.text(), left);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ctrl_c_during_a_range_deletion_reports_the_count_and_advises_repeating() {
+    let fake = Fake::start().await;
+    for number in 0..2 {
+        assert_eq!(crate::run(&fake, &["put", &format!("{UNANSWERED}/{number}"), "1"]).await.code, 0);
+    }
+    let mut terminal = Terminal::start(fake.address(), &["del", "--prefix", UNANSWERED, "--yes", "--timeout", "1m"]);
+    fake.asked().await;
+    terminal.press(CTRL_C).await;
+    let (code, shown) = terminal.ends().await;
+    assert!(code == 130 && shown.contains("at least 2 keys already deleted: repeat the command"), "{code}: {shown}");
+}

@@ -1,7 +1,7 @@
 //! `kvctl del --prefix`, `--start`, `--end` and `--all`: deletes a range of keys after confirmation.
 //!
-//! Invariants: an empty argument, as from an unset shell variable, never widens the range; an error says how many keys
-//! were already deleted.
+//! Invariants: an empty argument, as from an unset shell variable, never widens the range; an error or an interruption
+//! says how many keys were already deleted.
 //!
 //! Not here: deleting single keys (`put_get_del`).
 
@@ -9,6 +9,8 @@ use std::io::IsTerminal as _;
 
 use bytes::Bytes;
 use kv_client::{DeleteRangeError, Error, Outcome, RangeDeleted, Redis, RedisError, Reply, Scan, ServiceError};
+use kv_proto::bookmark;
+use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
 use kv_proto::redis_rows::database;
 use kv_view::entries::redis_key_range;
 use kv_view::human;
@@ -17,6 +19,8 @@ use serde_json::{Map, Value, json};
 
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
+
+const REPEAT: &str = "repeat the command to delete the remaining keys";
 
 /// The options of `del` that select and confirm a range.
 #[derive(Clone, Debug, clap::Args)]
@@ -48,13 +52,22 @@ struct RangeBounds {
     end: Bytes,
 }
 
+impl RangeBounds {
+    /// Returns whether the prefix names keys that a range deletion keeps.
+    fn names_kept_keys(&self) -> bool {
+        let names = |kept: &str| self.prefix.starts_with(kept.as_bytes()) || self.prefix == kept.trim_end_matches('{');
+        [LEASE_PREFIX, LOCK_PREFIX, CONSUMER_PREFIX].into_iter().any(names) || bookmark::is_reserved(&self.prefix)
+    }
+}
+
 impl Context {
     /// Runs `del` for a range.
     pub(super) async fn del_range(&self, args: &RangeArgs) -> Result<Exit, Failure> {
         let bounds = self.range_bounds(args)?;
         let range = self.describe_bounds(&bounds);
         let doing = format!("delete the keys {range}");
-        let preview = async || self.delete_within(&bounds, true).await.map_err(|failed| failed.error.read(&doing));
+        let preview =
+            async || self.delete_within(&bounds, true, |_| {}).await.map_err(|failed| failed.error.read(&doing));
         let result = if args.dry_run {
             preview().await?
         } else {
@@ -63,8 +76,10 @@ impl Context {
                 let found = if std::io::stdin().is_terminal() { preview().await?.deleted } else { 0 };
                 self.confirm(&format!("Delete {} {range}? Type yes:", key_count(found))).await?;
             }
-            let deleted = self.writing(&doing, self.delete_within(&bounds, false)).await;
-            deleted.map_err(|failed| deletion_failure(&failed, &doing))?
+            let progress =
+                |deleted| self.if_stopped(with_count(Failure::interrupted_write(&doing), deleted).or_advise(REPEAT));
+            let deleted = self.writing(&doing, self.delete_within(&bounds, false, progress)).await;
+            deleted.map_err(|failed| with_count(failed.error.write(&doing), failed.deleted))?
         };
         let version = (result.version.0 != 0).then(|| result.version.0.to_string());
         let mut json = json!({ "deleted": result.deleted, "atomic": result.atomic, "version": version });
@@ -74,6 +89,12 @@ impl Context {
         let verb = if args.dry_run { "would be deleted" } else { "deleted" };
         let caveat = if result.atomic || result.deleted == 0 { "" } else { ", not atomically" };
         self.output.show(json, |_| format!("{} {verb}{caveat}", key_count(result.deleted)))?;
+        if bounds.names_kept_keys() && database(&self.global.keyspace).is_none() {
+            self.output.note(
+                "the keys of leases, locks, consumer groups and replication are kept: see `kvctl lease revoke` and \
+                 `kvctl consumer delete`",
+            );
+        }
         Ok(Exit::Ok)
     }
 
@@ -103,14 +124,21 @@ impl Context {
         words.join(" ")
     }
 
-    async fn delete_within(&self, bounds: &RangeBounds, dry_run: bool) -> Result<RangeDeleted, DeleteRangeError> {
+    /// Calls `progress` with the number of deleted keys before each step.
+    async fn delete_within(
+        &self,
+        bounds: &RangeBounds,
+        dry_run: bool,
+        progress: impl Fn(u64),
+    ) -> Result<RangeDeleted, DeleteRangeError> {
         let RangeBounds { prefix, start, end } = bounds;
         let keyspace = self.here();
+        progress(0);
         if let Some(database) = database(keyspace.name()) {
             let mut total = RangeDeleted::default();
             let Some(range) = redis_key_range(prefix, start, end) else { return Ok(total) };
             let scan = keyspace.scan().start(range.start()).end(range.end());
-            let done = delete_redis_keys(&self.client.redis(database), scan, dry_run, &mut total).await;
+            let done = delete_redis_keys(&self.client.redis(database), scan, dry_run, &mut total, progress).await;
             return done.map(|()| total).map_err(|error| DeleteRangeError::new(total.deleted, error));
         }
         let delete = if !prefix.is_empty() {
@@ -120,12 +148,18 @@ impl Context {
         } else {
             keyspace.delete_range(start, end)
         };
-        if dry_run { delete.dry_run().await } else { delete.await }
+        if dry_run { delete.dry_run().await } else { delete.with_progress(progress).await }
     }
 }
 
 /// Deletes whole Redis values page by page.
-async fn delete_redis_keys(redis: &Redis, scan: Scan, dry_run: bool, total: &mut RangeDeleted) -> Result<(), Error> {
+async fn delete_redis_keys(
+    redis: &Redis,
+    scan: Scan,
+    dry_run: bool,
+    total: &mut RangeDeleted,
+    progress: impl Fn(u64),
+) -> Result<(), Error> {
     if dry_run {
         total.deleted = scan.count().await?;
         return Ok(());
@@ -137,6 +171,7 @@ async fn delete_redis_keys(redis: &Redis, scan: Scan, dry_run: bool, total: &mut
         if !page.entries.is_empty() {
             let command = redis_commands::delete(page.entries.iter().map(|head| &head.key));
             total.deleted += deleted_count(redis.execute(command).await)?;
+            progress(total.deleted);
         }
         cursor = page.next;
         if cursor.is_none() {
@@ -159,11 +194,12 @@ fn key_count(count: u64) -> String {
     human::count(usize::try_from(count).unwrap_or(usize::MAX), "key")
 }
 
-fn deletion_failure(failed: &DeleteRangeError, doing: &str) -> Failure {
-    let details = Map::from_iter([("deleted".to_owned(), Value::from(failed.deleted))]);
-    let failure = failed.error.write(doing).with_details(details);
-    if failed.deleted == 0 {
+/// Adds the number of keys that were deleted before the failure.
+fn with_count(failure: Failure, deleted: u64) -> Failure {
+    let details = Map::from_iter([("deleted".to_owned(), Value::from(deleted))]);
+    let failure = failure.with_details(details);
+    if deleted == 0 {
         return failure;
     }
-    failure.advise(format!("at least {} already deleted: repeat the command for the rest", key_count(failed.deleted)))
+    failure.advise(format!("at least {} already deleted: {REPEAT}", key_count(deleted)))
 }

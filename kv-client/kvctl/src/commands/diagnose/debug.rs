@@ -30,6 +30,8 @@ const CONCURRENT_NODES: usize = 32;
 /// Maximum size of one node's metrics.
 const METRICS_BYTES_MAX: usize = 64 << 20;
 
+const ARCHIVE_EXTENSIONS: [&str; 8] = ["7z", "bz2", "gz", "tar", "tgz", "xz", "zip", "zst"];
+
 const NEEDS_LOGIN: &str = "the HTTP port needs a login or an API key, not the cluster secret: \
                            repeat with --user NAME, or with KV_TOKEN_FILE set to a file with an API key";
 
@@ -43,9 +45,17 @@ pub(crate) enum DebugCommand {
     },
 }
 
+fn is_archive_name(file: &Path) -> bool {
+    file.extension().is_some_and(|found| ARCHIVE_EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
+}
+
 impl Context {
     /// Runs `debug`.
     pub(crate) async fn debug(&self, DebugCommand::Bundle { file }: &DebugCommand) -> Result<Exit, Failure> {
+        if file.as_deref().is_some_and(is_archive_name) {
+            return Err(Failure::usage("a bundle is one JSON document, not an archive")
+                .advise("name a .json file, or compress it: kvctl debug bundle - | gzip > bundle.json.gz"));
+        }
         let bundle = build(self.bundle_sources().await?);
         for part in &bundle.missing {
             self.output.note(&format!("not included: {part}"));
