@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kv_client::{Entry, Keyspace};
-use kv_proto::pb::v1::{DeleteRangeRequest, RequestHeader};
+use kv_proto::pb::v1::{DeleteRangeRequest, ListRoutesRequest, RequestHeader};
 use kv_tests::settings::Settings;
 use kv_tests::{raw, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
@@ -168,6 +168,16 @@ async fn a_repeated_step_deletes_nothing_more(site: &Site, keyspace: &Keyspace) 
         }
     }
 
+    // The remaining calls are not retried, and a node that has not learned of the last merge would refuse them.
+    for node in site.cluster.nodes() {
+        let has_one_route = || async {
+            let request = ListRoutesRequest { header: request.header.clone() };
+            let routes = raw::kv(&node.address()).await?.list_routes(request).await?.into_inner().shards;
+            ensure!(routes.len() == 1, "{routes:?}");
+            Ok(())
+        };
+        wait::until("every node to know of the merges", HANG_TIMEOUT, has_one_route).await?;
+    }
     let header = request.header.map(|header| RequestHeader { session: None, ..header });
     let whole = kv.delete_range(DeleteRangeRequest { header, cursor: Bytes::new(), ..request }).await?.into_inner();
     ensure!(whole.deleted == 200 && whole.cursor.is_empty(), "one step without a session: {whole:?}");

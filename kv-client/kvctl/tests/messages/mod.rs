@@ -1,0 +1,33 @@
+//! Messages that keep a user from misreading what a command did.
+
+use crate::fake::Fake;
+use crate::run;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_redis_read_is_not_reported_as_a_possible_write() {
+    // The fake node has no Redis service, and the resulting gRPC error states no outcome.
+    let fake = Fake::start().await;
+    let read = run(&fake, &["redis", "hgetall", "h"]).await;
+    assert!(![0, 4].contains(&read.code) && !read.err.contains("applied"), "{read:?}");
+    let write = run(&fake, &["redis", "hset", "h", "f", "1"]).await;
+    assert!(write.err.contains("applied"), "{write:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_a_reserved_prefix_says_that_its_keys_are_kept() {
+    let fake = Fake::start().await;
+    for (prefix, is_kept) in [("consumer:", true), ("lock:{a", true), ("lease:", true), ("lock:a", false), ("c", false)]
+    {
+        let ran = run(&fake, &["del", "--prefix", prefix, "--yes"]).await;
+        assert_eq!((ran.code, ran.err.contains("are kept")), (0, is_kept), "{prefix}: {ran:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bundle_refuses_the_name_of_an_archive() {
+    let fake = Fake::start().await;
+    for name in ["missing/b.tar.gz", "missing/b.ZIP"] {
+        let ran = run(&fake, &["debug", "bundle", name]).await;
+        assert!(ran.code == 2 && ran.err.contains("not an archive"), "{ran:?}");
+    }
+}
