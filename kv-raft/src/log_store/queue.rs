@@ -139,6 +139,8 @@ struct QueueState {
     changes: VecDeque<Change>,
     urgent: usize,
     closed: bool,
+    /// Whether the last batch held urgent changes of several shards.
+    is_shared: bool,
 }
 
 /// Reserved queue space. Dropping it releases the space, unless a change has taken it.
@@ -163,13 +165,19 @@ impl Drop for QueuePermit<'_> {
 /// Wakes the writer on drop, if necessary. Drop it after releasing the locks for the change: the writer needs them, and
 /// on a machine with few cores it may preempt their holder.
 #[must_use = "dropping it immediately may wake the writer while locks are held"]
-pub(super) struct WakeGuard<'a>(Option<&'a Queue>);
+pub(super) struct WakeGuard<'a> {
+    signal: Option<&'a Arc<WriterSignal>>,
+    /// Whether other shards are likely to append soon, and can share the fsync.
+    is_deferred: bool,
+}
 
 impl Drop for WakeGuard<'_> {
     fn drop(&mut self) {
-        if let Some(queue) = self.0 {
-            // Other shards may be about to append, and can share the fsync.
-            wake_after_runnable_tasks(&Arc::clone(&queue.wake).into());
+        let Some(signal) = self.signal else { return };
+        if self.is_deferred {
+            wake_after_runnable_tasks(&Arc::clone(signal).into());
+        } else {
+            signal.0.notify_one();
         }
     }
 }
@@ -206,7 +214,7 @@ impl Queue {
         waiting.urgent += usize::from(change.action.is_urgent());
         waiting.changes.push_back(change);
         let due = waiting.urgent == 1 || waiting.changes.len() == UNHURRIED_MAX;
-        Ok(WakeGuard(due.then_some(self)))
+        Ok(WakeGuard { signal: due.then_some(&self.wake), is_deferred: waiting.is_shared })
     }
 
     /// Waits for changes and takes them, in order, up to the bound of a batch.
@@ -257,6 +265,8 @@ impl QueueState {
             self.urgent -= usize::from(change.action.is_urgent());
             batch.push(change);
         }
+        let mut shards = batch.iter().filter(|change| change.action.is_urgent()).map(|change| change.shard.shard);
+        self.is_shared = shards.next().is_some_and(|first| shards.any(|shard| shard != first));
         WriterTask::Batch(batch)
     }
 
