@@ -4,6 +4,7 @@
 //!
 //! Not here: the judgement (kv-checkers, equal_replicas).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -56,18 +57,27 @@ fn record(shard: &Shard, found: &CheckShardResponse, recorder: &Recorder) {
     }
 }
 
-/// Checks every shard until all its replicas have reported of one index.
+/// Checks every shard until all its replicas have reported of one index. Each attempt lists the shards again, because a
+/// node may still list one that was just merged away.
 pub async fn check_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
-    let shards = cluster.admin().await?.shards("").await?;
-    for shard in shards.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)) {
-        wait::until(&format!("all replicas of shard {shard} to report"), REPORTED_WITHIN, || async {
-            let mut admin = cluster.admin().await?;
-            let listing = admin.shard(shard).await?;
-            let found = check(&mut admin, &listing, recorder).await?;
-            ensure!(found.missing_replica_ids.is_empty(), "{found:?}");
-            Ok(())
-        })
-        .await?;
+    let mut checked = BTreeSet::new();
+    loop {
+        let next = || check_another(cluster, recorder, &checked);
+        let Some(shard) = wait::until("all replicas of a shard to report", REPORTED_WITHIN, next).await? else {
+            return Ok(());
+        };
+        checked.insert(shard);
     }
-    Ok(())
+}
+
+/// Checks a shard that is not among `checked`, and returns its id. Returns `None` if no such shard exists.
+async fn check_another(cluster: &Cluster, recorder: &Recorder, checked: &BTreeSet<u64>) -> Result<Option<u64>> {
+    let mut admin = cluster.admin().await?;
+    let shards = admin.shards("").await?;
+    let ids: BTreeSet<u64> = shards.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
+    let Some(shard) = ids.difference(checked).next().copied() else { return Ok(None) };
+    let listing = admin.shard(shard).await?;
+    let found = check(&mut admin, &listing, recorder).await.with_context(|| format!("shard {shard}"))?;
+    ensure!(found.missing_replica_ids.is_empty(), "shard {shard}: {found:?}");
+    Ok(Some(shard))
 }
