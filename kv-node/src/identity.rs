@@ -13,16 +13,14 @@
 
 pub mod starts;
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 
 use kv_proto::ids::NodeId;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_file;
+use crate::data_path::{DataFile, DataPath};
 
 /// Format version of the data directory.
 const FORMAT: u32 = 1;
@@ -112,11 +110,10 @@ pub enum IdentityError {
 }
 
 /// A data directory that this process has locked.
-#[derive(Debug)]
 pub struct DataDirectory {
-    path: PathBuf,
+    path: DataPath,
     /// Locked until it is dropped.
-    _lock: File,
+    _lock: DataFile,
 }
 
 impl Identity {
@@ -159,57 +156,58 @@ pub fn random_id() -> String {
 
 impl DataDirectory {
     /// Creates the directory if necessary, and locks it.
-    pub fn open(path: &Path) -> Result<Self, IdentityError> {
-        fs::create_dir_all(path).map_err(fail(path, "create"))?;
+    pub fn open(path: impl Into<DataPath>) -> Result<Self, IdentityError> {
+        let path: DataPath = path.into();
+        path.create_directory().map_err(fail(&path, "create"))?;
         let lock_path = path.join(LOCK);
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
-        let lock = lock.map_err(fail(&lock_path, "open"))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
-            Err(Errno::WOULDBLOCK) => Err(IdentityError::InUse { path: lock_path }),
-            Err(error) => Err(IdentityError::Io { path: lock_path, what: "lock", source: error.into() }),
+        let lock = lock_path.open().map_err(fail(&lock_path, "open"))?;
+        match lock.lock() {
+            Ok(()) => Ok(Self { path, _lock: lock }),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(IdentityError::InUse { path: lock_path.name().to_owned() }),
+            Err(error) => Err(fail(&lock_path, "lock")(error)),
         }
     }
 
     /// Locks an existing data directory. Returns `None`, and creates nothing, if there is no identity file.
-    pub fn open_existing(path: &Path) -> Result<Option<Self>, IdentityError> {
+    pub fn open_existing(path: impl Into<DataPath>) -> Result<Option<Self>, IdentityError> {
+let path: DataPath = path.into();
         let identity = path.join(IDENTITY);
-        if identity.try_exists().map_err(fail(&identity, "access"))? { Self::open(path).map(Some) } else { Ok(None) }
+        if identity.exists().map_err(fail(&identity, "access"))? { Self::open(path).map(Some) } else { Ok(None) }
     }
 
     /// Returns the directory's path.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub fn path(&self) -> &DataPath {
         &self.path
     }
 
     /// Returns the directory of the Raft logs of all replicas.
     #[must_use]
-    pub fn log_dir(&self) -> PathBuf {
+    pub fn log_dir(&self) -> DataPath {
         self.path.join("log")
     }
 
     /// Returns the directory of the data engine.
     #[must_use]
-    pub fn data_dir(&self) -> PathBuf {
+    pub fn data_dir(&self) -> DataPath {
         self.path.join("data")
     }
 
     /// Returns the path of the cached catalog.
     #[must_use]
-    pub fn catalog_file(&self) -> PathBuf {
+    pub fn catalog_file(&self) -> DataPath {
         self.path.join("catalog.bin")
     }
 
     /// Returns the path of the history of process starts.
     #[must_use]
-    pub fn starts_file(&self) -> PathBuf {
+    pub fn starts_file(&self) -> DataPath {
         self.path.join("starts.json")
     }
 
     /// Returns the path of the identity file.
     #[must_use]
-    pub fn identity_file(&self) -> PathBuf {
+    pub fn identity_file(&self) -> DataPath {
         self.path.join(IDENTITY)
     }
 
@@ -218,11 +216,11 @@ impl DataDirectory {
         let path = self.identity_file();
         let Some(bytes) = read_if_there(&path)? else {
             return match self.leftover()? {
-                Some(found) => Err(IdentityError::Missing { path, found }),
+                Some(found) => Err(IdentityError::Missing { path: path.name().to_owned(), found }),
                 None => Ok(None),
             };
         };
-        let unreadable = |why: String| IdentityError::Unreadable { path: path.clone(), why };
+        let unreadable = |why: String| IdentityError::Unreadable { path: path.name().to_owned(), why };
         let identity: Identity = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
         if identity.format != FORMAT {
             return Err(unreadable(format!("format {} is not known, only {FORMAT}", identity.format)));
@@ -245,10 +243,10 @@ impl DataDirectory {
 
     /// Marks a new engine directory as this node's, or verifies the owner of an existing one. Call before opening the
     /// engine.
-    pub fn claim(&self, engine: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    pub fn claim(&self, engine: &DataPath, identity: &Identity) -> Result<(), IdentityError> {
         let path = engine.join(OWNER);
         let foreign = |theirs: String| IdentityError::Foreign {
-            path: self.identity_file(),
+            path: self.identity_file().name().to_owned(),
             ours: identity.cluster_id.clone(),
             our_node: identity.node(),
             theirs,
@@ -256,24 +254,24 @@ impl DataDirectory {
         if let Some(owner) = read_if_there(&path)? {
             let ours = owner == identity.instance_id.as_bytes();
             let owner = String::from_utf8_lossy(&owner);
-            return if ours { Ok(()) } else { Err(foreign(format!("{} says instance {owner}", path.display()))) };
+            return if ours { Ok(()) } else { Err(foreign(format!("{path} says instance {owner}"))) };
         }
         // Both engines are claimed before either is opened. A replica that lost its log or its data alone would go on
         // under its old id without the votes it cast and the writes it acknowledged.
         for part in [self.log_dir(), self.data_dir()] {
             if is_used(&part)? {
-                let found = format!("data of an engine in {}", part.display());
-                return Err(IdentityError::Missing { path, found });
+                let found = format!("data of an engine in {part}");
+                return Err(IdentityError::Missing { path: path.name().to_owned(), found });
             }
         }
-        fs::create_dir_all(engine).map_err(fail(engine, "create"))?;
+        engine.create_directory().map_err(fail(engine, "create"))?;
         write_atomically(&path, identity.instance_id.as_bytes())
     }
 
     fn leftover(&self) -> Result<Option<String>, IdentityError> {
         for part in [self.log_dir(), self.data_dir(), self.catalog_file()] {
-            if part.try_exists().map_err(fail(&part, "access"))? {
-                return Ok(Some(part.display().to_string()));
+            if part.exists().map_err(fail(&part, "access"))? {
+                return Ok(Some(part.to_string()));
             }
         }
         Ok(None)
@@ -282,43 +280,33 @@ impl DataDirectory {
 
 /// Whether an engine was ever opened in this directory. A crash may have left it empty, or with only the temporary file
 /// of `OWNER`.
-fn is_used(engine: &Path) -> Result<bool, IdentityError> {
-    match fs::read_dir(engine) {
-        Ok(mut content) => {
-            Ok(content.any(|entry| entry.is_ok_and(|entry| !entry.file_name().to_string_lossy().starts_with(OWNER))))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(fail(engine, "read")(error)),
-    }
+fn is_used(engine: &DataPath) -> Result<bool, IdentityError> {
+    Ok(engine.list().map_err(fail(engine, "read"))?.iter().any(|name| !name.starts_with(OWNER)))
 }
 
 /// Reads a file; `None` if it does not exist.
-pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
-    let mut bytes = Vec::new();
-    match File::open(path) {
-        Ok(mut file) => file.read_to_end(&mut bytes).map_err(fail(path, "read"))?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(IdentityError::Io { path: path.to_owned(), what: "read", source }),
-    };
-    Ok(Some(bytes))
+pub fn read_if_there(path: &DataPath) -> Result<Option<Vec<u8>>, IdentityError> {
+    path.read().map_err(fail(path, "read"))
 }
 
-/// Calls [`atomic_file::replace`] for a file of the data directory, and converts the error.
-pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
-    atomic_file::replace(path, bytes, atomic_file::DEFAULT_MODE).map_err(|error| IdentityError::Io {
+/// Calls [`DataPath::replace`], and converts the error.
+pub fn write_atomically(path: &DataPath, bytes: &[u8]) -> Result<(), IdentityError> {
+    path.replace(bytes, atomic_file::DEFAULT_MODE).map_err(|error| IdentityError::Io {
         path: error.path,
         what: error.operation,
         source: error.source,
     })
 }
 
-fn fail(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
-    let path = path.to_owned();
+fn fail(path: &DataPath, what: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
+    let path = path.name().to_owned();
     move |source| IdentityError::Io { path, what, source }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -337,7 +325,7 @@ mod tests {
     #[test]
     fn looking_for_a_folder_that_is_none_makes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(DataDirectory::open_existing(&dir.path().join("typo")).unwrap().is_none());
+        assert!(DataDirectory::open_existing(dir.path().join("typo")).unwrap().is_none());
         assert!(DataDirectory::open_existing(dir.path()).unwrap().is_none());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let folder = DataDirectory::open(dir.path()).unwrap();
@@ -352,7 +340,7 @@ mod tests {
     fn a_folder_in_use_is_refused_with_the_name_of_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let _held = DataDirectory::open(dir.path()).unwrap();
-        let error = DataDirectory::open(dir.path()).unwrap_err();
+        let error = DataDirectory::open(dir.path()).err().unwrap();
         assert!(matches!(&error, IdentityError::InUse { path } if path.ends_with(LOCK)), "{error}");
     }
 
@@ -410,12 +398,12 @@ mod tests {
             for damaged in flips.chain(cuts) {
                 fs::write(&owner, &damaged).unwrap();
                 let error = folder.claim(&engine, &ours).unwrap_err().to_string();
-                assert!(error.contains(owner.to_str().unwrap()), "{error}");
+                assert!(error.contains(&owner.to_string()), "{error}");
                 assert_eq!(fs::read(&owner).unwrap(), damaged);
             }
             fs::remove_file(&owner).unwrap();
             let error = folder.claim(&engine, &ours).unwrap_err().to_string();
-            assert!(error.contains(owner.to_str().unwrap()), "{error}");
+            assert!(error.contains(&owner.to_string()), "{error}");
             fs::write(&owner, &whole).unwrap();
         }
     }

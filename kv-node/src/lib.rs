@@ -27,6 +27,7 @@ pub mod observe;
 pub mod security;
 pub mod catalog;
 pub mod identity;
+pub mod data_path;
 pub mod telemetry;
 pub mod config;
 pub mod atomic_file;

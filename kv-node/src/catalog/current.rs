@@ -6,7 +6,6 @@
 //! Not here: fetching newer catalogs (`node::follow`), finding nodes whose address changed
 //! (`cluster::membership::members`).
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -20,6 +19,7 @@ use super::difference::{self, ChangeHistory, EncodedCatalog};
 use super::records::RecordKey;
 use super::split_children::SplitChild;
 use super::view::{CatalogView, ViewError};
+use crate::data_path::DataPath;
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 use kv_raft::failpoint;
 
@@ -30,7 +30,7 @@ const CHECKSUM_BYTES: usize = 4;
 pub struct CurrentCatalog {
     view: Arc<ArcSwap<CatalogView>>,
     version: watch::Sender<u64>,
-    file: PathBuf,
+    file: DataPath,
     /// Serializes the publication of new versions.
     publishing: tokio::sync::Mutex<()>,
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
@@ -61,11 +61,12 @@ struct SavedCatalog {
 
 impl CurrentCatalog {
     /// Loads the cache file if it exists. A corrupt file is ignored, since the catalog itself is stored in shard 1.
-    pub fn open(file: PathBuf, is_secured: bool) -> Result<Self, IdentityError> {
+    pub fn open(file: impl Into<DataPath>, is_secured: bool) -> Result<Self, IdentityError> {
+let file: DataPath = file.into();
         let (view, checksum) = match read_if_there(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(known)) => known,
             Some(Err(why)) => {
-                tracing::warn!(file = %file.display(), why, "the cached catalog is not readable; it will be fetched again");
+                tracing::warn!(%file, why, "the cached catalog is not readable; it will be fetched again");
                 (CatalogView::unknown(is_secured), 0)
             }
             None => (CatalogView::unknown(is_secured), 0),
@@ -178,7 +179,7 @@ impl CurrentCatalog {
 }
 
 /// Writes a newer catalog to the file. Blocking.
-fn save(file: &Path, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
+fn save(file: &DataPath, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
     let EncodedCatalog { catalog, bytes, checksum } = newer;
     let changed = difference::compare(known, &catalog);
     let view = CatalogView::new(catalog)?;

@@ -48,7 +48,22 @@ pub enum LogFormat {
     Json,
 }
 
+/// Where a node stores its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StorageKind {
+    /// Durably, in the data directory.
+    RocksDb,
+    /// In the memory of the process.
+    Memory,
+}
+
 impl Config {
+    /// Returns whether this is a memory node.
+    #[must_use]
+    pub fn is_in_memory(&self) -> bool {
+        self.storage == StorageKind::Memory
+    }
+
     /// Returns the shares of the memory budget.
     #[must_use]
     pub fn memory(&self) -> Memory {

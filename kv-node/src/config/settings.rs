@@ -10,8 +10,8 @@ use std::time::Duration;
 use kv_proto::duration::months_warning;
 use kv_proto::levels::NEWEST;
 
-use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket, weight};
-use super::{LogFormat, MemoryLimit};
+use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket, storage, weight};
+use super::{LogFormat, MemoryLimit, StorageKind};
 
 /// When a new value of a setting takes effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,9 @@ macro_rules! settings {
 
 settings! {
     data_dir: PathBuf = PathBuf::new(), path "DIRECTORY", OnRestart,
-        "Data directory of this node, not shared with any other; required";
+        "Data directory of this node, not shared with any other; required unless storage is memory";
+    storage: StorageKind = StorageKind::RocksDb, storage "KIND", OnRestart,
+        "rocksdb, or memory for a single node that uses no disk and loses all data when it stops";
     listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7001)), socket "ADDRESS", OnRestart,
         "Address to listen on for gRPC";
     advertise: String = String::new(), plain "ADDRESS", OnRestart,

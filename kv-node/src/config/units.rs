@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::LogFormat;
+use super::{LogFormat, StorageKind};
 
 pub(super) fn parse<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
     text.trim().parse().map_err(|_| format!("{text:?} is not {expected}"))
@@ -128,6 +128,26 @@ pub(super) mod path {
 
     pub(in super::super) fn show(value: &Path) -> String {
         value.display().to_string()
+    }
+}
+
+/// RocksDB or memory.
+pub(super) mod storage {
+    use super::StorageKind;
+
+    pub(in super::super) fn parse(text: &str) -> Result<StorageKind, String> {
+        match text.trim().to_ascii_lowercase().as_str() {
+            "rocksdb" => Ok(StorageKind::RocksDb),
+            "memory" => Ok(StorageKind::Memory),
+            _ => Err(format!("{text:?} is neither rocksdb nor memory")),
+        }
+    }
+
+    pub(in super::super) fn show(value: &StorageKind) -> String {
+        match value {
+            StorageKind::RocksDb => "rocksdb".to_owned(),
+            StorageKind::Memory => "memory".to_owned(),
+        }
     }
 }
 

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -22,6 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{IdentityError, read_if_there, write_atomically};
+use crate::data_path::DataPath;
 
 const FORMAT: u32 = 1;
 
@@ -57,7 +57,7 @@ impl From<StartRecord> for Start {
 }
 
 /// Durably records a new start at the log's current durable position.
-pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<KnownStarts, IdentityError> {
+pub fn begin(path: DataPath, position: Arc<AtomicU64>) -> Result<KnownStarts, IdentityError> {
     let StartHistory { mut starts, peers, .. } = read(&path)?;
     let number = starts.last().map_or(0, |last| last.number) + 1;
     let start =
@@ -88,7 +88,7 @@ pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<KnownStarts, Ide
 
 /// Durably excludes `nodes` from rejoining with their old data, and lifts an earlier exclusion of `kept`. The node must
 /// be stopped.
-pub fn give_up(path: &Path, nodes: &[NodeId], kept: &[NodeId]) -> Result<(), IdentityError> {
+pub fn give_up(path: &DataPath, nodes: &[NodeId], kept: &[NodeId]) -> Result<(), IdentityError> {
     let mut content = read(path)?;
     let was_given_up = |node: u64, line: StartRecord| kept.contains(&NodeId(node)) && Start::from(line) == GIVEN_UP;
     content.peers.retain(|node, line| !was_given_up(*node, *line));
@@ -96,11 +96,11 @@ pub fn give_up(path: &Path, nodes: &[NodeId], kept: &[NodeId]) -> Result<(), Ide
     write(path, &content)
 }
 
-fn read(path: &Path) -> Result<StartHistory, IdentityError> {
+fn read(path: &DataPath) -> Result<StartHistory, IdentityError> {
     let Some(bytes) = read_if_there(path)? else {
         return Ok(StartHistory { format: FORMAT, starts: Vec::new(), peers: BTreeMap::new() });
     };
-    let unreadable = |why| IdentityError::Unreadable { path: path.to_owned(), why };
+    let unreadable = |why| IdentityError::Unreadable { path: path.name().to_owned(), why };
     let content: StartHistory = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
     if content.format != FORMAT {
         return Err(unreadable(format!("format {} is not known, only {FORMAT}", content.format)));
@@ -108,14 +108,14 @@ fn read(path: &Path) -> Result<StartHistory, IdentityError> {
     Ok(content)
 }
 
-fn write(path: &Path, content: &StartHistory) -> Result<(), IdentityError> {
+fn write(path: &DataPath, content: &StartHistory) -> Result<(), IdentityError> {
     write_atomically(path, &serde_json::to_vec(content).expect("numbers become JSON"))
 }
 
 /// The running process's handle to `starts.json`, and its only writer.
 #[derive(Debug)]
 struct StartsFile {
-    path: PathBuf,
+    path: DataPath,
     starts: Vec<StartRecord>,
     has_failed: Arc<AtomicBool>,
     requested: AtomicU64,
@@ -154,14 +154,14 @@ impl StartStore for StartsFile {
 mod tests {
     use super::*;
 
-    fn start(path: &Path, position: u64) -> KnownStarts {
-        begin(path.to_owned(), Arc::new(AtomicU64::new(position))).unwrap()
+    fn start(path: &DataPath, position: u64) -> KnownStarts {
+        begin(path.clone(), Arc::new(AtomicU64::new(position))).unwrap()
     }
 
     #[tokio::test]
     async fn every_start_is_listed_after_those_before_and_what_is_known_of_peers_is_read_back() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("starts.json");
+        let path = DataPath::from(folder.path()).join("starts.json");
         let first = start(&path, 1);
         assert_eq!((first.starts.len(), first.known.len()), (1, 0));
         let known = BTreeMap::from([(NodeId(2), Start { number: 7, incarnation: 70, position: 700 })]);
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn a_damaged_file_is_refused_by_name_and_left_alone() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("starts.json");
+        let path = DataPath::from(folder.path()).join("starts.json");
         for damage in ["", "{", "{\"format\":2,\"starts\":[],\"peers\":{}}"] {
             std::fs::write(&path, damage).unwrap();
             let error = begin(path.clone(), Arc::default()).unwrap_err().to_string();

@@ -127,7 +127,7 @@ impl JoinContext<'_> {
     ) -> Result<Identity, StartError> {
         let Self { config, keyring, peers, current, cancel, .. } = self;
         if config.join.is_empty() {
-            return Err(StartError::WhichCluster(directory.path().display().to_string()));
+            return Err(StartError::WhichCluster(directory.path().to_string()));
         }
         if config.bootstrap {
             // `kvctl doctor` recognizes this state by the words "waiting for".

@@ -27,6 +27,7 @@ use crate::config::Config;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
+use crate::data_path::DataPath;
 use crate::errors::cause;
 use crate::identity::Identity;
 use crate::observe::activity::Activity;
@@ -53,6 +54,8 @@ const KEY_FETCH_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The shared parts of a running node.
 pub struct NodeShared {
+    /// The data directory.
+    pub directory: DataPath,
     /// The node's persistent ids.
     pub identity: Identity,
     /// The configuration at startup, without cluster settings.

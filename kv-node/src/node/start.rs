@@ -9,7 +9,7 @@
 mod announce;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -52,6 +52,7 @@ use crate::connections::port::Port;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
+use crate::data_path::DataPath;
 use crate::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
@@ -161,7 +162,7 @@ impl Node {
         let StartParts { config, readiness, raft_metrics, log_metrics, admission, keyring, early, cancel } = parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
         starting("opening its data directory");
-        let directory = DataDirectory::open(&config.data_dir)?;
+        let directory = DataDirectory::open(DataPath::root(&config))?;
         let mut identity = identity(&directory, &config)?;
         let current = Arc::new(CurrentCatalog::open(directory.catalog_file(), !keyring.secrets().is_empty())?);
         check_catalog(&directory, &identity, &current)?;
@@ -229,7 +230,7 @@ impl Node {
         let audit = if cfg!(kv_sim) {
             Audit::default()
         } else {
-            Audit::open(&directory.path().join("audit"), identity.node().0)?
+            Audit::open(directory.path().join("audit"), identity.node().0)?
         };
         // Local splits must be in the view before any request is routed.
         host.publish_split_children(&current);
@@ -238,6 +239,7 @@ impl Node {
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
             forecast: parking_lot::Mutex::default(),
+            directory: directory.path().clone(),
             identity,
             config,
             started,
@@ -349,7 +351,7 @@ fn identity(directory: &DataDirectory, config: &Config) -> Result<Identity, Star
     let identity = match (config.bootstrap, config.join.is_empty()) {
         (true, true) => Identity::create(Stage::Bootstrapping, random_id(), FIRST_NODE),
         (_, false) => Identity::create(Stage::Joining, String::new(), NodeId(0)),
-        (false, true) => return Err(StartError::WhichCluster(directory.path().display().to_string())),
+        (false, true) => return Err(StartError::WhichCluster(directory.path().to_string())),
     };
     directory.write_identity(&identity)?;
     Ok(identity)
@@ -366,17 +368,17 @@ fn check_catalog(directory: &DataDirectory, identity: &Identity, current: &Curre
         return Ok(());
     }
     Err(StartError::Identity(IdentityError::Foreign {
-        path: directory.identity_file(),
+        path: directory.identity_file().name().to_owned(),
         ours: identity.cluster_id.clone(),
         our_node: identity.node(),
-        theirs: format!("the cluster is {} in {}", view.cluster_id(), directory.catalog_file().display()),
+        theirs: format!("the cluster is {} in {}", view.cluster_id(), directory.catalog_file()),
     }))
 }
 
 /// Refuses a voter's data directory that lost both engines: a voter without its votes and log could cause the loss of
 /// acknowledged writes. A node that never opened its engines is not a voter.
 fn check_engines(directory: &DataDirectory, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
-    let is_there = |engine: PathBuf| std::fs::read_dir(engine).is_ok_and(|mut files| files.next().is_some());
+    let is_there = |engine: DataPath| engine.list().is_ok_and(|files| !files.is_empty());
     let view = current.load();
     let is_voter = |shard: &Arc<ShardInfo>| {
         let votes = |replica: &Replica| replica.node_id == identity.node().0 && replica.role() == ReplicaRole::Voter;
@@ -385,8 +387,8 @@ fn check_engines(directory: &DataDirectory, identity: &Identity, current: &Curre
     if is_there(directory.log_dir()) || is_there(directory.data_dir()) || !view.shards().any(is_voter) {
         return Ok(());
     }
-    let found = format!("a catalog with voters on this node in {}", directory.catalog_file().display());
-    Err(IdentityError::Missing { path: directory.log_dir(), found }.into())
+    let found = format!("a catalog with voters on this node in {}", directory.catalog_file());
+    Err(IdentityError::Missing { path: directory.log_dir().name().to_owned(), found }.into())
 }
 
 /// Opens both storage engines of a data directory.
@@ -411,8 +413,8 @@ pub async fn open_engines(
     let opened = kv_raft::blocking::spawn_blocking(move || -> Result<Engines, StartError> {
         // Check the data engine first: it records whether this build supports everything in the log. Modify it only
         // after the log has opened too.
-        let data = DataEngine::check(&data_dir, &data_options)?;
-        let log = LogEngine::open(&log_dir, log_options)?;
+        let data = DataEngine::check(data_dir.name(), &data_options)?;
+        let log = LogEngine::open(log_dir.name(), log_options)?;
         let data = data.open()?;
         Ok(Engines { log, data })
     });

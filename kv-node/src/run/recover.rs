@@ -24,6 +24,7 @@ use kv_raft::transaction::UnresolvedTransaction;
 
 use crate::catalog::current::CurrentCatalog;
 use crate::config::Config;
+use crate::data_path::DataPath;
 use crate::identity::{DataDirectory, IdentityError, Stage, starts};
 use crate::node::start::{StartError, open_engines};
 
@@ -96,7 +97,7 @@ pub fn recover<'a>(
 
 async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
     let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
-    let directory = DataDirectory::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
+    let directory = DataDirectory::open_existing(DataPath::root(config))?.ok_or_else(no_member)?;
     let identity =
         directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
     let engines = open_engines(&directory, config, LogMetrics::unregistered()).await?;

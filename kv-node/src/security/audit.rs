@@ -15,7 +15,6 @@ pub mod chain;
 pub mod files;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -29,6 +28,7 @@ use tokio::sync::oneshot;
 
 use self::chain::Event;
 use self::files::AuditFiles;
+use crate::data_path::DataPath;
 
 /// Capacity of the queue to the writer thread. Further events are dropped and counted.
 const QUEUE_CAPACITY: usize = 8192;
@@ -70,7 +70,7 @@ impl Audit {
     ///
     /// # Errors
     /// Fails if the files cannot be read or written.
-    pub fn open(path: &Path, node: u64) -> std::io::Result<Self> {
+    pub fn open(path: DataPath, node: u64) -> std::io::Result<Self> {
         let directory = AuditFiles::open(path, node)?;
         let mark = Arc::new(Mutex::new(directory.mark()));
         let directory = Arc::new(Mutex::new(directory));

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::atomic_file;
 use crate::catalog::CatalogView;
 use crate::config::Config;
+use crate::data_path::DataPath;
 use crate::security::access::credentials::JoinToken;
 use crate::security::access::jwt::Provider;
 
@@ -146,9 +147,9 @@ impl Keyring {
 
     /// Stores the cluster secret that this node received when it joined, and starts using it.
     pub fn adopt(&self, config: &Config, secrets: &str) -> Result<(), KeyringError> {
-        let path = config.data_dir.join(RECEIVED_SECRET_FILE);
-        let unwritable = |error| KeyringError::Unreadable { setting: "data_dir", path: path.clone(), error };
-        atomic_file::replace(&path, secrets.as_bytes(), atomic_file::PRIVATE_MODE)
+        let path = DataPath::root(config).join(RECEIVED_SECRET_FILE);
+        let unwritable = |error| KeyringError::Unreadable { setting: "data_dir", path: path.name().to_owned(), error };
+        path.replace(secrets.as_bytes(), atomic_file::PRIVATE_MODE)
             .map_err(|error| unwritable(error.source))?;
         self.reload(config)
     }
@@ -264,12 +265,12 @@ impl Keyring {
 
 impl Files {
     fn read(config: &Config) -> Result<Self, KeyringError> {
-        let received = config.data_dir.join(RECEIVED_SECRET_FILE);
-        let is_received = config.cluster_secret_file.as_os_str().is_empty() && received.exists();
-        let path = if is_received { &received } else { &config.cluster_secret_file };
+        let received = DataPath::root(config).join(RECEIVED_SECRET_FILE);
+        let is_received = config.cluster_secret_file.as_os_str().is_empty() && received.exists().unwrap_or(false);
+        let path = if is_received { received.name() } else { config.cluster_secret_file.as_path() };
         let secrets = read("cluster_secret_file", path)?.map(|text| {
             let secrets = ClusterSecret::parse_all(&String::from_utf8_lossy(&text));
-            secrets.map_err(|error| KeyringError::Secret { path: path.clone(), error })
+            secrets.map_err(|error| KeyringError::Secret { path: path.to_owned(), error })
         });
         let client_ca = read("tls_client_ca", &config.tls_client_ca)?;
         let jwks = read("jwks_file", &config.jwks_file)?;

@@ -4,57 +4,61 @@
 //! Invariants: files are append-only, except that a line torn by a crash is truncated before the next append.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Read, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufRead as _, BufReader, Read};
 
 use kv_proto::pb::access::v1::AuditMark;
 
 use super::chain::{Event, Line};
+use crate::data_path::{DataFile, DataPath};
 
 /// File size at which the log rotates.
 const FILE_BYTES: u64 = 16 << 20;
 
-/// Number of files that are retained: 256 MiB in total.
+/// File size at which the log of a memory node rotates.
+const MEMORY_FILE_BYTES: u64 = 256 << 10;
+
+/// Number of files that are retained: 256 MiB in total on disk.
 const FILES: usize = 16;
 
-const SUFFIX: &str = "jsonl";
+const SUFFIX: &str = ".jsonl";
 
 /// Appends to the newest file of the audit log.
 pub struct AuditFiles {
-    path: PathBuf,
+    path: DataPath,
     node: u64,
-    file: File,
+    file: DataFile,
     bytes: u64,
     last: AuditMark,
 }
 
 /// A snapshot of the log's files, each with the number of bytes to read.
 #[derive(Clone, Debug)]
-pub struct Reader(Vec<(PathBuf, u64)>);
+pub struct Reader(Vec<(DataPath, u64)>);
 
 impl AuditFiles {
-    pub(super) fn open(path: &Path, node: u64) -> io::Result<Self> {
-        fs::create_dir_all(path)?;
-        let mut files: Vec<PathBuf> = files(path)?.into_values().collect();
-        let newest = files.last().cloned().unwrap_or_else(|| name(path, 1));
+    pub(super) fn open(path: impl Into<DataPath>, node: u64) -> io::Result<Self> {
+let path: DataPath = path.into();
+path.create_directory()?;
+        let mut files: Vec<DataPath> = files(&path)?.into_values().collect();
+        let newest = files.last().cloned().unwrap_or_else(|| name(&path, 1));
         let (bytes, mut last) = end(&newest)?;
         // A crash may have left the newest file empty.
         while last.number == 0 && files.pop().is_some() {
-            last = files.last().map(|file| end(file)).transpose()?.map(|(_, last)| last).unwrap_or_default();
+            last = files.last().map(end).transpose()?.map(|(_, last)| last).unwrap_or_default();
         }
-        let file = OpenOptions::new().create(true).append(true).open(&newest)?;
-        file.set_len(bytes)?;
-        Ok(Self { path: path.to_owned(), node, file, bytes, last })
+        let file = newest.open()?;
+        file.truncate(bytes)?;
+        Ok(Self { path, node, file, bytes, last })
     }
 
     pub(super) fn append(&mut self, events: Vec<Event>, lost: u64) -> io::Result<()> {
-        if self.bytes >= FILE_BYTES {
-            self.file = OpenOptions::new().create(true).append(true).open(name(&self.path, self.last.number + 1))?;
+        let file_bytes = if self.path.is_in_memory() { MEMORY_FILE_BYTES } else { FILE_BYTES };
+if self.bytes >= file_bytes {
+            self.file = name(&self.path, self.last.number + 1).open()?;
             self.bytes = 0;
             let files = files(&self.path)?;
             let surplus = files.len().saturating_sub(FILES);
-            files.into_values().take(surplus).for_each(|file| drop(fs::remove_file(file)));
+            files.into_values().take(surplus).for_each(|file| drop(file.remove()));
         }
         let mut text = String::new();
         let mut last = self.last.clone();
@@ -68,9 +72,9 @@ impl AuditFiles {
             text.push('\n');
             last = AuditMark { number, hash, time_ms };
         }
-        if let Err(error) = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_data()) {
+        if let Err(error) = self.file.append(text.as_bytes()) {
             // Remove a partial write, so that the next lines continue the chain.
-            self.file.set_len(self.bytes)?;
+            self.file.truncate(self.bytes)?;
             return Err(error);
         }
         self.bytes += text.len() as u64;
@@ -93,20 +97,17 @@ impl AuditFiles {
 impl Reader {
     /// Iterates over all lines, oldest first. Skips files that were deleted in the meantime.
     pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
-        let files = self.0.iter().filter_map(|(path, bytes)| Some(File::open(path).ok()?.take(*bytes)));
+        let files = self.0.iter().filter_map(|(path, bytes)| Some(path.reader().ok()??.take(*bytes)));
         let lines = files.flat_map(|file| lines(file).map_while(Result::ok));
         lines.map(|line| String::from_utf8_lossy(&line).trim_end_matches('\n').to_owned())
     }
 }
 
 /// Returns the length of a file's complete lines, and its last line with a valid hash.
-fn end(path: &Path) -> io::Result<(u64, AuditMark)> {
+fn end(path: &DataPath) -> io::Result<(u64, AuditMark)> {
     let mut bytes = 0;
     let mut last = AuditMark::default();
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((bytes, last)),
-        opened => opened?,
-    };
+    let Some(file) = path.reader()? else { return Ok((bytes, last)) };
     for text in lines(file) {
         let text = text?;
         // A line without a newline was torn by a crash.
@@ -133,24 +134,20 @@ fn lines(file: impl Read) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     })
 }
 
-fn name(directory: &Path, first: u64) -> PathBuf {
-    directory.join(format!("{first:020}.{SUFFIX}"))
+fn name(directory: &DataPath, first: u64) -> DataPath {
+    directory.join(format!("{first:020}{SUFFIX}"))
 }
 
 /// Lists the log's files by the number of their first line.
-fn files(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
-    let mut files = BTreeMap::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        let is_one = path.extension().is_some_and(|extension| extension == SUFFIX);
-        let first = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).filter(|_| is_one);
-        files.extend(first.map(|first: u64| (first, path)));
-    }
-    Ok(files)
+fn files(directory: &DataPath) -> io::Result<BTreeMap<u64, DataPath>> {
+    let numbered = |name: String| Some((name.strip_suffix(SUFFIX)?.parse::<u64>().ok()?, directory.join(&name)));
+    Ok(directory.list()?.into_iter().filter_map(numbered).collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::super::chain::ChainVerifier;
     use super::*;
 
@@ -161,8 +158,8 @@ mod tests {
     #[test]
     fn the_end_of_a_file_with_invalid_utf8_is_counted_in_stored_bytes() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, b"\xff\xff\ntorn").unwrap();
-        assert_eq!(end(file.path()).unwrap().0, 3);
+        fs::write(&file, b"\xff\xff\ntorn").unwrap();
+        assert_eq!(end(&file.path().into()).unwrap().0, 3);
     }
 
     fn read(directory: &AuditFiles) -> (Vec<String>, Option<String>) {
@@ -177,7 +174,7 @@ mod tests {
         let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
         directory.append(vec![event("a"), event("b")], 0).unwrap();
         drop(directory);
-        let path = name(dir.path(), 1);
+        let path = name(&dir.path().into(), 1);
         let whole = fs::read(&path).unwrap();
         fs::write(&path, &whole[..whole.len() - 9]).unwrap();
         let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
@@ -199,7 +196,7 @@ mod tests {
         let again = AuditFiles::open(dir.path(), 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         // A file that was begun, and nothing written to it.
-        fs::write(name(dir.path(), directory.mark().number + 1), "{\"num").unwrap();
+        fs::write(name(&dir.path().into(), directory.mark().number + 1), "{\"num").unwrap();
         let mut again = AuditFiles::open(dir.path(), 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         again.append(vec![event("next")], 0).unwrap();

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::cipher::{EncryptionKey, TenantCipher};
+use crate::data_path::DataPath;
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 
 const KEY_BYTES: usize = 32;
@@ -42,7 +43,7 @@ pub enum KeyStoreError {
 
 /// The tenant encryption keys on one node.
 pub struct TenantKeyStore {
-    file: PathBuf,
+    file: DataPath,
     keys: ArcSwap<Keys>,
     /// The secret that encrypts the file, if known. This lock also serializes changes to the keys.
     encrypted_by: Mutex<Option<ClusterSecret>>,
@@ -73,7 +74,8 @@ fn associated_data((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
 
 impl TenantKeyStore {
     /// Loads the keys from `file`, if it exists.
-    pub fn open(file: PathBuf, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
+    pub fn open(file: impl Into<DataPath>, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
+let file: DataPath = file.into();
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
             let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
@@ -85,7 +87,7 @@ impl TenantKeyStore {
                     wrapping_key(secret)?.open_in_place(nonce, associated_data(at), &mut key).ok()?;
                     key.get(..KEY_BYTES)?.try_into().ok()
                 };
-                let key = secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.clone()))?;
+                let key = secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.name().to_owned()))?;
                 keys.insert(at, key);
             }
         }
