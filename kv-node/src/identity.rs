@@ -163,14 +163,16 @@ impl DataDirectory {
         let lock = lock_path.open().map_err(fail(&lock_path, "open"))?;
         match lock.lock() {
             Ok(()) => Ok(Self { path, _lock: lock }),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(IdentityError::InUse { path: lock_path.name().to_owned() }),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Err(IdentityError::InUse { path: lock_path.name().to_owned() })
+            }
             Err(error) => Err(fail(&lock_path, "lock")(error)),
         }
     }
 
     /// Locks an existing data directory. Returns `None`, and creates nothing, if there is no identity file.
     pub fn open_existing(path: impl Into<DataPath>) -> Result<Option<Self>, IdentityError> {
-let path: DataPath = path.into();
+        let path: DataPath = path.into();
         let identity = path.join(IDENTITY);
         if identity.exists().map_err(fail(&identity, "access"))? { Self::open(path).map(Some) } else { Ok(None) }
     }

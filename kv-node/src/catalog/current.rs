@@ -62,7 +62,7 @@ struct SavedCatalog {
 impl CurrentCatalog {
     /// Loads the cache file if it exists. A corrupt file is ignored, since the catalog itself is stored in shard 1.
     pub fn open(file: impl Into<DataPath>, is_secured: bool) -> Result<Self, IdentityError> {
-let file: DataPath = file.into();
+        let file: DataPath = file.into();
         let (view, checksum) = match read_if_there(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(known)) => known,
             Some(Err(why)) => {

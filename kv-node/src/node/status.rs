@@ -41,6 +41,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         disk_total_bytes,
         disk_free_bytes,
         disk_forecast: *shared.forecast.lock(),
+        in_memory: shared.config.is_in_memory(),
         read_only: shared.is_read_only(),
         clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),

@@ -149,8 +149,7 @@ impl Keyring {
     pub fn adopt(&self, config: &Config, secrets: &str) -> Result<(), KeyringError> {
         let path = DataPath::root(config).join(RECEIVED_SECRET_FILE);
         let unwritable = |error| KeyringError::Unreadable { setting: "data_dir", path: path.name().to_owned(), error };
-        path.replace(secrets.as_bytes(), atomic_file::PRIVATE_MODE)
-            .map_err(|error| unwritable(error.source))?;
+        path.replace(secrets.as_bytes(), atomic_file::PRIVATE_MODE).map_err(|error| unwritable(error.source))?;
         self.reload(config)
     }
 

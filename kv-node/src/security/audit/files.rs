@@ -37,8 +37,8 @@ pub struct Reader(Vec<(DataPath, u64)>);
 
 impl AuditFiles {
     pub(super) fn open(path: impl Into<DataPath>, node: u64) -> io::Result<Self> {
-let path: DataPath = path.into();
-path.create_directory()?;
+        let path: DataPath = path.into();
+        path.create_directory()?;
         let mut files: Vec<DataPath> = files(&path)?.into_values().collect();
         let newest = files.last().cloned().unwrap_or_else(|| name(&path, 1));
         let (bytes, mut last) = end(&newest)?;
@@ -53,7 +53,7 @@ path.create_directory()?;
 
     pub(super) fn append(&mut self, events: Vec<Event>, lost: u64) -> io::Result<()> {
         let file_bytes = if self.path.is_in_memory() { MEMORY_FILE_BYTES } else { FILE_BYTES };
-if self.bytes >= file_bytes {
+        if self.bytes >= file_bytes {
             self.file = name(&self.path, self.last.number + 1).open()?;
             self.bytes = 0;
             let files = files(&self.path)?;

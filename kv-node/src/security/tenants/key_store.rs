@@ -75,7 +75,7 @@ fn associated_data((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
 impl TenantKeyStore {
     /// Loads the keys from `file`, if it exists.
     pub fn open(file: impl Into<DataPath>, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
-let file: DataPath = file.into();
+        let file: DataPath = file.into();
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
             let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
@@ -87,7 +87,8 @@ let file: DataPath = file.into();
                     wrapping_key(secret)?.open_in_place(nonce, associated_data(at), &mut key).ok()?;
                     key.get(..KEY_BYTES)?.try_into().ok()
                 };
-                let key = secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.name().to_owned()))?;
+                let key =
+                    secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.name().to_owned()))?;
                 keys.insert(at, key);
             }
         }
