@@ -11,6 +11,7 @@ pub mod recovery;
 pub mod state_machine;
 pub mod data_engine;
 pub mod log_store;
+pub mod storage;
 pub mod codec;
 pub mod background;
 pub mod blocking;
@@ -29,3 +30,5 @@ pub mod panics;
 mod direct;
 mod failure;
 mod pins;
+
+pub use kv_env::keys as encryption;

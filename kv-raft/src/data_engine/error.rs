@@ -6,7 +6,7 @@
 //! Not here: refused commands, which are ordinary replies (`command::Reply`).
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use kv_proto::ids::{ReplicaId, ShardId};
 use kv_proto::timestamp::Timestamp;
@@ -97,6 +97,13 @@ pub enum DataError {
     /// The received snapshot does not match its announcement.
     #[error("snapshot refused: {0}")]
     BadSnapshot(String),
+}
+
+impl DataError {
+    /// Adds the path to an error of a file.
+    pub(crate) fn of_file(path: &Path, error: &impl std::error::Error) -> Self {
+        Self::Failed(format!("{}: {error}", path.display()))
+    }
 }
 
 /// A failure to create a replica.

@@ -3,7 +3,8 @@
 //!
 //! Applied changes collect in a write buffer and reach RocksDB in batches. After a crash, all data and each replica's
 //! applied log id revert to the last flush, and Raft replays the rest of the log. A replica's rows are stored under a
-//! key prefix called an extent, and a snapshot is installed under a new one.
+//! key prefix called an extent, and a snapshot is installed under a new one. The state machine reaches RocksDB only
+//! through `interface`.
 //!
 //! Invariants: column families are flushed atomically; a replica is durable when `create` returns; a destroyed
 //! replica's id is never reused; unreferenced rows are deleted at startup; nothing is written after the first failure.
@@ -14,6 +15,7 @@ mod changes;
 pub(crate) mod checksum;
 mod error;
 mod expired;
+mod interface;
 mod journal;
 mod layout;
 mod lease_ends;
@@ -24,9 +26,11 @@ mod options;
 mod piece;
 mod read;
 mod reclaim;
+mod reencrypt;
 mod replica_state;
 mod row_cache;
 mod scan;
+mod scratch;
 pub(crate) mod session_clock;
 mod split_point;
 mod store;
@@ -34,7 +38,7 @@ mod txn;
 mod write_buffer;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +54,7 @@ use self::layout::extents::Extents;
 use self::mvcc::gc::Safepoints;
 use self::rows::damaged;
 use self::session_clock::SessionClock;
+use crate::storage::Storage;
 use crate::{background, failpoint};
 
 pub(crate) use self::changes::buffer::ChunkChanges;
@@ -58,6 +63,7 @@ pub(crate) use self::changes::idle_periods::IdlePeriods;
 pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::error::{CreateError, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
+pub(crate) use self::interface::Batch;
 pub(crate) use self::layout::areas::Areas;
 pub(crate) use self::layout::extents::{Extent, Journal};
 pub(crate) use self::layout::parts::RowKind;
@@ -67,21 +73,19 @@ pub(crate) use self::leased::LeaseIndex;
 pub(crate) use self::mvcc::gc::SafepointGuard;
 pub(crate) use self::mvcc::pinned_snapshots::PinnedSnapshots;
 pub use self::options::DataOptions;
-pub(crate) use self::options::{Table, snapshot_file};
+pub(crate) use self::options::Table;
 pub use self::read::ReadView;
 pub use self::reclaim::Churn;
 pub use self::replica_state::ReplicaRecord;
 pub(crate) use self::replica_state::{LocalReplicaState, Progress, safepoint};
 pub use self::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec};
+pub(crate) use self::scratch::ScratchDir;
 pub(crate) use self::store::{DbSnapshot, Store};
 pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{ReadKeys, WaiterGuard};
 pub(crate) use self::txn::prepared::{TransactionRecord, accesses, ranges};
 pub(crate) use self::write_buffer::{ChunkWrites, LatestRow};
 use crate::types::{LogId, StoredMembership};
-
-/// The subdirectory for snapshot files in transit. It is emptied at startup.
-const SCRATCH: &str = "scratch";
 
 /// The parameters of a new replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,9 +147,7 @@ impl ValidatedDataDir {
         if deleted > 0 {
             tracing::info!(extents = deleted, "deleted leftover data of unfinished snapshots and destroyed replicas");
         }
-        let scratch = dir.join(SCRATCH);
-        let cleared = if scratch.exists() { std::fs::remove_dir_all(&scratch) } else { Ok(()) };
-        cleared.and_then(|()| std::fs::create_dir(&scratch)).map_err(io)?;
+        store.clear_scratch().map_err(io)?;
         let background = background::Thread::start().map_err(io)?;
         failpoint!("data.open");
         let engine = DataEngine(Arc::new(Inner {
@@ -168,9 +170,9 @@ impl ValidatedDataDir {
 
 impl DataEngine {
     /// Opens or creates the directory and validates it, without modifying existing data. Blocking.
-    pub fn check(dir: &Path, options: &DataOptions) -> Result<ValidatedDataDir, OpenError> {
+    pub fn check_on(storage: &Storage, dir: &Path, options: &DataOptions) -> Result<ValidatedDataDir, OpenError> {
         let safepoints = Arc::<Safepoints>::default();
-        let (store, format) = Store::open(dir, options, &safepoints)?;
+        let (store, format) = Store::open(storage, dir, options, &safepoints)?;
         Ok(ValidatedDataDir { store: Arc::new(store), safepoints, format })
     }
 
@@ -182,7 +184,12 @@ impl DataEngine {
 
     /// Opens or creates the data directory. Blocking.
     pub fn open(dir: &Path, options: &DataOptions) -> Result<Self, OpenError> {
-        Self::check(dir, options)?.open()
+        Self::open_on(&Storage::default(), dir, options)
+    }
+
+    /// Like [`DataEngine::open`], with encryption or in memory.
+    pub fn open_on(storage: &Storage, dir: &Path, options: &DataOptions) -> Result<Self, OpenError> {
+        Self::check_on(storage, dir, options)?.open()
     }
 
     /// Returns the active feature level. No newer format is sent, or stored by applying the log.
@@ -492,11 +499,6 @@ impl DataEngine {
     /// Deletes the rows that no replica or reader refers to.
     pub(crate) fn collect_extents(&self) -> Result<(), DataError> {
         self.0.extents.collect(&self.0.store).map(drop)
-    }
-
-    /// Returns the directory for snapshot files in transit.
-    pub(crate) fn scratch(&self) -> PathBuf {
-        self.0.store.dir().join(SCRATCH)
     }
 }
 

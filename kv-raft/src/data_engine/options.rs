@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kv_proto::levels::NEWEST;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, CompactionPri, DBCompressionType, Env,
-    Options,
+    LogLevel, Options,
 };
 
 use super::keys;
@@ -140,8 +140,10 @@ pub(crate) fn database(options: &DataOptions, create: bool, direct: bool) -> Opt
     // time of a single client's batches, and would write to disk in bursts.
     db.set_use_direct_io_for_flush_and_compaction(direct);
     db.set_writable_file_max_buffer_size(if direct { DIRECT_WRITE_BYTES } else { WRITE_BYTES });
-    // Keep RocksDB's info logs small. The node logs the important events itself.
-    db.set_keep_log_file_num(2);
+    // RocksDB's own log is not encrypted, and names keys below this level, as the log that an older build left may do.
+    // The node logs the important events itself.
+    db.set_log_level(LogLevel::Warn);
+    db.set_keep_log_file_num(1);
     db.set_max_log_file_size(1 << 20);
     db.set_stats_dump_period_sec(0);
     if let Ok(rate @ 1..) = i64::try_from(options.background_bytes_per_second) {

@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kv_env::Environment;
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
@@ -25,11 +26,19 @@ use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
 use super::write_buffer::WriteBufferBudget;
 use crate::failure::Failure;
+use crate::storage::Storage;
 use crate::{direct, failpoint};
+
+/// The directory of a database in memory, which has a file system to itself.
+const MEMORY_DIR: &str = "/memory";
+
+/// More than the length of `CURRENT`, which holds the name of the manifest.
+const CURRENT_BYTES_MAX: usize = 256;
 
 /// The database, with its caches, memory budgets and failure state.
 pub(crate) struct Store {
     db: DB,
+    environment: Environment,
     dir: PathBuf,
     failure: Failure,
     rows: RowCache,
@@ -56,27 +65,35 @@ impl DbSnapshot {
 impl Store {
     /// Opens a directory and returns its format, without modifying existing data.
     pub(crate) fn open(
+        storage: &Storage,
         dir: &Path,
         options: &DataOptions,
         safepoints: &Arc<Safepoints>,
     ) -> Result<(Self, u32), OpenError> {
         let io = |source| OpenError::Io { dir: dir.to_owned(), source };
-        std::fs::create_dir_all(dir).map_err(io)?;
-        let is_new = is_new(dir)?;
+        let (environment, dir, mut database) = match storage {
+            Storage::Disk(keys) => {
+                std::fs::create_dir_all(dir).map_err(io)?;
+                let is_new = is_new(dir)?;
+                // In the simulation, buffered I/O is faster.
+                let direct = !cfg!(kv_sim) && direct::takes_direct_writes(dir);
+                (Environment::disk(keys), dir, options::database(options, is_new, direct))
+            }
+            Storage::Memory => (Environment::memory(), Path::new(MEMORY_DIR), options::database(options, true, false)),
+        };
+        database.set_env(environment.rocksdb());
         // Read the manifest's name first: RocksDB may start a new manifest before it notices missing files.
-        let manifest = std::fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
+        let manifest = manifest_name(&environment, dir).unwrap_or_default();
         options::start_threads(options).map_err(io)?;
-        // In the simulation, buffered I/O is faster.
-        let direct = !cfg!(kv_sim) && direct::takes_direct_writes(dir);
-        let database = options::database(options, is_new, direct);
         let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints))
-            .map_err(|error| opening(dir, &error).in_manifest(manifest.trim_end()))?;
+            .map_err(|error| opening(dir, &error).in_manifest(&manifest))?;
         let rows = RowCache::new(options::row_cache_bytes(options));
         let write_buffer = WriteBufferBudget::new(options::replica_buffers_bytes(options));
         let change_buffer_budget = ChangeBufferBudget::new(options::change_buffer_bytes(options));
         let levels = Levels::new(options.known_level);
         let store = Self {
             db,
+            environment,
             dir: dir.to_owned(),
             failure: Failure::default(),
             rows,
@@ -166,8 +183,28 @@ impl Store {
         &self.dir
     }
 
+    pub(super) fn environment(&self) -> &Environment {
+        &self.environment
+    }
+
+    /// Returns the path of the current manifest.
+    pub(super) fn manifest(&self) -> io::Result<PathBuf> {
+        Ok(self.dir.join(manifest_name(&self.environment, &self.dir)?))
+    }
+
+    /// The database, for tests that inspect or damage rows.
+    #[cfg(test)]
+    pub(crate) fn raw_db(&self) -> &DB {
+        &self.db
+    }
+
+    #[cfg(test)]
+    pub(crate) fn raw_table(&self, table: Table) -> &ColumnFamily {
+        self.table(table)
+    }
+
     /// The database, for reading.
-    pub(crate) fn db(&self) -> &DB {
+    pub(super) fn db(&self) -> &DB {
         &self.db
     }
 
@@ -190,12 +227,12 @@ impl Store {
         &self.change_buffer_budget
     }
 
-    pub(crate) fn table(&self, table: Table) -> &ColumnFamily {
+    pub(super) fn table(&self, table: Table) -> &ColumnFamily {
         self.db.cf_handle(table.name()).expect("opened with all tables")
     }
 
     /// Converts a RocksDB result. An error fails the store permanently.
-    pub(crate) fn checked<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, DataError> {
+    pub(super) fn checked<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, DataError> {
         result.map_err(|error| self.fail(format!("{}: {error}", self.dir.display())))
     }
 
@@ -248,6 +285,11 @@ impl Store {
     pub(crate) async fn failed(&self) -> String {
         self.failure.wait().await
     }
+}
+
+fn manifest_name(environment: &Environment, dir: &Path) -> io::Result<String> {
+    let current = environment.open(&dir.join("CURRENT"))?.read_at(0, CURRENT_BYTES_MAX)?;
+    Ok(String::from_utf8_lossy(&current).trim_end().to_owned())
 }
 
 /// Returns whether the directory has no SST files, and so never stored data.

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use kv_proto::ids::{JournalId, ShardId};
 use kv_proto::timestamp::Timestamp;
 use openraft::EntryPayload;
-use rocksdb::ReadOptions;
 use typed_arena::Arena;
 
 use super::decide::{Decision, Edit, View as _, decide};
@@ -154,17 +153,13 @@ impl Core {
     pub(crate) fn reload_sessions(&mut self) -> Result<(), DataError> {
         let store = self.engine.store();
         let (start, end) = RowKind::Sessions.in_journal(&self.replica_state.progress());
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mut found = store.db().raw_iterator_cf_opt(store.table(Table::Meta), options);
-        found.seek(start);
+        let mut found = store.scan(Table::Meta, &start, &end);
         let mut sessions = Sessions::new(self.replica_state.progress().session_clock);
-        while let (Some(key), Some(row)) = (found.key(), found.value()) {
+        while let Some((key, row)) = found.row()? {
             let client = keys::decode_session(key).ok_or_else(|| rows::damaged("session's key"))?;
             sessions.load(client, row)?;
-            found.next();
+            found.advance();
         }
-        store.checked(found.status())?;
         self.sessions = sessions;
         Ok(())
     }
@@ -290,16 +285,12 @@ pub(super) fn load_transactions(
 ) -> Result<Transactions, DataError> {
     let mut transactions = Transactions::new(Arc::clone(&replica_state.locks));
     let (start, end) = RowKind::Transactions.in_journal(progress);
-    let mut options = ReadOptions::default();
-    options.set_iterate_upper_bound(end);
-    let mut found = store.db().raw_iterator_cf_opt(store.table(Table::Meta), options);
-    found.seek(start);
-    while let (Some(key), Some(row)) = (found.key(), found.value()) {
+    let mut found = store.scan(Table::Meta, &start, &end);
+    while let Some((key, row)) = found.row()? {
         let id = keys::decode_transaction(key).ok_or_else(|| rows::damaged("transaction's key"))?;
         transactions.load(id, row)?;
-        found.next();
+        found.advance();
     }
-    store.checked(found.status())?;
     Ok(transactions)
 }
 

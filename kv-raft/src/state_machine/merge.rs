@@ -13,14 +13,13 @@
 use kv_proto::ids::ClientId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::WriteBatch;
 
 use super::apply::Core;
 use crate::admin_command::{MergePiece, PieceJournal};
 use crate::command::Lifetime;
 use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
-use crate::data_engine::{DataError, IdlePeriods, PinnedSnapshots, Progress, RowKind, Table, keys};
+use crate::data_engine::{Batch, DataError, IdlePeriods, PinnedSnapshots, Progress, RowKind, Table, keys};
 
 /// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied
 /// row a timestamp.
@@ -55,7 +54,7 @@ impl Core {
         piece: &MergePiece,
         journal: Option<&PieceJournal>,
         stamp: Timestamp,
-        batch: &mut WriteBatch,
+        batch: &mut Batch,
     ) -> Result<(), DataError> {
         let range = &progress.range;
         let keys = KeyRange::new(piece.start.clone(), piece.end.clone());
@@ -82,16 +81,16 @@ impl Core {
                 // Translate the lease's remaining time to this shard's session clock.
                 let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
                 let ends = Lifetime::Lease { until, owner };
-                batch.put_cf(store.table(Table::Latest), latest, version(VersionHeader { ends, ..stamp }, value));
+                store.put(batch, Table::Latest, latest, version(VersionHeader { ends, ..stamp }, value));
             } else {
-                batch.put_cf(store.table(Table::Latest), latest, row);
+                store.put(batch, Table::Latest, latest, row);
             }
             if let Some(expires) = stamp.ends.marked() {
-                batch.put_cf(store.table(Table::Meta), keys::meta_expiry(extent.id(), expires, key), []);
+                store.put(batch, Table::Meta, keys::meta_expiry(extent.id(), expires, key), []);
             }
         }
         for (key, row) in &piece.history {
-            batch.put_cf(store.table(Table::History), RowKind::History.under(extent.id().0, key), row);
+            store.put(batch, Table::History, RowKind::History.under(extent.id().0, key), row);
         }
         progress.areas = progress.areas.followed_by(&keys, &extent);
         for (client, row) in &piece.sessions {
@@ -111,15 +110,20 @@ impl Core {
 
     /// Stores the carried entries under a new timestamp: earlier parts of the journal may be shared with a shard that
     /// was split off.
-    fn absorb_journal(&self, progress: &mut Progress, journal: &PieceJournal, batch: &mut WriteBatch) {
+    fn absorb_journal(&self, progress: &mut Progress, journal: &PieceJournal, batch: &mut Batch) {
         progress.joined_at = progress.joined_at.max(Timestamp(journal.complete_after));
         if journal.entries.is_empty() {
             return;
         }
         let merge = progress.last_commit.next();
-        let changes = self.engine().store().table(Table::Changes);
+        let store = self.engine().store();
         for (position, row) in &journal.entries {
-            batch.put_cf(changes, keys::carried_change(progress.journal.id(), merge, Timestamp(*position)), row);
+            store.put(
+                batch,
+                Table::Changes,
+                keys::carried_change(progress.journal.id(), merge, Timestamp(*position)),
+                row,
+            );
         }
         let (dropped, kept) = progress.merges.split_at(progress.merges.len().saturating_sub(CARRIED_PIECES_MAX - 1));
         progress.joined_at = dropped.iter().copied().fold(progress.joined_at, Timestamp::max);
@@ -129,14 +133,14 @@ impl Core {
     }
 
     /// Puts the sessions that were changed since the last entry into a batch.
-    pub(super) fn put_sessions(&mut self, progress: &Progress, batch: &mut WriteBatch) {
+    pub(super) fn put_sessions(&mut self, progress: &Progress, batch: &mut Batch) {
         let changed = self.sessions_mut().take_changed();
-        let meta = self.engine().store().table(Table::Meta);
+        let store = self.engine().store();
         for (client, row) in changed {
             let key = keys::meta_session(progress.journal.id(), client);
             match row {
-                Some(row) => batch.put_cf(meta, key, row),
-                None => batch.delete_cf(meta, key),
+                Some(row) => store.put(batch, Table::Meta, key, row),
+                None => store.delete(batch, Table::Meta, key),
             }
         }
     }

@@ -13,12 +13,10 @@ use bytes::Bytes;
 use kv_proto::ids::{ExtentId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::{ErrorKind, ReadOptions, ReadTier};
 
 use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
-use crate::blocking::off_async_threads;
 use crate::command::{Command, SessionTag};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{Areas, DataError, LocalReplicaState, PinnedSnapshots, Store, Table, TransactionRecord, keys};
@@ -128,29 +126,27 @@ impl<'a, 's> Overlay<'a, 's> {
         ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool,
     ) -> Result<bool, DataError> {
         let (start, end) = keys::latest_range(extent, range);
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mut stored = self.store.db().raw_iterator_cf_opt(self.store.table(Table::Latest), options);
-        stored.seek(start);
+        let mut stored = self.store.scan(Table::Latest, &start, &end);
         let mut earlier = self.written_within(range).peekable();
         loop {
-            let found = stored.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key"))).transpose()?;
+            let (key, row) = stored.row()?.unzip();
+            let found = key.map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key"))).transpose()?;
             let is_earlier =
                 earlier.peek().is_some_and(|(key, _)| found.as_ref().is_none_or(|found| *key <= &found[..]));
             if is_earlier && let Some((key, version)) = earlier.next() {
                 if found.as_deref() == Some(key) {
-                    stored.next();
+                    stored.advance();
                 }
                 if version.as_ref().is_some_and(|(stamp, _)| ends(key, *stamp)) {
                     return Ok(true);
                 }
-            } else if let Some((key, row)) = found.zip(stored.value()) {
+            } else if let Some((key, row)) = found.zip(row) {
                 if ends(&key, read_version(row)?.0) {
                     return Ok(true);
                 }
-                stored.next();
+                stored.advance();
             } else {
-                return self.store.checked(stored.status()).map(|()| false);
+                return Ok(false);
             }
         }
     }
@@ -162,17 +158,7 @@ impl<'a, 's> Overlay<'a, 's> {
         if let Some(row) = buffered {
             return row.map(|row| read(&row)).transpose();
         }
-        // A small chunk is applied on an async thread, which must not wait for the disk.
-        let mut cached = ReadOptions::default();
-        cached.set_read_tier(ReadTier::BlockCache);
-        let table = self.store.table(Table::Latest);
-        let row = match self.store.db().get_pinned_cf_opt(table, &key, &cached) {
-            Err(error) if error.kind() == ErrorKind::Incomplete => {
-                off_async_threads(|| self.store.db().get_pinned_cf(table, &key))
-            }
-            row => row,
-        };
-        self.store.checked(row)?.map(|row| read(&row)).transpose()
+        self.store.get(Table::Latest, &key, read)
     }
 }
 

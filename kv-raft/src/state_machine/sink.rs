@@ -5,18 +5,17 @@
 //!
 //! Not here: installing (`snapshot`); creating the files (`source`).
 
-use std::fs::File;
-use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_env::FileWriter;
 use kv_proto::ids::{ExtentId, ShardId};
 use parking_lot::Mutex;
 
 use super::snapshot::{SnapshotData, SnapshotView};
-use super::source::{ScratchDir, SnapshotSource, at};
-use crate::data_engine::{DataEngine, DataError, Extent, Journal, Table};
+use super::source::SnapshotSource;
+use crate::data_engine::{DataEngine, DataError, Extent, Journal, ScratchDir, Table};
 use crate::failpoint;
 use crate::types::SnapshotMeta;
 
@@ -37,7 +36,7 @@ struct State {
 struct OpenFile {
     table: Table,
     path: PathBuf,
-    file: File,
+    file: FileWriter,
     written: u64,
     so_far: u32,
     bytes: u64,
@@ -61,7 +60,7 @@ fn refuse<T>(what: String) -> Result<T, DataError> {
 impl SnapshotSink {
     pub(super) fn new(engine: DataEngine, shard: ShardId, meta: SnapshotMeta) -> Result<Self, DataError> {
         engine.replica_state(shard)?;
-        let folder = ScratchDir::create(&engine.scratch(), "in")?;
+        let folder = ScratchDir::new(engine.store(), "in")?;
         let (extent, journal) = engine.allot()?;
         let id = extent.id();
         let received = ReceivedSnapshot { shard, meta, extent, journal, files: Vec::new(), folder };
@@ -132,7 +131,7 @@ impl State {
         }
         failpoint!("snapshot.file", DataError::BadSnapshot("a failpoint".to_owned()));
         let path = self.received.folder.file(file);
-        let handle = File::create_new(&path).map_err(|error| at(&path, &error))?;
+        let handle = self.received.folder.create(file)?;
         self.open = Some(OpenFile { table, path, file: handle, written: 0, so_far: 0, bytes, checksum });
         Ok(())
     }
@@ -153,7 +152,7 @@ impl State {
             return refuse(format!("file {file}: checksum mismatch in the chunk at offset {offset}"));
         }
         failpoint!("snapshot.chunk", DataError::BadSnapshot("a failpoint".to_owned()));
-        open.file.write_all(data).map_err(|error| at(&open.path, &error))?;
+        open.file.append(data).map_err(|error| DataError::of_file(&open.path, &error))?;
         open.written += length;
         open.so_far = crc32c::crc32c_append(open.so_far, data);
         Ok(())
@@ -164,6 +163,7 @@ impl State {
         if open.written != open.bytes || open.so_far != open.checksum {
             return refuse(format!("file {} is incomplete or corrupt", self.received.count()));
         }
+        open.file.close().map_err(|error| DataError::of_file(&open.path, &error))?;
         self.received.files.push((open.table, open.path));
         Ok(())
     }
@@ -198,16 +198,10 @@ pub(super) async fn copy(view: Box<SnapshotView>, mut sink: SnapshotSink) -> Res
     let mut files = 0;
     while let Some(made) = source.next_file().await? {
         sink.begin_file(made.file, made.table, made.bytes, made.checksum).await?;
-        let path = made.path.clone();
-        let whole = crate::blocking::spawn_blocking(move || std::fs::read(path)).await;
-        let whole = whole.unwrap_or_else(|stopped| Err(io::Error::other(stopped)));
-        let whole = whole.map_err(|error| at(&made.path, &error))?;
-        let mut offset = 0;
-        for chunk in whole.chunks(COPY_BYTES) {
-            let data = Bytes::copy_from_slice(chunk);
+        for offset in (0..made.bytes).step_by(COPY_BYTES) {
+            let data = made.read(offset, COPY_BYTES).await?;
             let checksum = crc32c::crc32c(&data);
             sink.write_chunk(made.file, offset, data, checksum).await?;
-            offset += u64::try_from(chunk.len()).unwrap_or(u64::MAX);
         }
         files += 1;
     }

@@ -6,9 +6,7 @@
 //! Not here: creating snapshot files (`source`) and receiving them (`sink`).
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
@@ -16,7 +14,6 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::levels::SNAPSHOT_FIELDS;
 use kv_proto::timestamp::Timestamp;
 use openraft::RaftSnapshotBuilder;
-use rocksdb::{ErrorKind, IngestExternalFileOptions, WriteBatch};
 
 use super::ShardSnapshot;
 use super::apply::{Core, load_transactions};
@@ -24,7 +21,7 @@ use super::sink::ReceivedSnapshot;
 use crate::clock::millis;
 use crate::data_engine::rows::{self, SummaryRow};
 use crate::data_engine::{
-    Areas, DataEngine, DataError, DbSnapshot, Extent, IdlePeriods, InheritedChanges, Journal, LocalReplicaState,
+    Areas, Batch, DataEngine, DataError, DbSnapshot, Extent, IdlePeriods, InheritedChanges, Journal, LocalReplicaState,
     PinnedSnapshots, Progress, SafepointGuard, Store, Table, format1, keys,
 };
 use crate::failpoint;
@@ -46,7 +43,6 @@ pub enum SnapshotData {
 pub struct SnapshotView {
     pub(super) pinned: DbSnapshot,
     pub(super) progress: Arc<Progress>,
-    pub(super) scratch: PathBuf,
     /// Whether the replica's data is known to be corrupt, and so must not be sent.
     pub(super) quarantined: bool,
     /// The retention in milliseconds, and its keyspace epoch.
@@ -68,8 +64,7 @@ impl SnapshotView {
         }
         let quarantined = replica_state.is_quarantined();
         let retention = (millis(replica_state.retention()), replica_state.retention_epoch());
-        let scratch = engine.scratch();
-        Ok(Self { pinned, progress, scratch, quarantined, retention, _held: held, _log: None })
+        Ok(Self { pinned, progress, quarantined, retention, _held: held, _log: None })
     }
 
     /// Pins the log entries after the snapshot.
@@ -94,10 +89,6 @@ impl From<SnapshotView> for ShardSnapshot {
         Self { meta: view.meta(), snapshot: SnapshotData::View(Box::new(view)) }
     }
 }
-
-/// The number of ingestion retries. With the backoff, they outlast a flush.
-const INGEST_TRIES: u32 = 500;
-const INGEST_BACKOFF: Duration = Duration::from_millis(10);
 
 fn meta_of(progress: &Progress) -> SnapshotMeta {
     SnapshotMeta { last_log_id: progress.applied, last_membership: StoredMembership::clone(&progress.membership) }
@@ -150,11 +141,11 @@ impl Core {
         }
         // Drain the write buffer for readers of the old extent, and so that it is not written after the switch.
         replica_state.write_out(&store)?;
-        let mut batch = WriteBatch::default();
+        let mut batch = Batch::default();
         retention.into_iter().for_each(|(retention_ms, epoch)| replica_state.set_retention(retention_ms, epoch));
         replica_state.put_rows(&store, &progress, &mut batch);
         for letter in keys::META_SUMMARIES {
-            batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));
+            store.delete(&mut batch, Table::Meta, keys::meta_summary(letter, extent));
         }
         replica_state.raise_floor(progress.safepoint);
         store.write(batch)?;
@@ -185,23 +176,7 @@ impl Core {
 
 /// Ingests the files into RocksDB, under an extent that no replica refers to yet.
 pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), DataError> {
-    let mut options = IngestExternalFileOptions::default();
-    options.set_move_files(true);
-    for table in Table::ALL {
-        let files: Vec<PathBuf> = received.files_of(table);
-        let take = || store.db().ingest_external_file_cf_opts(store.table(table), &options, files.clone());
-        let mut taken = if files.is_empty() { Ok(()) } else { take() };
-        // A concurrent flush makes ingestion fail with `TryAgain`, and leaves the files in place.
-        for _ in 0..INGEST_TRIES {
-            if !taken.as_ref().is_err_and(|error| error.kind() == ErrorKind::TryAgain) {
-                break;
-            }
-            std::thread::sleep(INGEST_BACKOFF);
-            taken = take();
-        }
-        store.checked(taken)?;
-    }
-    Ok(())
+    Table::ALL.into_iter().try_for_each(|table| store.ingest(table, &received.files_of(table)))
 }
 
 /// Returns the progress and retention from a snapshot's summary, after checking them against `meta` and the replica.
@@ -249,7 +224,7 @@ fn announced(
 
 /// Reads a snapshot's summary in the format of any feature level.
 fn summary(store: &Store, extent: ExtentId) -> Result<Option<SummaryRow>, DataError> {
-    let row = |letter| store.checked(store.db().get_cf(store.table(Table::Meta), keys::meta_summary(letter, extent)));
+    let row = |letter| store.get(Table::Meta, &keys::meta_summary(letter, extent), |row| Ok(row.to_vec()));
     if let Some(row) = row(keys::META_SUMMARY)? {
         #[cfg(kv_sim)]
         assert!(store.knows_level(SNAPSHOT_FIELDS), "received a snapshot in a format that this node does not support");

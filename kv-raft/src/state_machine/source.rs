@@ -5,20 +5,19 @@
 //!
 //! Not here: sending (`transport::snapshot`); receiving (`sink`).
 
-use std::fs::File;
-use std::io::Read as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
+use kv_env::FileReader;
 use kv_proto::ids::ExtentId;
 use kv_proto::levels::SNAPSHOT_FIELDS;
 use parking_lot::Mutex;
-use rocksdb::{ReadOptions, SstFileWriter};
 
 use super::snapshot::SnapshotView;
 use crate::data_engine::rows::{self, MembershipRow, SummaryRow};
-use crate::data_engine::{DataError, RowKind, format1, keys, snapshot_file};
+use crate::data_engine::{DataError, RowKind, ScratchDir, format1, keys};
 use crate::failpoint;
 
 /// The target file size: small enough to build in the time that sending one takes, and large enough to ingest whole.
@@ -27,38 +26,8 @@ const FILE_BYTES: u64 = 32 << 20;
 /// The read size for checksumming a file.
 const READ_BYTES: usize = 256 << 10;
 
-/// A temporary directory below the engine's scratch directory. It is deleted on drop.
-#[derive(Debug)]
-pub(super) struct ScratchDir(PathBuf);
-
-impl ScratchDir {
-    pub(super) fn create(scratch: &Path, kind: &str) -> Result<Self, DataError> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let path = scratch.join(format!("{kind}-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
-        std::fs::create_dir(&path).map_err(|error| at(&path, &error))?;
-        Ok(Self(path))
-    }
-
-    pub(super) fn file(&self, number: u32) -> PathBuf {
-        self.0.join(format!("{number:06}.sst"))
-    }
-}
-
-impl Drop for ScratchDir {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "cannot remove a scratch directory; the next start removes it");
-        }
-    }
-}
-
-/// Adds the path to a file system error.
-pub(super) fn at(path: &Path, error: &std::io::Error) -> DataError {
-    DataError::Failed(format!("{}: {error}", path.display()))
-}
-
 /// One file of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct SnapshotFile {
     /// The file's index, from 0.
     pub file: u32,
@@ -70,6 +39,17 @@ pub struct SnapshotFile {
     pub bytes: u64,
     /// CRC32C of the whole file.
     pub checksum: u32,
+    reader: Arc<FileReader>,
+}
+
+impl SnapshotFile {
+    /// Returns up to `length` decrypted bytes from `offset`, and none at the end of the file.
+    pub async fn read(&self, offset: u64, length: usize) -> Result<Bytes, DataError> {
+        let reader = Arc::clone(&self.reader);
+        let data = crate::blocking::spawn_blocking(move || reader.read_at(offset, length)).await;
+        let data = data.unwrap_or_else(|stopped| Err(io::Error::other(stopped)));
+        data.map(Bytes::from).map_err(|error| DataError::of_file(&self.path, &error))
+    }
 }
 
 /// Writes a view as SST files for the receiver's extent, one at a time.
@@ -105,7 +85,7 @@ impl SnapshotSource {
         if view.quarantined {
             return Err(DataError::BadSnapshot("the sender's content differs from that of its peers".to_owned()));
         }
-        let folder = ScratchDir::create(&view.scratch, "out")?;
+        let folder = ScratchDir::new(view.store(), "out")?;
         let stretches = |part: RowKind| {
             let stretch = move |(start, end)| RowRange { part, start, end, begins: true };
             part.bounds(&view.progress).into_iter().rev().map(stretch)
@@ -132,69 +112,46 @@ impl SnapshotSource {
 
 impl Cursor {
     fn next_file(&mut self) -> Result<Option<SnapshotFile>, DataError> {
-        if let Some(last) = self.made.checked_sub(1).map(|last| self.folder.file(last)) {
-            std::fs::remove_file(&last).or_else(|error| if last.exists() { Err(at(&last, &error)) } else { Ok(()) })?;
+        if let Some(last) = self.made.checked_sub(1) {
+            self.folder.remove(last)?;
         }
         failpoint!("snapshot.make");
         while let Some(stretch) = self.left.pop() {
             let path = self.folder.file(self.made);
-            let (rows, next) = self.write_file(&stretch, &path)?;
+            let (has_rows, next) = self.write_file(&stretch, &path)?;
             let part = stretch.part;
             self.left.extend(next.map(|start| RowRange { start, begins: false, ..stretch }));
-            if rows == 0 {
+            if !has_rows {
                 continue;
             }
-            let (bytes, checksum) = measure(&path)?;
+            let reader = Arc::new(self.folder.open(self.made)?);
+            let (bytes, checksum) = measure(&reader).map_err(|error| DataError::of_file(&path, &error))?;
             let file = self.made;
             self.made += 1;
-            return Ok(Some(SnapshotFile { file, table: part.table().name(), path, bytes, checksum }));
+            return Ok(Some(SnapshotFile { file, table: part.table().name(), path, bytes, checksum, reader }));
         }
         Ok(None)
     }
 
-    /// Writes one file. Returns the number of rows and, if the range is unfinished, the key to continue from.
-    fn write_file(&self, stretch: &RowRange, path: &Path) -> Result<(u64, Option<Vec<u8>>), DataError> {
-        let RowRange { part, start, end, begins } = stretch;
-        let part = *part;
-        let store = self.view.store();
-        let table = part.table();
-        // A scratch file that cannot be written fails the snapshot, not the engine.
-        let failed = |error: rocksdb::Error| DataError::Failed(format!("{}: {error}", path.display()));
-        let options = snapshot_file(table);
-        let mut writer = SstFileWriter::create(&options);
-        let mut written = 0;
-        let mut read = ReadOptions::default();
-        read.fill_cache(false);
-        read.set_iterate_upper_bound(end.clone());
-        let mut rows = self.view.pinned.borrow_dependent().raw_iterator_cf_opt(store.table(table), read);
-        rows.seek(start);
-        if part == RowKind::Sessions && *begins {
-            writer.open(path).map_err(failed)?;
-            // The summary's key sorts before the session keys.
-            let (key, row) = self.summary();
-            writer.put(key, row).map_err(failed)?;
-            written = 1;
-        }
-        let mut next = None;
-        while let (Some(key), Some(value)) = (rows.key(), rows.value()) {
-            if written > 0 && writer.file_size() >= FILE_BYTES {
-                next = Some(key.to_vec());
-                break;
+    /// Writes one file. Returns whether there were rows for it and, if the range is unfinished, the key to continue from.
+    fn write_file(&self, stretch: &RowRange, path: &Path) -> Result<(bool, Option<Vec<u8>>), DataError> {
+        let part = stretch.part;
+        let mut rows = self.view.pinned.scan(part.table(), &stretch.start, &stretch.end);
+        let has_rows = self.view.store().write_table(part.table(), path, |writer| {
+            if part == RowKind::Sessions && stretch.begins {
+                // The summary's key sorts before the session keys.
+                let (key, row) = self.summary();
+                writer.put(&key, &row)?;
             }
-            if part.counts(key, &self.view.progress) {
-                if written == 0 {
-                    writer.open(path).map_err(failed)?;
+            while let Some((key, value)) = rows.row()?.filter(|_| writer.bytes() < FILE_BYTES) {
+                if part.counts(key, &self.view.progress) {
+                    writer.put(&self.moved(part, key), value)?;
                 }
-                writer.put(self.moved(part, key), value).map_err(failed)?;
-                written += 1;
+                rows.advance();
             }
-            rows.next();
-        }
-        store.checked(rows.status())?;
-        if written > 0 {
-            writer.finish().map_err(failed)?;
-        }
-        Ok((written, next))
+            Ok(())
+        })?;
+        Ok((has_rows, rows.row()?.map(|(key, _)| key.to_vec())))
     }
 
     /// Rewrites a key for the receiver's extent and feature level.
@@ -225,15 +182,15 @@ impl Cursor {
 }
 
 /// Length and CRC32C of a file.
-fn measure(path: &Path) -> Result<(u64, u32), DataError> {
-    let mut file = File::open(path).map_err(|error| at(path, &error))?;
-    let mut buffer = vec![0; READ_BYTES];
+fn measure(file: &FileReader) -> io::Result<(u64, u32)> {
     let mut bytes = 0;
     let mut checksum = 0;
     loop {
-        let read = file.read(&mut buffer).map_err(|error| at(path, &error))?;
-        let Some(data) = buffer.get(..read).filter(|data| !data.is_empty()) else { return Ok((bytes, checksum)) };
-        checksum = crc32c::crc32c_append(checksum, data);
-        bytes += u64::try_from(read).unwrap_or(u64::MAX);
+        let data = file.read_at(bytes, READ_BYTES)?;
+        if data.is_empty() {
+            return Ok((bytes, checksum));
+        }
+        checksum = crc32c::crc32c_append(checksum, &data);
+        bytes += data.len() as u64;
     }
 }

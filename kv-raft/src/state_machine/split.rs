@@ -16,12 +16,11 @@ use std::time::Duration;
 use kv_proto::ids::{ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::WriteBatch;
 
 use super::apply::Core;
 use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
-use crate::data_engine::{DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys, safepoint};
+use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys, safepoint};
 use crate::failpoint;
 use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
 
@@ -48,7 +47,7 @@ impl Core {
         self.sessions_mut().advance(stamp);
         let session_clock = self.sessions_mut().clock();
         let mut progress = Progress { applied: Some(log_id), session_clock, ..Progress::clone(&before) };
-        let mut batch = WriteBatch::default();
+        let mut batch = Batch::default();
         let mut child = None;
         let mut taken = None;
         match admin {
@@ -122,7 +121,7 @@ impl Core {
         parent: &Progress,
         (split, inherits_journal): (&Split, bool),
         range: &KeyRange,
-        batch: &mut WriteBatch,
+        batch: &mut Batch,
     ) -> Result<Option<LocalReplicaState>, DataError> {
         let engine = self.engine().clone();
         let replica_state = Arc::clone(self.replica_state());
@@ -157,9 +156,9 @@ impl Core {
             membership: Arc::new(StoredMembership::new(Some(BIRTH), membership.clone())),
             ..Progress::clone(parent)
         };
-        let meta = engine.store().table(Table::Meta);
+        let store = engine.store();
         for (client, row) in self.sessions_mut().rows() {
-            batch.put_cf(meta, keys::meta_session(progress.journal.id(), client), row);
+            store.put(batch, Table::Meta, keys::meta_session(progress.journal.id(), client), row);
         }
         let child =
             LocalReplicaState::new(shard, replica, replica_state.retention(), progress).born(&replica_state.durable());

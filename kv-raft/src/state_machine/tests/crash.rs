@@ -10,7 +10,7 @@ use super::*;
 /// goes meanwhile. Files that are still being written belong to flushes that are not done.
 pub(super) fn copy_folder(engine: &DataEngine, to: &Path) {
     let store = engine.store();
-    store.db().disable_file_deletions().unwrap();
+    store.raw_db().disable_file_deletions().unwrap();
     let entries = || std::fs::read_dir(store.dir()).unwrap().map(Result::unwrap);
     let is_name = |name: &str| name.starts_with("MANIFEST") || name == "CURRENT";
     for names in [true, false] {
@@ -27,7 +27,7 @@ pub(super) fn copy_folder(engine: &DataEngine, to: &Path) {
             }
         }
     }
-    store.db().enable_file_deletions().unwrap();
+    store.raw_db().enable_file_deletions().unwrap();
 }
 
 async fn checksums(entries: &[Entry], retention: Duration) -> Vec<u64> {

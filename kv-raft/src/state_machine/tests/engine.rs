@@ -202,7 +202,7 @@ async fn a_folder_of_a_later_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut batch = rocksdb::WriteBatch::default();
-    batch.put_cf(engine.store().table(Table::Meta), keys::META_FORMAT, 9u32.to_be_bytes());
+    batch.put_cf(engine.store().raw_table(Table::Meta), keys::META_FORMAT, 9u32.to_be_bytes());
     engine.store().write(batch).unwrap();
     engine.close().await;
     drop(engine);

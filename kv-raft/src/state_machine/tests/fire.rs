@@ -119,7 +119,7 @@ async fn a_scan_of_a_table_that_rots_fails_and_leaves_no_keys_out() {
         apply(&mut machine, &recorded(44, 120)).await;
         engine.flush().await.unwrap();
         let mut rotten = 0;
-        for file in engine.store().db().live_files().unwrap() {
+        for file in engine.store().raw_db().live_files().unwrap() {
             if file.column_family_name == table.name() {
                 let path = dir.path().join(file.name.trim_start_matches('/'));
                 let mut bytes = std::fs::read(&path).unwrap();

@@ -16,7 +16,7 @@ use crate::data_engine::{OpenError, Table, format1, keys};
 async fn age(engine: DataEngine) {
     engine.flush().await.unwrap();
     let store = engine.store();
-    let all = |table| store.db().iterator_cf(store.table(table), IteratorMode::Start).map(Result::unwrap);
+    let all = |table| store.raw_db().iterator_cf(store.raw_table(table), IteratorMode::Start).map(Result::unwrap);
     let mut batch = WriteBatch::default();
     for (key, row) in all(Table::Meta) {
         let row = match key[0] {
@@ -35,13 +35,13 @@ async fn age(engine: DataEngine) {
             }
             _ => continue,
         };
-        batch.put_cf(store.table(Table::Meta), key, row);
+        batch.put_cf(store.raw_table(Table::Meta), key, row);
     }
     for (key, row) in all(Table::Changes) {
-        batch.delete_cf(store.table(Table::Changes), &key);
-        batch.put_cf(store.table(Table::Changes), &key[..keys::CHANGE_BYTES_1], row);
+        batch.delete_cf(store.raw_table(Table::Changes), &key);
+        batch.put_cf(store.raw_table(Table::Changes), &key[..keys::CHANGE_BYTES_1], row);
     }
-    batch.put_cf(store.table(Table::Meta), keys::META_FORMAT, 1_u32.to_be_bytes());
+    batch.put_cf(store.raw_table(Table::Meta), keys::META_FORMAT, 1_u32.to_be_bytes());
     store.write(batch).unwrap();
     store.flush().unwrap();
 }
@@ -57,7 +57,8 @@ async fn a_folder_of_the_first_format_is_migrated_whole_and_goes_on() {
         drop(machine);
         age(engine).await;
 
-        let looked_at = || DataEngine::check(old.path(), &options()).unwrap().format;
+        let looked_at =
+            || DataEngine::check_on(&crate::storage::Storage::default(), old.path(), &options()).unwrap().format;
         assert_eq!((looked_at(), looked_at()), (1, 1), "the build before can still open it");
         let migrated = open(old.path());
         assert_eq!((migrated.checksum(SHARD).unwrap(), migrated.replicas()), before);

@@ -12,6 +12,7 @@ mod levels;
 mod reads;
 mod reclaim;
 mod snapshots;
+mod storage;
 mod merge;
 mod merged_journal;
 mod split;

@@ -99,13 +99,16 @@ pub(super) fn compact(engine: &DataEngine) {
     for table in [Table::History, Table::Changes] {
         let mut options = rocksdb::CompactOptions::default();
         options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
-        store.db().compact_range_cf_opt(store.table(table), None::<&[u8]>, None::<&[u8]>, &options);
+        store.raw_db().compact_range_cf_opt(store.raw_table(table), None::<&[u8]>, None::<&[u8]>, &options);
     }
 }
 
 fn old_versions(engine: &DataEngine) -> usize {
     let store = engine.store();
-    store.db().iterator_cf(store.table(crate::data_engine::Table::History), rocksdb::IteratorMode::Start).count()
+    store
+        .raw_db()
+        .iterator_cf(store.raw_table(crate::data_engine::Table::History), rocksdb::IteratorMode::Start)
+        .count()
 }
 
 #[tokio::test]
@@ -133,7 +136,7 @@ async fn a_keyspace_without_retention_keeps_neither_old_versions_nor_changes() {
     engine.flush().await.unwrap();
     let store = engine.store();
     for table in [Table::History, Table::Changes] {
-        assert_eq!(store.db().iterator_cf(store.table(table), rocksdb::IteratorMode::Start).count(), 0);
+        assert_eq!(store.raw_db().iterator_cf(store.raw_table(table), rocksdb::IteratorMode::Start).count(), 0);
     }
     let view = engine.view(SHARD).unwrap();
     let now = view.last_commit();

@@ -78,10 +78,11 @@ pub(super) fn rows_under(engine: &DataEngine, extent: kv_proto::ids::ExtentId) -
     let count = |part: RowKind| {
         let (start, end) = (part.start(extent.0), part.end(extent.0));
         let from = rocksdb::IteratorMode::From(&start, rocksdb::Direction::Forward);
-        let rows = store.db().iterator_cf(store.table(part.table()), from);
+        let rows = store.raw_db().iterator_cf(store.raw_table(part.table()), from);
         rows.map(Result::unwrap).take_while(|(key, _)| key.as_ref() < end.as_slice()).count()
     };
-    let summary = |letter| store.db().get_cf(store.table(Table::Meta), keys::meta_summary(letter, extent)).unwrap();
+    let summary =
+        |letter| store.raw_db().get_cf(store.raw_table(Table::Meta), keys::meta_summary(letter, extent)).unwrap();
     let summaries = keys::META_SUMMARIES.into_iter().filter_map(summary);
     RowKind::ALL.into_iter().map(count).sum::<usize>() + summaries.count()
 }
@@ -150,7 +151,7 @@ async fn a_node_that_dies_before_the_switch_keeps_its_old_state_and_nothing_of_t
     let follower = open(crashed.path());
     assert_eq!(follower.checksum(SHARD).unwrap(), before);
     assert_eq!(rows_under(&follower, extent), 0);
-    assert_eq!(std::fs::read_dir(follower.scratch()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(follower.store().scratch()).unwrap().count(), 0);
 }
 
 /// What a start makes of the folders as they are now.
@@ -207,7 +208,7 @@ async fn a_snapshot_that_is_given_up_leaves_nothing_behind() {
     let (meta, view) = current(&mut machine).await;
     let received = receive(&engine, &meta, view).await;
     drop(received);
-    assert_eq!(std::fs::read_dir(engine.scratch()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(engine.store().scratch()).unwrap().count(), 0);
 }
 
 #[tokio::test]

@@ -225,7 +225,7 @@ async fn the_first_key_of_a_half_stays_when_the_keys_before_it_go() {
     apply(&mut whole, &[membership(1, &[1]), batch(2, stamp, &[put(b"a", b"1"), put(KEY, b"1")])]).await;
     engine.flush().await.unwrap();
     let store = engine.store();
-    store.db().compact_range_cf(store.table(Table::Latest), None::<&[u8]>, None::<&[u8]>);
+    store.raw_db().compact_range_cf(store.raw_table(Table::Latest), None::<&[u8]>, None::<&[u8]>);
     apply(&mut whole, &[batch(3, stamp, &[put(b"k7", b"1")]), split(4, KEY, 0)]).await;
     engine.flush().await.unwrap();
     drop(whole);
@@ -264,6 +264,6 @@ async fn a_series_of_splits_waits_for_no_flush() {
         apply(&mut parent, &[order(3 + range_epoch, &AdminCommand::Split(split))]).await;
     }
     assert_eq!(engine.replicas().len(), 101);
-    let files = engine.store().db().live_files().unwrap();
+    let files = engine.store().raw_db().live_files().unwrap();
     assert!(files.iter().all(|file| file.column_family_name != Table::Latest.name()), "the row was flushed");
 }

@@ -6,8 +6,6 @@
 //!
 //! Not here: building the files (`state_machine::source`); the receiver (`receive`).
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -267,16 +265,9 @@ async fn send_file(
     let announced =
         SnapshotFile { file: number, table: file.table.to_owned(), bytes: file.bytes, checksum: file.checksum };
     put(parts, Part::File(announced)).await?;
-    let failed = |e: std::io::Error| StreamEnd::Refused(format!("{}: {e}", file.path.display()));
-    let stopped = |e: tokio::task::JoinError| StreamEnd::Refused(e.to_string());
-    let opened = file.path.clone();
-    let source = spawn_blocking(move || File::open(opened)).await.map_err(stopped)?;
-    let source = Arc::new(source.map_err(failed)?);
     let mut offset = from;
     loop {
-        let read = (Arc::clone(&source), offset);
-        let data = spawn_blocking(move || read_chunk(&read.0, read.1)).await.map_err(stopped)?;
-        let data = data.map_err(failed)?;
+        let data = file.read(offset, CHUNK_BYTES).await.map_err(|error| StreamEnd::Refused(error.to_string()))?;
         if data.is_empty() {
             return Ok(());
         }
@@ -288,21 +279,6 @@ async fn send_file(
         offset += u64::try_from(length).unwrap_or(0);
         inner.metrics.snapshot_bytes_sent.inc_by(u64::try_from(length).unwrap_or(0));
     }
-}
-
-/// Reads up to one chunk at `offset`. The result is empty at the end of the file. Blocking.
-fn read_chunk(source: &File, offset: u64) -> std::io::Result<Bytes> {
-    let mut data = vec![0; CHUNK_BYTES];
-    let mut filled = 0;
-    while let Some(rest) = data.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        let read = source.read_at(rest, offset + filled as u64)?;
-        if read == 0 {
-            break;
-        }
-        filled += read;
-    }
-    data.truncate(filled);
-    Ok(data.into())
 }
 
 async fn put(parts: &mpsc::Sender<SendSnapshotRequest>, part: Part) -> Result<(), StreamEnd> {

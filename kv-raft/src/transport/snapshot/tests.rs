@@ -236,7 +236,7 @@ impl Node {
 
     /// Snapshots that lie here whole or in part.
     fn lying(&self) -> usize {
-        std::fs::read_dir(self.engine.scratch()).unwrap().count()
+        std::fs::read_dir(self.engine.store().scratch()).unwrap().count()
     }
 
     async fn stop(self) {

@@ -1,0 +1,18 @@
+//! Compiles `file_system.cc` against the headers of the RocksDB version that the node links.
+
+fn main() -> Result<(), std::env::VarError> {
+    let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
+    cxx_build::bridge("src/bridge.rs")
+        .file("src/file_system.cc")
+        .std("c++20")
+        .flag("-isystem")
+        .flag(&headers)
+        // As in the library: the linker may keep our copy of an inline function for all of RocksDB.
+        .define("NDEBUG", None)
+        .opt_level(2)
+        .compile("kv-env");
+    for file in ["bridge.rs", "file_system.cc", "file_system.h"] {
+        println!("cargo:rerun-if-changed=src/{file}");
+    }
+    Ok(())
+}

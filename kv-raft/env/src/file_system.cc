@@ -1,0 +1,229 @@
+// A RocksDB file system in which encrypted and plaintext files coexist.
+//
+// RocksDB's own EncryptedFileSystem expects a header in every file, so it cannot open an existing database. This one
+// reuses its file classes, and returns plaintext files unwrapped. The format and the cipher are in cipher.rs.
+//
+// Invariant: no exception reaches RocksDB.
+
+#include "kv-env/src/file_system.h"
+
+#include <algorithm>
+#include <cstdlib>
+#include <cstring>
+#include <stdexcept>
+
+#include "kv-env/src/bridge.rs.h"
+#include "rocksdb/env_encryption.h"
+
+namespace kv {
+namespace {
+
+using rocksdb::FileOptions;
+using rocksdb::IODebugContext;
+using rocksdb::IOOptions;
+using rocksdb::IOStatus;
+using rocksdb::Status;
+
+Bytes bytes(const std::string& text) { return {reinterpret_cast<const uint8_t*>(text.data()), text.size()}; }
+
+std::string text(Bytes data) { return {reinterpret_cast<const char*>(data.data()), data.size()}; }
+
+void check(const IOStatus& status) {
+  if (!status.ok()) throw std::runtime_error(status.ToString());
+}
+
+// Runs code that calls Rust, and converts its error to a status.
+template <typename Call>
+IOStatus guarded(const rocksdb::Slice& subject, Call call) {
+  try {
+    return call();
+  } catch (const rust::Error& error) {
+    return IOStatus::IOError(subject, error.what());
+  }
+}
+
+class CipherStream final : public rocksdb::BlockAccessCipherStream {
+ public:
+  explicit CipherStream(rust::Box<FileCipher> cipher) : cipher_(std::move(cipher)) {}
+
+  Status Encrypt(uint64_t offset, char* data, size_t size) override {
+    return guarded("AES failed", [&] {
+      if (size > 0) cipher_->apply(offset, {reinterpret_cast<uint8_t*>(data), size});
+      return IOStatus::OK();
+    });
+  }
+
+  Status Decrypt(uint64_t offset, char* data, size_t size) override { return Encrypt(offset, data, size); }
+
+ private:
+  // Only the base class's block-by-block Encrypt and Decrypt would call these.
+  size_t BlockSize() override { return 1; }
+  void AllocateScratch(std::string&) override {}
+  Status EncryptBlock(uint64_t, char*, char*) override { return Status::NotSupported(); }
+  Status DecryptBlock(uint64_t, char*, char*) override { return Status::NotSupported(); }
+
+  rust::Box<FileCipher> cipher_;
+};
+
+template <typename Encrypted, typename File>
+void wrap(std::unique_ptr<File>* file, rust::Box<FileCipher> cipher, size_t header_size) {
+  *file = std::make_unique<Encrypted>(std::move(*file), std::make_unique<CipherStream>(std::move(cipher)), header_size);
+}
+
+// Appends from memory that is aligned for direct I/O. The size of a header is a power of two.
+IOStatus append_header(rocksdb::FSWritableFile& file, const rust::Vec<uint8_t>& header) {
+  const std::unique_ptr<void, void (*)(void*)> block(std::aligned_alloc(header.size(), header.size()), std::free);
+  if (!block) return IOStatus::IOError("out of memory");
+  std::memcpy(block.get(), header.data(), header.size());
+  return file.Append({static_cast<const char*>(block.get()), header.size()}, {}, nullptr);
+}
+
+class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
+ public:
+  EncryptingFileSystem(rust::Box<StorageKeys> keys, std::shared_ptr<std::mutex> creating)
+      : FileSystemWrapper(Default()), keys_(std::move(keys)), creating_(std::move(creating)) {}
+
+  const char* Name() const override { return "EncryptingFileSystem"; }
+
+  IOStatus NewWritableFile(const std::string& path, const FileOptions& options,
+                           std::unique_ptr<rocksdb::FSWritableFile>* file, IODebugContext* debug) override {
+    const std::lock_guard lock(*creating_);
+    return guarded(path, [&] {
+      auto cipher = cipher_for_new_file(*keys_, bytes(path));
+      const auto header = cipher->header();
+      IOStatus status = target()->NewWritableFile(path, options, file, debug);
+      if (!status.ok() || header.empty()) return status;
+      status = append_header(**file, header);
+      wrap<rocksdb::EncryptedWritableFile>(file, std::move(cipher), header.size());
+      return status;
+    });
+  }
+
+  IOStatus NewSequentialFile(const std::string& path, const FileOptions& options,
+                             std::unique_ptr<rocksdb::FSSequentialFile>* file, IODebugContext* debug) override {
+    return guarded(path, [&] {
+      IOStatus status = target()->NewSequentialFile(path, options, file, debug);
+      if (!status.ok()) return status;
+      auto cipher = cipher_of_file(*keys_, bytes(path));
+      const size_t header_size = cipher->header().size();
+      if (header_size == 0) return status;
+      // Direct reads name their position.
+      if (!(*file)->use_direct_io()) status = (*file)->Skip(header_size);
+      wrap<rocksdb::EncryptedSequentialFile>(file, std::move(cipher), header_size);
+      return status;
+    });
+  }
+
+  IOStatus NewRandomAccessFile(const std::string& path, const FileOptions& options,
+                               std::unique_ptr<rocksdb::FSRandomAccessFile>* file, IODebugContext* debug) override {
+    return guarded(path, [&] {
+      IOStatus status = target()->NewRandomAccessFile(path, options, file, debug);
+      if (!status.ok()) return status;
+      auto cipher = cipher_of_file(*keys_, bytes(path));
+      const size_t header_size = cipher->header().size();
+      if (header_size > 0) wrap<rocksdb::EncryptedRandomAccessFile>(file, std::move(cipher), header_size);
+      return status;
+    });
+  }
+
+  // Changing an encrypted file would reuse its keystream. With the node's options, RocksDB never needs to.
+  IOStatus ReopenWritableFile(const std::string& path, const FileOptions& options,
+                              std::unique_ptr<rocksdb::FSWritableFile>* file, IODebugContext* debug) override {
+    return guarded(path, [&] {
+      if (header_bytes(bytes(path)) > 0) return IOStatus::NotSupported(path, "an encrypted file cannot be changed");
+      return target()->ReopenWritableFile(path, options, file, debug);
+    });
+  }
+
+  IOStatus NewRandomRWFile(const std::string& path, const FileOptions&, std::unique_ptr<rocksdb::FSRandomRWFile>*,
+                           IODebugContext*) override {
+    return IOStatus::NotSupported(path, "files cannot be overwritten");
+  }
+
+  IOStatus GetFileSize(const std::string& path, const IOOptions& options, uint64_t* size,
+                       IODebugContext* debug) override {
+    return guarded(path, [&] {
+      IOStatus status = target()->GetFileSize(path, options, size, debug);
+      if (status.ok()) *size -= std::min<uint64_t>(*size, header_bytes(bytes(path)));
+      return status;
+    });
+  }
+
+ private:
+  rust::Box<StorageKeys> keys_;
+  std::shared_ptr<std::mutex> creating_;
+};
+
+}  // namespace
+
+std::shared_ptr<Files> disk_files(rust::Box<StorageKeys> keys) {
+  auto files = std::make_shared<Files>();
+  files->system = std::make_shared<EncryptingFileSystem>(std::move(keys), files->creating);
+  return files;
+}
+
+std::shared_ptr<Files> memory_files() {
+  // Only the file system is kept, because the clock of this environment stands still.
+  const std::unique_ptr<rocksdb::Env> env(rocksdb::NewMemEnv(rocksdb::Env::Default()));
+  auto files = std::make_shared<Files>();
+  files->system = env->GetFileSystem();
+  return files;
+}
+
+rocksdb_env_t* Files::new_env() const { return new rocksdb_env_t{rocksdb::NewCompositeEnv(system).release(), false}; }
+
+void Files::wait_for_new_files() const { const std::lock_guard lock(*creating); }
+
+std::unique_ptr<Writer> Files::create(Bytes path) const {
+  auto writer = std::make_unique<Writer>();
+  check(system->NewWritableFile(text(path), {}, &writer->file, nullptr));
+  return writer;
+}
+
+std::unique_ptr<Reader> Files::open(Bytes path) const {
+  auto reader = std::make_unique<Reader>();
+  check(system->NewRandomAccessFile(text(path), {}, &reader->file, nullptr));
+  return reader;
+}
+
+void Files::remove(Bytes path) const { check(system->DeleteFile(text(path), {}, nullptr)); }
+
+uint64_t Files::size(Bytes path) const {
+  uint64_t size = 0;
+  check(system->GetFileSize(text(path), {}, &size, nullptr));
+  return size;
+}
+
+bool Files::exists(Bytes path) const {
+  const IOStatus status = system->FileExists(text(path), {}, nullptr);
+  if (!status.IsNotFound()) check(status);
+  return status.ok();
+}
+
+void Files::create_directory(Bytes path) const { check(system->CreateDirIfMissing(text(path), {}, nullptr)); }
+
+void Files::remove_directory(Bytes path) const { check(system->DeleteDir(text(path), {}, nullptr)); }
+
+rust::Vec<rust::String> Files::list(Bytes path) const {
+  std::vector<std::string> children;
+  check(system->GetChildren(text(path), {}, &children, nullptr));
+  rust::Vec<rust::String> names;
+  for (const auto& child : children) names.push_back(rust::String::lossy(child));
+  return names;
+}
+
+size_t Reader::read_at(uint64_t offset, rust::Slice<uint8_t> buffer) const {
+  rocksdb::Slice read;
+  check(file->Read(offset, buffer.size(), {}, &read, reinterpret_cast<char*>(buffer.data()), nullptr));
+  // A file system may return its own memory instead of filling the buffer.
+  if (!read.empty()) std::memmove(buffer.data(), read.data(), read.size());
+  return read.size();
+}
+
+void Writer::append(Bytes data) {
+  check(file->Append({reinterpret_cast<const char*>(data.data()), data.size()}, {}, nullptr));
+}
+
+void Writer::close() { check(file->Close({}, nullptr)); }
+
+}  // namespace kv

@@ -1,0 +1,57 @@
+// A RocksDB file system as Rust calls it (bridge.rs). Failures are thrown, and cxx returns them as errors.
+
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <mutex>
+
+#include "rocksdb/file_system.h"
+#include "rust/cxx.h"
+
+// The C API's handle of an environment. RocksDB defines it privately (db/c.cc), and `Env::from_raw` expects a copy.
+struct rocksdb_env_t {
+  rocksdb::Env* rep;
+  bool is_default;
+};
+
+namespace kv {
+
+struct StorageKeys;
+using Bytes = rust::Slice<const uint8_t>;
+
+struct Reader {
+  size_t read_at(uint64_t offset, rust::Slice<uint8_t> buffer) const;
+
+  std::unique_ptr<rocksdb::FSRandomAccessFile> file;
+};
+
+struct Writer {
+  void append(Bytes data);
+  void close();
+
+  std::unique_ptr<rocksdb::FSWritableFile> file;
+};
+
+struct Files {
+  rocksdb_env_t* new_env() const;
+  // Returns once every file whose creation has begun exists and has its header.
+  void wait_for_new_files() const;
+  std::unique_ptr<Writer> create(Bytes path) const;
+  std::unique_ptr<Reader> open(Bytes path) const;
+  void remove(Bytes path) const;
+  uint64_t size(Bytes path) const;
+  bool exists(Bytes path) const;
+  void create_directory(Bytes path) const;
+  void remove_directory(Bytes path) const;
+  rust::Vec<rust::String> list(Bytes path) const;
+
+  std::shared_ptr<rocksdb::FileSystem> system;
+  // Held from choosing the key of a new file until its header is written.
+  std::shared_ptr<std::mutex> creating = std::make_shared<std::mutex>();
+};
+
+std::shared_ptr<Files> disk_files(rust::Box<StorageKeys> keys);
+std::shared_ptr<Files> memory_files();
+
+}  // namespace kv

@@ -1,0 +1,13 @@
+//! The environment (`Env`) in which RocksDB keeps its files: on disk, with transparent encryption, or in memory.
+//!
+//! This crate holds all of the product's own C++ and unsafe Rust.
+//!
+//! Not here: the contents of the files, and when they are rewritten (kv-raft, `data_engine`).
+
+mod environment;
+pub mod rewrite;
+mod bridge;
+mod cipher;
+pub mod keys;
+
+pub use self::environment::{Environment, FileReader, FileWriter};

@@ -1,0 +1,165 @@
+//! The storage interface: all that the state machine asks of the engine that holds its rows.
+//!
+//! | Operation | Contract |
+//! |---|---|
+//! | [`Store::get`], [`Store::scan`] | read the latest rows of one of four tables, whose keys are ordered bytewise |
+//! | [`Store::put`], [`Store::delete`], [`Store::write`] | change several tables atomically, without waiting for the disk |
+//! | [`Store::flush`] | makes all earlier writes durable. A crash leaves a prefix of the writes, across all tables |
+//! | [`DbSnapshot::scan`] | reads the rows as of one moment |
+//! | [`Store::write_table`], [`Store::ingest`] | export sorted rows as a file, and add such files to a table |
+//!
+//! Invariants: RocksDB's handles are private to `data_engine`; a failed read or write of a table fails the engine.
+//!
+//! Not here: the write buffer and the row cache above this interface; disk, encryption or memory below it (kv-env).
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rocksdb::{DBRawIterator, ErrorKind, IngestExternalFileOptions, ReadOptions, ReadTier, SstFileWriter};
+
+use super::error::DataError;
+use super::options::{Table, snapshot_file};
+use super::store::{DbSnapshot, Store};
+use crate::blocking::off_async_threads;
+
+/// The number of ingestion retries. With the backoff, they outlast a flush.
+const INGEST_TRIES: u32 = 500;
+const INGEST_BACKOFF: Duration = Duration::from_millis(10);
+
+/// Changes that [`Store::write`] applies atomically.
+pub(crate) type Batch = rocksdb::WriteBatch;
+
+impl Store {
+    /// Reads a row and passes it to `read`. An async thread may call it: its tasks move away if the disk is needed.
+    pub(crate) fn get<T>(
+        &self,
+        table: Table,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> Result<T, DataError>,
+    ) -> Result<Option<T>, DataError> {
+        let mut cached = ReadOptions::default();
+        cached.set_read_tier(ReadTier::BlockCache);
+        let table = self.table(table);
+        let row = match self.db().get_pinned_cf_opt(table, key, &cached) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                off_async_threads(|| self.db().get_pinned_cf(table, key))
+            }
+            row => row,
+        };
+        self.checked(row)?.map(|row| read(&row)).transpose()
+    }
+
+    /// Returns the rows from `start` up to, but excluding, `end`. Blocking.
+    pub(crate) fn scan(&self, table: Table, start: &[u8], end: &[u8]) -> RowCursor<'_> {
+        self.scan_with(ReadOptions::default(), table, start, end)
+    }
+
+    fn scan_with(&self, mut options: ReadOptions, table: Table, start: &[u8], end: &[u8]) -> RowCursor<'_> {
+        options.set_iterate_upper_bound(end);
+        let mut rows = self.db().raw_iterator_cf_opt(self.table(table), options);
+        rows.seek(start);
+        RowCursor { store: self, rows }
+    }
+
+    /// Adds a row to a batch.
+    pub(crate) fn put(&self, batch: &mut Batch, table: Table, key: impl AsRef<[u8]>, row: impl AsRef<[u8]>) {
+        batch.put_cf(self.table(table), key, row);
+    }
+
+    /// Adds the deletion of a row to a batch.
+    pub(crate) fn delete(&self, batch: &mut Batch, table: Table, key: impl AsRef<[u8]>) {
+        batch.delete_cf(self.table(table), key);
+    }
+
+    /// Writes the rows that `fill` adds as a file. Returns false, and creates no file, if it adds none. Blocking.
+    pub(crate) fn write_table(
+        &self,
+        table: Table,
+        path: &Path,
+        fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), DataError>,
+    ) -> Result<bool, DataError> {
+        let mut options = snapshot_file(table);
+        options.set_env(self.environment().rocksdb());
+        let mut writer = TableWriter { file: SstFileWriter::create(&options), path, is_open: false };
+        fill(&mut writer)?;
+        if writer.is_open {
+            writer.file.finish().map_err(|error| DataError::of_file(path, &error))?;
+        }
+        Ok(writer.is_open)
+    }
+
+    /// Moves files that [`Store::write_table`] wrote, on any node, into a table. Blocking.
+    pub(crate) fn ingest(&self, table: Table, files: &[PathBuf]) -> Result<(), DataError> {
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        let ingest = || self.db().ingest_external_file_cf_opts(self.table(table), &options, files.to_vec());
+        let mut result = if files.is_empty() { Ok(()) } else { ingest() };
+        // A concurrent flush makes ingestion fail with `TryAgain`, and leaves the files in place.
+        for _ in 0..INGEST_TRIES {
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TryAgain) {
+                break;
+            }
+            std::thread::sleep(INGEST_BACKOFF);
+            result = ingest();
+        }
+        self.checked(result)
+    }
+}
+
+impl DbSnapshot {
+    /// Like [`Store::scan`], as of the snapshot and without filling the cache.
+    pub(crate) fn scan(&self, table: Table, start: &[u8], end: &[u8]) -> RowCursor<'_> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_snapshot(self.borrow_dependent());
+        self.borrow_owner().scan_with(options, table, start, end)
+    }
+}
+
+/// A key and its row.
+type Row<'a> = (&'a [u8], &'a [u8]);
+
+/// A position in a range of rows.
+pub(crate) struct RowCursor<'a> {
+    store: &'a Store,
+    rows: DBRawIterator<'a>,
+}
+
+impl RowCursor<'_> {
+    /// Returns the current key and row, or `None` at the end of the range.
+    pub(crate) fn row(&self) -> Result<Option<Row<'_>>, DataError> {
+        match self.rows.item() {
+            None => self.store.checked(self.rows.status()).map(|()| None),
+            row => Ok(row),
+        }
+    }
+
+    /// Moves to the next row.
+    pub(crate) fn advance(&mut self) {
+        self.rows.next();
+    }
+}
+
+/// A table file that is being written. An error fails only this file, not the engine.
+pub(crate) struct TableWriter<'a> {
+    file: SstFileWriter<'a>,
+    path: &'a Path,
+    is_open: bool,
+}
+
+impl TableWriter<'_> {
+    /// Adds a row. Keys must ascend.
+    pub(crate) fn put(&mut self, key: &[u8], row: &[u8]) -> Result<(), DataError> {
+        let failed = |error| DataError::of_file(self.path, &error);
+        if !self.is_open {
+            self.file.open(self.path).map_err(failed)?;
+            self.is_open = true;
+        }
+        self.file.put(key, row).map_err(failed)
+    }
+
+    /// Returns the size of the file so far.
+    pub(crate) fn bytes(&self) -> u64 {
+        if self.is_open { self.file.file_size() } else { 0 }
+    }
+}

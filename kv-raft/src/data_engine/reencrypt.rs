@@ -1,0 +1,71 @@
+//! Rewrites the RocksDB files that are not encrypted with the active storage key, one at a time.
+//!
+//! The headers of the files are the only state, so the work resumes after a restart. Snapshot files in transit are
+//! counted but not rewritten: they are deleted, or ingested and then rewritten.
+//!
+//! Not here: the file format (kv-env); pacing, and retiring keys (kv-node).
+
+use std::io;
+
+use kv_env::keys::BytesByKey;
+use kv_env::rewrite;
+
+use super::layout::migrate::put_format;
+use super::{Batch, DataEngine};
+
+impl DataEngine {
+    /// Returns the size of all files that hold keys or values, by storage key. No file needs an inactive key that is
+    /// absent. Blocking; reads the header of every file.
+    pub fn bytes_by_key(&self) -> io::Result<BytesByKey> {
+        let environment = self.store().environment();
+        let mut sums = BytesByKey::new();
+        // In the direction in which files move, so that none is missed.
+        for directory in environment.list(&self.store().scratch())? {
+            environment.add_bytes_by_key(&directory, &mut sums)?;
+        }
+        environment.add_bytes_by_key(self.dir(), &mut sums)?;
+        Ok(sums)
+    }
+
+    /// Rewrites one file with the active key, or in plaintext if there is none. Returns false if no file can be
+    /// rewritten now. Blocking.
+    pub fn reencrypt_step(&self) -> io::Result<bool> {
+        let _guard = self.0.compacting.lock();
+        if self.0.writing_out.is_closed() {
+            return Ok(false);
+        }
+        self.store().check_healthy()?;
+        // The manifest comes first, because it keeps receiving the first and last key of every new file.
+        Ok(self.rewrite_manifest()? || self.rewrite_table_file()?)
+    }
+
+    fn rewrite_manifest(&self) -> io::Result<bool> {
+        let store = self.store();
+        let manifest = store.manifest()?;
+        if !store.environment().is_stale(&manifest)? {
+            return Ok(false);
+        }
+        rewrite::manifest(store.db(), || {
+            // Any row will do: an empty flush does not touch the manifest.
+            let mut batch = Batch::default();
+            put_format(store, &mut batch);
+            store.write(batch)?;
+            Ok(store.flush()?)
+        })?;
+        Ok(store.manifest()? != manifest)
+    }
+
+    fn rewrite_table_file(&self) -> io::Result<bool> {
+        let store = self.store();
+        let mut files = store.db().live_files().map_err(io::Error::other)?;
+        // Oldest first, so that the search usually ends at the first file.
+        files.sort_by_cached_key(|file| (file.name.len(), file.name.clone()));
+        for file in files {
+            let path = self.dir().join(file.name.trim_start_matches('/'));
+            if store.environment().is_stale(&path)? && rewrite::table_file(store.db(), &file)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

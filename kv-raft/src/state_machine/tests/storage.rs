@@ -1,0 +1,167 @@
+//! The data engine behaves alike on a plaintext disk, on an encrypted disk and in memory.
+
+use super::super::SnapshotData;
+use super::crash::copy_folder;
+use super::snapshots::{current, receive};
+use super::*;
+use crate::direct::tests::disk_dir;
+use crate::encryption::{KeyId, StorageKeys};
+use crate::storage::Storage;
+
+/// Neither repeats itself, so compression leaves them intact. The key is the last of its file, which the manifest names.
+const KEY: &[u8] = b"zQ7pLw2Xr9VbN4tM";
+const VALUE: &[u8] = b"Hs8dKe3JfY6gUc1A";
+
+fn set_keys(keys: &StorageKeys, held: &[KeyId], active: Option<KeyId>) {
+    keys.set(held.iter().map(|id| (*id, [u8::try_from(*id).unwrap(); 32])).collect(), active);
+}
+
+fn encrypted_with(id: KeyId) -> Storage {
+    let keys = StorageKeys::default();
+    set_keys(&keys, &[id], Some(id));
+    Storage::Disk(keys)
+}
+
+fn replica_on(storage: &Storage, dir: &Path) -> (DataEngine, StateMachine) {
+    let engine = DataEngine::open_on(storage, dir, &options()).unwrap();
+    engine.create(new_replica(SHARD, 1, HOUR)).unwrap();
+    let machine = machine(&engine, SHARD);
+    (engine, machine)
+}
+
+/// Leaves files on the first and the last level of every table.
+async fn fill(engine: &DataEngine, machine: &mut StateMachine) {
+    for (number, entries) in recorded(5, 150).chunks(50).enumerate() {
+        apply(machine, entries).await;
+        engine.flush().await.unwrap();
+        if number == 0 {
+            engine.compact(SHARD).unwrap();
+        }
+    }
+    apply(machine, &[batch(151, Timestamp::from_millis(1_010_000), &[put(KEY, VALUE)])]).await;
+    engine.flush().await.unwrap();
+}
+
+fn reveals(path: &Path, secret: &[u8]) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| reveals(&entry.unwrap().path(), secret)),
+        Err(_) => std::fs::read(path).unwrap_or_default().windows(secret.len()).any(|window| window == secret),
+    }
+}
+
+fn keys_in_use(engine: &DataEngine) -> Vec<Option<KeyId>> {
+    engine.bytes_by_key().unwrap().into_keys().collect()
+}
+
+async fn reencrypt(engine: &DataEngine, active: Option<KeyId>) {
+    let finished = tokio::time::timeout(Duration::from_secs(120), async {
+        while engine.reencrypt_step().unwrap() || keys_in_use(engine) != [active] {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    assert!(finished.await.is_ok(), "{:?}", engine.bytes_by_key());
+}
+
+#[tokio::test]
+async fn existing_files_are_encrypted_rotated_and_decrypted() {
+    let (dir, keys) = (disk_dir(), StorageKeys::default());
+    let storage = Storage::Disk(keys.clone());
+    let (engine, mut machine) = replica_on(&storage, dir.path());
+    fill(&engine, &mut machine).await;
+    let expected = engine.checksum(SHARD).unwrap();
+    assert!(reveals(dir.path(), KEY) && reveals(dir.path(), VALUE));
+    for active in [Some(1), Some(2), None] {
+        set_keys(&keys, &[1, 2], active);
+        reencrypt(&engine, active).await;
+        set_keys(&keys, active.as_slice(), active);
+        assert_eq!(reveals(dir.path(), KEY), active.is_none());
+        assert!(active.is_none() || !reveals(dir.path(), VALUE));
+        let crashed = disk_dir();
+        copy_folder(&engine, crashed.path());
+        let reopened = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
+        assert_eq!((reopened.checksum(SHARD).unwrap(), engine.checksum(SHARD).unwrap()), (expected, expected));
+    }
+}
+
+#[tokio::test]
+async fn a_crash_after_any_step_of_reencryption_loses_nothing() {
+    let (dir, keys) = (tempfile::tempdir().unwrap(), StorageKeys::default());
+    let storage = Storage::Disk(keys.clone());
+    let (engine, mut machine) = replica_on(&storage, dir.path());
+    fill(&engine, &mut machine).await;
+    let expected = engine.checksum(SHARD).unwrap();
+    set_keys(&keys, &[1], Some(1));
+    let mut steps = 0;
+    while engine.reencrypt_step().unwrap() {
+        let crashed = tempfile::tempdir().unwrap();
+        copy_folder(&engine, crashed.path());
+        // A file whose header was cut off by the crash.
+        std::fs::write(crashed.path().join("009999.sst"), b"\xff\xff\xff\xff\xff\xff\xff\xffkv-data\n").unwrap();
+        let reopened = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
+        reencrypt(&reopened, Some(1)).await;
+        assert_eq!(reopened.checksum(SHARD).unwrap(), expected);
+        steps += 1;
+    }
+    assert!(steps > 4, "{steps}");
+}
+
+#[tokio::test]
+async fn a_missing_or_wrong_key_is_named_and_harms_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica_on(&encrypted_with(1), dir.path());
+    fill(&engine, &mut machine).await;
+    let expected = engine.checksum(SHARD).unwrap();
+    engine.close().await;
+    drop((machine, engine));
+    let wrong = StorageKeys::default();
+    wrong.set([(1, [0; 32])].into(), Some(1));
+    for (keys, cause) in [(StorageKeys::default(), "does not have"), (wrong, "of another data directory")] {
+        let error = format!("{:?}", DataEngine::open_on(&Storage::Disk(keys), dir.path(), &options()).err());
+        assert!(error.contains("MANIFEST") && error.contains(cause), "{error}");
+    }
+    let reopened = DataEngine::open_on(&encrypted_with(1), dir.path(), &options()).unwrap();
+    assert_eq!(reopened.checksum(SHARD).unwrap(), expected);
+}
+
+#[tokio::test]
+async fn a_snapshot_passes_between_all_kinds_of_storage() {
+    let root = disk_dir();
+    let (first, mut sender) = replica_on(&Storage::default(), &root.path().join("first"));
+    fill(&first, &mut sender).await;
+    let receivers = [
+        ("one", encrypted_with(1)),
+        ("memory", Storage::Memory),
+        ("two", encrypted_with(2)),
+        ("plain", Storage::default()),
+    ];
+    for (name, storage) in receivers {
+        let dir = root.path().join(name);
+        let (engine, mut receiver) = replica_on(&storage, &dir);
+        let (meta, view) = current(&mut sender).await;
+        let received = receive(&engine, &meta, view).await;
+        assert_eq!(reveals(&dir, VALUE), name == "plain", "{name}");
+        receiver.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
+        assert_eq!(engine.checksum(SHARD).unwrap(), first.checksum(SHARD).unwrap(), "{name}");
+        assert_eq!(reveals(&dir, KEY), name == "plain", "{name}");
+        assert_eq!(dir.exists(), name != "memory");
+        assert!(engine.bytes_by_key().unwrap().values().sum::<u64>() > 0 && !engine.reencrypt_step().unwrap());
+        sender = receiver;
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_in_transit_keeps_its_key_in_use() {
+    let (from, to, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), StorageKeys::default());
+    let (leader, mut leading) = replica_on(&Storage::default(), from.path());
+    fill(&leader, &mut leading).await;
+    let (follower, mut following) = replica_on(&Storage::Disk(keys.clone()), to.path());
+    let (meta, view) = current(&mut leading).await;
+    let received = receive(&follower, &meta, view).await;
+    set_keys(&keys, &[1], Some(1));
+    while follower.reencrypt_step().unwrap() {}
+    assert_eq!(keys_in_use(&follower), [None, Some(1)]);
+    following.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
+    reencrypt(&follower, Some(1)).await;
+    assert!(!reveals(to.path(), KEY) && !reveals(to.path(), VALUE));
+    assert_eq!(follower.checksum(SHARD).unwrap(), leader.checksum(SHARD).unwrap());
+}
