@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kv_checkers::verdict;
+use kv_client::Snapshot;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
 use kv_tests::admin::{Admin, patient};
 use kv_tests::bank::{Bank, Place};
@@ -19,6 +21,12 @@ use kv_tests::workload::{self, ORDERED, Workload};
 use kv_tests::{gate, wait};
 use kv_tier::{choose, is_long};
 use tokio::task::JoinSet;
+
+const LONGER_THAN_A_TEST: Duration = Duration::from_secs(600);
+
+async fn values(snapshot: &Snapshot) -> Result<Vec<Bytes>> {
+    Ok(snapshot.scan().stream().map_ok(|entry| entry.value).try_collect().await?)
+}
 
 async fn ordered(admin: &mut Admin) -> Result<()> {
     let kind = KeyspaceKind::Range.into();
@@ -213,6 +221,52 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     let verdict = kv_checkers::verdict::judge(&recorder.take());
     ensure!(verdict.violations.is_empty(), "{verdict}");
     bank.check(&client.batch_get(bank.keys()).await?)?;
+    cluster.finish().await
+}
+
+/// The snapshot is routed to the only shard, and enters its log after the split.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_a_split_overtakes_is_readable_in_both_shards() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    cluster.node_mut(1).stop().await?;
+    cluster.node_mut(1).set_failpoints(Some("split.write=1*sleep(1000)".to_owned()));
+    cluster.restart(1).await?;
+    let mut admin = cluster.admin().await?;
+    ordered(&mut admin).await?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has a shard")?;
+    let keys = cluster.client().await?.keyspace("ordered");
+    keys.batch().put("a", "old").put("z", "old").await?;
+
+    let during_the_split = async {
+        wait::until("the split to be in the log", Duration::from_secs(60), || async {
+            ensure!(cluster.node(1).failpoints_seen()?.contains("split.write"));
+            Ok(())
+        })
+        .await?;
+        anyhow::Ok(keys.snapshot().keep(LONGER_THAN_A_TEST).await?)
+    };
+    let (_, snapshot) = tokio::try_join!(admin.cut(shard, "m"), during_the_split)?;
+    keys.batch().put("a", "new").put("z", "new").await?;
+    ensure!(values(&snapshot).await? == ["old", "old"]);
+    cluster.finish().await
+}
+
+/// Both halves inherit the pin and the old versions, so the snapshot is no reason to refuse their merge.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_stays_readable_through_a_later_split_and_merge() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let mut admin = cluster.admin().await?;
+    ordered(&mut admin).await?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has a shard")?;
+    let keys = cluster.client().await?.keyspace("ordered");
+    keys.batch().put("a", "old").put("z", "old").await?;
+    let snapshot = keys.snapshot().keep(LONGER_THAN_A_TEST).await?;
+
+    admin.cut(shard, "m").await?;
+    keys.put("z", "new").await?;
+    admin.join(shard).await?;
+    keys.put("a", "new").await?;
+    ensure!(values(&snapshot).await? == ["old", "old"]);
     cluster.finish().await
 }
 

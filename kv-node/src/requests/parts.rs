@@ -236,6 +236,16 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
     }
 }
 
+/// Like [`combine_votes`] for a snapshot, but accepts the commit of an earlier attempt only if every shard reports it.
+///
+/// A pin names no keys, so a shard that was split after the request was routed still applies it. Its stored reply then
+/// says nothing about the new shard, which may already have dropped the versions at that timestamp.
+#[must_use]
+pub fn combine_snapshot_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict {
+    let committed = answers.iter().flatten().filter(|answer| answer.state() == TransactionState::Committed).count();
+    if committed == 0 || committed == answers.len() { combine_votes(answers) } else { Verdict::Aborted }
+}
+
 /// Converts a verdict into the client's response. `began` is the timestamp of the first attempt.
 pub fn response(
     verdict: Verdict,
@@ -253,5 +263,29 @@ pub fn response(
         Verdict::Aborted => Err(yielded(began)),
         Verdict::Forgotten => Err(ServiceError::SessionStale { sequence }),
         Verdict::Undecided { error, .. } => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_repeats_an_earlier_commit_only_if_every_shard_has_it() {
+        use TransactionState::{Aborted, Committed, Forgotten, Prepared};
+        let verdict = |votes: [(TransactionState, u64); 2]| {
+            let answers = votes.map(|(state, commit_timestamp)| ParticipateResponse {
+                state: state.into(),
+                commit_timestamp,
+                ..Default::default()
+            });
+            combine_snapshot_votes(answers.into_iter().map(Ok).collect())
+        };
+        let committed = |at| Verdict::Committed { commit: Commit { at: Timestamp(at), otherwise: false }, deleted: 0 };
+        assert_eq!(verdict([(Prepared, 5), (Prepared, 9)]), committed(9));
+        assert_eq!(verdict([(Committed, 5), (Committed, 5)]), committed(5));
+        for state in [Prepared, Aborted, Forgotten] {
+            assert_eq!(verdict([(Committed, 5), (state, 9)]), Verdict::Aborted, "{state:?}");
+        }
     }
 }

@@ -30,7 +30,9 @@ use super::reference::TransactionRef;
 use super::resolve::Resolution;
 use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
 use crate::requests;
-use crate::requests::parts::{TransactionPart, Verdict, combine_votes, parts, parts_of_snapshot, response};
+use crate::requests::parts::{
+    TransactionPart, Verdict, combine_snapshot_votes, combine_votes, parts, parts_of_snapshot, response,
+};
 use crate::serve::{RouteStep, Server};
 
 /// Backoff after a stale route, while this node's catalog catches up with the shard's new range.
@@ -212,7 +214,8 @@ impl Server {
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
         let seen = reported.map(|header| header.timestamp).max().unwrap_or(0);
         let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
-        let mut verdict = combine_votes(answers);
+        let is_snapshot = parts.iter().any(|(_, part)| part.keep_ms > 0);
+        let mut verdict = if is_snapshot { combine_snapshot_votes(answers) } else { combine_votes(answers) };
         if let Verdict::Undecided { error, prepared: true } = verdict {
             verdict = if has_committed {
                 // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
