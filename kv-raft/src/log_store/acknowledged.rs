@@ -22,7 +22,6 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::OpenError;
-use super::record::FORMAT;
 use super::segment;
 use crate::codec;
 
@@ -51,7 +50,7 @@ impl Acknowledged {
         let path = dir.join(FILE);
         let is_old = dir.join(FORMAT_1).try_exists().map_err(OpenError::io(dir))?;
         if is_old {
-            return Err(OpenError::Format { dir: dir.to_owned(), found: 1, known: FORMAT });
+            return Err(OpenError::Format { dir: dir.to_owned(), found: 1 });
         }
         let is_empty = segment::segments(dir).map_err(OpenError::io(dir))?.is_empty();
         if !path.try_exists().map_err(OpenError::io(&path))? {

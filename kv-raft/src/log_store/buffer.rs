@@ -2,8 +2,11 @@
 //!
 //! Not here: the buffer's contents (`record`, `disk`).
 
+use std::io;
+
 use bytes::{BufMut, BytesMut};
 
+use super::cipher::Cipher;
 use super::record::{self, BLOCK_BYTES, RECORD_HEADER_BYTES};
 
 /// Capacity beyond this is freed after a large write.
@@ -39,14 +42,19 @@ impl Buffer {
         &mut self.bytes
     }
 
-    /// Returns the length in bytes, rounded up to whole blocks.
-    pub(super) fn blocks(&self) -> usize {
-        record::blocks(self.bytes.len() - self.start)
+    /// Returns the length in bytes after adding `more`, rounded up to whole blocks.
+    pub(super) fn blocks(&self, more: usize) -> usize {
+        record::blocks(self.bytes.len() - self.start + more)
     }
 
     /// Bytes of operations put into the record so far.
     pub(super) fn operations(&self) -> usize {
         self.bytes.len() - self.start - RECORD_HEADER_BYTES
+    }
+
+    /// Encrypts the operations of the record.
+    pub(super) fn encrypt(&mut self, sequence: u64, cipher: &Cipher) -> io::Result<()> {
+        cipher.encrypt(sequence, &mut self.bytes, self.start + RECORD_HEADER_BYTES)
     }
 
     /// Fills the header of the record.
@@ -59,7 +67,7 @@ impl Buffer {
     /// Pads the contents with zeros to a block boundary and returns them.
     pub(super) fn finish(&mut self) -> &[u8] {
         let length = self.bytes.len() - self.start;
-        self.bytes.put_bytes(0, self.blocks() - length);
+        self.bytes.put_bytes(0, record::blocks(length) - length);
         if self.bytes.as_ptr().wrapping_add(self.start).align_offset(BLOCK_BYTES) != 0 {
             // The buffer outgrew its estimate and lost its alignment when it was reallocated.
             let moved = self.bytes.split_off(self.start);

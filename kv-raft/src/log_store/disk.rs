@@ -3,18 +3,19 @@
 //!
 //! The oldest segment is recycled once it has no live entries. Idle shards would pin old segments forever, so when the
 //! segments are much larger than the live entries, each write also rewrites some entries of the oldest segment until it
-//! is free.
+//! is free. Re-encryption frees the segments of an old storage key in the same way.
 //!
 //! Invariants:
 //! - A record is added to the index ([`ShardIndex`]) only after it is synced and recorded in `ACKNOWLEDGED`.
 //! - Segments are removed oldest first, so the remaining numbers are consecutive.
+//! - A segment has one storage key, so the first write after a key change starts a new segment.
 //!
 //! Not here: batching and callbacks (`writer`); recovery at startup (`replay`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,43 +23,37 @@ use kv_proto::ids::ShardId;
 
 use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
+use super::directory::Directory;
 use super::entry_index::{Location, SegmentUsage};
 use super::options::Sizes;
 use super::queue::{Action, Change};
 use super::read::{EntryRun, Files};
 use super::record;
-use super::segment::{self, ActiveSegment};
+use super::segment::{self, ActiveSegment, SealedSegment};
 use super::shard_index::ShardIndex;
 use crate::codec;
+use crate::encryption::BytesByKey;
 use crate::failpoint;
 
-/// The maximum files kept for reuse. A purge frees several after each data flush, which happens every 64 MiB of
-/// entries.
-pub(super) const SPARES_MAX: usize = 12;
 /// The bytes of old entries rewritten with each record, or the size of the record's changes if that is larger.
 const REWRITE_BYTES: usize = 256 << 10;
 /// The maximum runs of old entries rewritten with each record, because each costs a read.
 const REWRITE_RUNS_MAX: usize = 32;
-/// Rewriting starts when the segments exceed this multiple of the live entries' size, plus [`SLACK_SEGMENTS`].
-/// A single client's entries take a block each, which is many times their size.
-const SPACE_AMPLIFICATION_MAX: u64 = 4;
-const SLACK_SEGMENTS: u64 = 16;
 /// The approximate encoded size of a shard's pointers.
 const POINTERS_BYTES: usize = 160;
 
-/// The log's segment files and their index, owned by the writer thread.
+/// The log's segment files and their index.
 #[derive(Debug)]
 pub(super) struct Disk {
-    dir: PathBuf,
-    sizes: Sizes,
-    acknowledged: Acknowledged,
+    dir: Directory,
+    /// `None` in memory, where no log is ever recovered.
+    acknowledged: Option<Acknowledged>,
     files: Arc<Files>,
     active: ActiveSegment,
-    /// The number and size of each completed segment, oldest first.
-    sealed: VecDeque<(u64, u64)>,
+    /// The completed segments, oldest first.
+    sealed: VecDeque<SealedSegment>,
     /// The total size of the completed segments.
     sealed_bytes: u64,
-    spares: Vec<PathBuf>,
     /// The sequence number of the next record.
     sequence: u64,
     kept: BTreeMap<ShardId, ShardIndex>,
@@ -73,11 +68,10 @@ pub(super) struct Disk {
 
 /// The log's state after recovery, or after initializing an empty directory.
 pub(super) struct RecoveredLog {
-    pub(super) sizes: Sizes,
-    pub(super) acknowledged: Acknowledged,
+    pub(super) dir: Directory,
+    pub(super) acknowledged: Option<Acknowledged>,
     pub(super) active: ActiveSegment,
-    pub(super) sealed: VecDeque<(u64, u64)>,
-    pub(super) spares: Vec<PathBuf>,
+    pub(super) sealed: VecDeque<SealedSegment>,
     pub(super) sequence: u64,
     pub(super) kept: BTreeMap<ShardId, ShardIndex>,
     pub(super) live: SegmentUsage,
@@ -96,17 +90,15 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> String + '_ {
 }
 
 impl Disk {
-    pub(super) fn new(dir: &Path, files: Arc<Files>, found: RecoveredLog) -> Self {
-        let RecoveredLog { sizes, acknowledged, active, sealed, spares, sequence, kept, live } = found;
+    pub(super) fn new(files: Arc<Files>, found: RecoveredLog) -> Self {
+        let RecoveredLog { dir, acknowledged, active, sealed, sequence, kept, live } = found;
         Self {
-            dir: dir.to_owned(),
-            sizes,
+            dir,
             acknowledged,
             files,
             active,
-            sealed_bytes: sealed.iter().map(|(_, bytes)| bytes).sum(),
+            sealed_bytes: sealed.iter().map(|sealed| sealed.bytes).sum(),
             sealed,
-            spares,
             sequence,
             kept,
             live,
@@ -120,20 +112,44 @@ impl Disk {
     /// Durably writes `changes` in order, and returns the bytes written. After an error, the contents of the disk are
     /// unknown.
     pub(super) fn write(&mut self, changes: &[Change]) -> Result<usize, String> {
+        self.commit(changes, self.takes_too_much())
+    }
+
+    /// Writes one record towards having only segments under the active key. Returns false if there are no others.
+    pub(super) fn reencrypt(&mut self) -> Result<bool, String> {
+        let key = self.dir.active_key();
+        if self.active.segment.header.key_id() == key && self.sealed.iter().all(|sealed| sealed.key == key) {
+            return Ok(false);
+        }
+        self.commit(&[], true).map(|_| true)
+    }
+
+    /// Returns the size of the segments and spares under each storage key.
+    pub(super) fn bytes_by_key(&self) -> BytesByKey {
+        let mut bytes =
+            BytesByKey::from([(self.active.segment.header.key_id(), self.active.end + self.dir.spare_bytes())]);
+        for sealed in &self.sealed {
+            *bytes.entry(sealed.key).or_default() += sealed.bytes;
+        }
+        bytes
+    }
+
+    /// Writes and syncs a record of `changes` and, with `reclaim`, of some entries of the oldest segment.
+    fn commit(&mut self, changes: &[Change], reclaim: bool) -> Result<usize, String> {
         let kib: usize = changes.iter().map(|change| change.kib).sum();
         self.buffer.begin_record(kib << 10);
         // Rewritten entries come first, because they reflect the log before these changes.
-        let moved = self.put_moved(kib << 10)?;
+        let moved = if reclaim { self.put_moved(kib << 10)? } else { Vec::new() };
         let mut operations = Vec::with_capacity(changes.len());
         for change in changes {
             operations.push(self.buffer.operations());
             record::put_action(self.buffer.out(), change.shard.shard, &change.action);
         }
-        let bytes = self.buffer.blocks();
+        let bytes = self.buffer.blocks(self.active.segment.record_overhead());
         if bytes > record::BYTES_MAX {
             return Err(format!("a record of {bytes} bytes exceeds the size limit"));
         }
-        if self.active.is_full(bytes, self.sizes) {
+        if self.active.is_full(bytes, self.dir.sizes) || self.active.segment.header.key_id() != self.dir.active_key() {
             self.begin_segment()?;
         }
         let at = self.write_record()?;
@@ -160,19 +176,22 @@ impl Disk {
     /// Syncs the `ACKNOWLEDGED` file.
     pub(super) fn sync_note(&mut self) -> Result<(), String> {
         failpoint!("log.note");
-        self.acknowledged.sync().map_err(failed(self.acknowledged.path()))
+        let Some(acknowledged) = &mut self.acknowledged else { return Ok(()) };
+        acknowledged.sync().map_err(failed(acknowledged.path()))
     }
 
     fn note(&mut self) -> Result<(), String> {
-        self.acknowledged.note(self.position()).map_err(failed(self.acknowledged.path()))
+        let position = self.position();
+        let Some(acknowledged) = &mut self.acknowledged else { return Ok(()) };
+        acknowledged.note(position).map_err(failed(acknowledged.path()))
     }
 
     /// Writes the buffered record, and returns the location of its first operation.
     fn write_record(&mut self) -> Result<Location, String> {
-        let header = self.active.segment.header;
-        self.buffer.seal(self.sequence, header.salt);
-        let at = Location { segment: header.number, offset: self.active.end, operation: 0 };
-        self.active.write(self.buffer.finish(), self.sizes).map_err(failed(&self.active.segment.path))?;
+        let at = Location { segment: self.active.segment.header.number, offset: self.active.end, operation: 0 };
+        self.active
+            .write(&mut self.buffer, self.sequence, self.dir.sizes)
+            .map_err(failed(&self.active.segment.path))?;
         self.sequence += 1;
         Ok(at)
     }
@@ -187,13 +206,11 @@ impl Disk {
     fn begin_segment(&mut self) -> Result<(), String> {
         let waiting = std::mem::take(&mut self.buffer);
         let number = self.active.segment.header.number + 1;
-        let spare = self.spares.pop();
-        let begun =
-            ActiveSegment::begin(&self.dir, (number, self.sequence), spare.as_deref(), self.sizes, &mut self.buffer);
-        let next = begun.map_err(failed(&segment::path(&self.dir, number)))?;
+        let begun = self.dir.begin(number, self.sequence, &mut self.buffer);
+        let next = begun.map_err(failed(&segment::path(&self.dir.path, number)))?;
         failpoint!("log.segment");
         let full = std::mem::replace(&mut self.active, next);
-        self.sealed.push_back((full.segment.header.number, full.end));
+        self.sealed.push_back(full.segment.sealed(full.end));
         self.sealed_bytes += full.end;
         self.buffer.begin_record(self.kept.len() * POINTERS_BYTES);
         for (shard, kept) in &self.kept {
@@ -238,33 +255,24 @@ impl Disk {
 
     /// Recycles or deletes the oldest segments that have no live entries.
     fn drop_dead(&mut self) -> Result<(), String> {
-        while let Some((number, bytes)) = self.sealed.front().copied().filter(|(number, _)| self.live.is_dead(*number))
-        {
+        while let Some(oldest) = self.sealed.front().copied().filter(|oldest| self.live.is_dead(oldest.number)) {
+            let number = oldest.number;
             self.sealed.pop_front();
-            self.sealed_bytes -= bytes;
+            self.sealed_bytes -= oldest.bytes;
             failpoint!("log.recycle");
             self.live.forget(number);
             self.cleaning.clear();
-            let path = segment::path(&self.dir, number);
-            let unread = self.files.remove(number).is_some();
-            let reusable = unread && self.spares.len() < SPARES_MAX && bytes <= self.sizes.segment;
-            let gone = if reusable {
-                let spare = segment::spare_path(&self.dir, number);
-                std::fs::rename(&path, &spare).map(|()| self.spares.push(spare))
-            } else {
-                std::fs::remove_file(&path)
-            };
-            gone.map_err(failed(&path))?;
+            let has_readers = self.files.remove(number).is_none();
+            self.dir.retire(oldest, has_readers).map_err(failed(&segment::path(&self.dir.path, number)))?;
         }
         Ok(())
     }
 
-    /// Copies entries of the oldest segment into the record if that segment must be reclaimed. `changed` is the size of
-    /// the record's changes.
+    /// Copies entries of the oldest segment into the record. `changed` is the size of the record's changes.
     fn put_moved(&mut self, changed: usize) -> Result<Vec<RewrittenEntries>, String> {
         let mut moved = Vec::new();
         let mut stretches = 0;
-        let Some((oldest, _)) = self.sealed.front().copied().filter(|_| self.takes_too_much()) else {
+        let Some(oldest) = self.sealed.front().map(|oldest| oldest.number) else {
             return Ok(moved);
         };
         if self.cleaning.is_empty() {
@@ -310,13 +318,14 @@ impl Disk {
     }
 
     fn takes_too_much(&self) -> bool {
-        self.sealed_bytes > self.live.bytes() * SPACE_AMPLIFICATION_MAX + self.sizes.segment * SLACK_SEGMENTS
+        let Sizes { segment, space, .. } = self.dir.sizes;
+        self.sealed_bytes > self.live.bytes() * space.amplification + segment * space.slack_segments
     }
 
     /// Returns a shard's first consecutive runs of entries in a segment, starting at index `from`.
     fn row_in(&self, shard: ShardId, number: u64, from: u64, most: usize) -> Result<Vec<EntryRun>, String> {
         let Some((kept, reader)) = self.kept.get(&shard).zip(self.files.reader(number)) else { return Ok(Vec::new()) };
-        let reader = reader.map_err(failed(&segment::path(&self.dir, number)))?;
+        let reader = reader.map_err(failed(&segment::path(&self.dir.path, number)))?;
         let stretches = kept.points.lock().in_segment(number, from..kept.next(), most);
         let stretch = |(at, entries)| EntryRun { shard, reader: reader.clone(), at, entries };
         Ok(stretches.into_iter().map(stretch).collect())
@@ -325,21 +334,18 @@ impl Disk {
 
 impl RecoveredLog {
     /// Durably creates an empty log in an empty directory.
-    pub(super) fn begin(
-        dir: &Path,
-        mut acknowledged: Acknowledged,
-        spares: Vec<PathBuf>,
-        sizes: Sizes,
-    ) -> io::Result<Self> {
+    pub(super) fn begin(mut dir: Directory, mut acknowledged: Option<Acknowledged>, files: &Files) -> io::Result<Self> {
         let mut buffer = Buffer::default();
-        let mut active = ActiveSegment::begin(dir, (1, 1), None, sizes, &mut buffer)?;
+        let mut active = dir.begin(1, 1, &mut buffer)?;
         buffer.begin_record(0);
-        buffer.seal(1, active.segment.header.salt);
-        active.write(buffer.finish(), sizes)?;
+        active.write(&mut buffer, 1, dir.sizes)?;
         active.sync()?;
-        acknowledged.note(1)?;
-        acknowledged.sync()?;
+        if let Some(acknowledged) = &mut acknowledged {
+            acknowledged.note(1)?;
+            acknowledged.sync()?;
+        }
+        files.add(Arc::clone(&active.segment));
         let (sealed, kept, live) = Default::default();
-        Ok(Self { sizes, acknowledged, active, sealed, spares, sequence: 2, kept, live })
+        Ok(Self { dir, acknowledged, active, sealed, sequence: 2, kept, live })
     }
 }

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use kv_proto::ids::{ReplicaId, ShardId};
@@ -25,10 +26,15 @@ use super::read::Files;
 use super::replay;
 use super::shard::{ShardLog, State};
 use super::store::LogStore;
-use super::writer::{Writer, WriterHandle};
+use super::writer::{self, Writer, WriterHandle};
+use crate::encryption::BytesByKey;
 use crate::failpoint;
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
+use crate::storage::Storage;
+
+/// The records that one step of re-encryption writes, each with about 256 KiB of entries.
+const REENCRYPT_RECORDS_MAX: usize = 16;
 
 /// The options for opening a log engine.
 #[derive(Clone, Debug)]
@@ -47,6 +53,9 @@ struct Inner {
     dir: PathBuf,
     shared: Arc<Shared>,
     writer: Mutex<Option<WriterHandle>>,
+    /// The writer owns the files, so that they close when it ends.
+    disk: Weak<Mutex<Disk>>,
+    memory_budget: Option<u64>,
 }
 
 /// The state that the handles share with the writer thread.
@@ -148,20 +157,31 @@ impl Shared {
 impl LogEngine {
     /// Opens or creates a log directory and verifies it. Blocking: reads the whole log once.
     pub fn open(dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
-        let sizes = Sizes::of(options.memory_bytes);
-        Self::open_sized(dir, options, sizes)
+        Self::open_on(&Storage::default(), dir, options)
     }
 
-    pub(super) fn open_sized(dir: &Path, options: LogOptions, sizes: Sizes) -> Result<Self, OpenError> {
+    /// Like [`LogEngine::open`], with storage keys or in memory. A log in memory starts empty and touches no file.
+    pub fn open_on(storage: &Storage, dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
+        let sizes = Sizes::of(options.memory_bytes);
+        Self::open_sized(storage, dir, options, sizes)
+    }
+
+    pub(super) fn open_sized(
+        storage: &Storage,
+        dir: &Path,
+        options: LogOptions,
+        sizes: Sizes,
+    ) -> Result<Self, OpenError> {
         let files = Arc::new(Files::default());
-        let (found, shards) = replay::open(dir, sizes, &files)?;
+        let (found, shards) = replay::open(storage, dir, sizes, &files)?;
         let log = |(shard, (state, points))| (shard, Arc::new(ShardLog::new(shard, state, points)));
-        let disk = Disk::new(dir, Arc::clone(&files), found);
+        let cache_budget = found.dir.sizes.entries;
+        let disk = Disk::new(Arc::clone(&files), found);
         let shared = Arc::new(Shared {
             queue: Queue::new(),
             metrics: options.metrics,
             position: Arc::new(AtomicU64::new(disk.position())),
-            cached: CacheBudget { bytes: AtomicUsize::new(0), budget: sizes.entries },
+            cached: CacheBudget { bytes: AtomicUsize::new(0), budget: cache_budget },
             shards: Mutex::new(shards.into_iter().map(log).collect()),
             files,
             failure: Failure::default(),
@@ -170,10 +190,17 @@ impl LogEngine {
             #[cfg(test)]
             syncs: Arc::clone(&disk.syncs),
         });
-        let writer = Writer::new(Arc::clone(&shared), disk).start().map_err(OpenError::io(dir))?;
+        let disk = Arc::new(Mutex::new(disk));
+        let writer = Writer::new(Arc::clone(&shared), Arc::clone(&disk)).start().map_err(OpenError::io(dir))?;
         #[cfg(kv_sim)]
         shared.shards.lock().values().for_each(|shard| shard.report());
-        Ok(Self(Arc::new(Inner { dir: dir.to_owned(), shared, writer: Mutex::new(Some(writer)) })))
+        Ok(Self(Arc::new(Inner {
+            dir: dir.to_owned(),
+            shared,
+            writer: Mutex::new(Some(writer)),
+            disk: Arc::downgrade(&disk),
+            memory_budget: matches!(storage, Storage::Memory).then_some(options.memory_bytes as u64),
+        })))
     }
 
     /// Returns a replica's existing log, or an empty one. Fails while the shard's log belongs to another replica.
@@ -212,6 +239,32 @@ impl LogEngine {
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0.dir
+    }
+
+    /// Returns the memory budget of a log in memory, or `None` for a log on disk.
+    pub(crate) fn memory_budget(&self) -> Option<u64> {
+        self.0.memory_budget
+    }
+
+    /// Returns the number of shards that have a log.
+    pub(crate) fn shard_count(&self) -> usize {
+        self.0.shared.shards.lock().len()
+    }
+
+    /// Returns the bytes in segments and spares under each storage key. The log no longer needs an inactive key that is
+    /// absent, even after a power loss. Blocking: waits for the current write.
+    pub fn bytes_by_key(&self) -> io::Result<BytesByKey> {
+        Ok(self.0.with_disk(|disk| Ok(disk.bytes_by_key()))?)
+    }
+
+    /// Rewrites a few MiB of entries to free the segments that are not under the active key. Returns false if there
+    /// were no such segments. Blocking. Appends wait for each record, so the calling thread needs normal priority.
+    pub fn reencrypt_step(&self) -> io::Result<bool> {
+        let mut records = 0;
+        while records < REENCRYPT_RECORDS_MAX && self.0.with_disk(Disk::reencrypt)? {
+            records += 1;
+        }
+        Ok(records > 0)
     }
 
     /// Returns the durable position: a counter that increases with every write and never decreases, even across
@@ -304,6 +357,14 @@ impl LogEngine {
 }
 
 impl Inner {
+    /// Runs `work` on the files between two batches of the writer.
+    fn with_disk<T>(&self, work: impl FnOnce(&mut Disk) -> Result<T, String>) -> Result<T, LogError> {
+        // Closing waits for this lock, so the files are never in use afterwards.
+        let running = self.writer.lock();
+        let disk = running.as_ref().and_then(|_| self.disk.upgrade()).ok_or(LogError::Closed)?;
+        writer::with_disk(&self.shared, &disk, work)
+    }
+
     /// Closes the queue and waits for the simulated writer task to finish.
     #[cfg(kv_sim)]
     async fn write_out(&self) {

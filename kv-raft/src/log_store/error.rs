@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 
 use kv_proto::ids::{ReplicaId, ShardId};
 
+use super::record::{ENCRYPTED_FORMAT, FORMAT};
+use crate::encryption::KeyId;
+
 /// A failure to open the log directory. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -22,14 +25,31 @@ pub enum OpenError {
         what: String,
     },
     /// The log has an unsupported format.
-    #[error("log directory {} has format {found}, but this build supports only format {known}", .dir.display())]
+    #[error(
+        "log directory {} has format {found}, but this build supports only formats {FORMAT} and {ENCRYPTED_FORMAT}",
+        .dir.display()
+    )]
     Format {
         /// The directory.
         dir: PathBuf,
         /// The stored format.
         found: u32,
-        /// The supported format.
-        known: u32,
+    },
+    /// A segment is encrypted with a storage key that the node does not have.
+    #[error("{} needs storage key {key}, which is missing: restore this node's storage keys", .file.display())]
+    MissingKey {
+        /// The segment.
+        file: PathBuf,
+        /// The key that its header names.
+        key: KeyId,
+    },
+    /// A segment is intact, but the storage key of its id does not decrypt it.
+    #[error("storage key {key} is not the key that encrypted {}: restore this node's storage keys", .file.display())]
+    WrongKey {
+        /// The segment.
+        file: PathBuf,
+        /// The key that its header names.
+        key: KeyId,
     },
     /// An I/O operation failed.
     #[error("cannot use {}", .path.display())]

@@ -10,9 +10,10 @@
 //!                                    segment-1.log, segment-2.log, ... (disk, record, segment)
 //! ```
 //!
-//! The files are append-only. Only the entries of idle shards are ever rewritten, so that they do not pin old segments.
-//! An in-memory index locates each shard's entries. The design follows TiKV's raft-engine, and records are validated
-//! like those of SQLite's write-ahead log.
+//! The files are append-only. Entries are rewritten only to free an old segment, which an idle shard pins or which has
+//! an old storage key. An in-memory index locates each shard's entries. The design follows TiKV's raft-engine, and
+//! records are validated like those of SQLite's write-ahead log. Segments may be encrypted (`cipher`), or kept in memory
+//! (`file`).
 //!
 //! Invariants:
 //! - A write is acknowledged only after its fsync. After a failed fsync, nothing is acknowledged again.
@@ -37,12 +38,15 @@ mod read;
 mod replay;
 
 mod acknowledged;
+mod directory;
+mod error;
 mod buffer;
 mod options;
 mod record;
 mod segment;
+mod cipher;
+mod file;
 
-mod error;
 pub mod metrics;
 
 #[cfg(test)]

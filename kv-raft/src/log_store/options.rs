@@ -13,6 +13,22 @@ const MEMORY_BYTES_MIN: usize = 1 << 20;
 /// retains all of it.
 const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 256 << 10..=16 << 20;
 
+/// The size of the segments beyond which old entries are rewritten to free them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SpaceLimit {
+    /// A multiple of the live entries' size.
+    pub(super) amplification: u64,
+    /// The segments allowed in addition.
+    pub(super) slack_segments: u64,
+}
+
+impl SpaceLimit {
+    /// A single client's entries take a block each, which is many times their size.
+    pub(super) const DISK: Self = Self { amplification: 4, slack_segments: 16 };
+    /// In memory, space is scarce and rewriting is cheap.
+    const MEMORY: Self = Self { amplification: 2, slack_segments: 2 };
+}
+
 /// Sizes of a log, and how it is written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
@@ -23,6 +39,7 @@ pub(super) struct Sizes {
     /// Whether to use direct I/O, which saves a copy and makes fsync cheaper. Only startup and lagging followers read
     /// the log back.
     pub(super) direct: bool,
+    pub(super) space: SpaceLimit,
 }
 
 impl Sizes {
@@ -30,7 +47,12 @@ impl Sizes {
     pub(super) fn of(memory_bytes: usize) -> Self {
         let bytes = memory_bytes.max(MEMORY_BYTES_MIN);
         let segment = (bytes / 8).clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end()) / BLOCK_BYTES * BLOCK_BYTES;
-        Self { entries: bytes * 5 / 8, segment: segment as u64, direct: false }
+        Self { entries: bytes * 5 / 8, segment: segment as u64, direct: false, space: SpaceLimit::DISK }
+    }
+
+    /// Adapts the sizes to segments in memory, whose entries the cache only duplicates.
+    pub(super) fn for_memory(self) -> Self {
+        Self { entries: self.entries / 4, space: SpaceLimit::MEMORY, ..self }
     }
 
     /// Enables direct I/O if `dir` supports it.

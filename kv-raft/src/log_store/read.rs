@@ -105,8 +105,8 @@ impl EntryRun {
         let mut next = self.entries.start;
         let mut skipped = self.at.operation;
         while next < self.entries.end {
-            let mut operations = match window.record() {
-                Ok(Some(record)) => record.operations,
+            let mut operations = match window.operations() {
+                Ok(Some(operations)) => operations,
                 Ok(None) => return Err(self.failed(&format!("entry {next} is missing"))),
                 Err(error) => return Err(self.failed(&error)),
             };
@@ -179,7 +179,8 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    fn record(&mut self) -> io::Result<Option<Record>> {
+    /// Returns the operations of the next record.
+    fn operations(&mut self) -> io::Result<Option<Bytes>> {
         if self.bytes.len() < RECORD_HEADER_BYTES {
             self.bytes = self.reader.read(self.offset, WINDOW_BYTES)?;
         }
@@ -191,6 +192,10 @@ impl Window<'_> {
         let bytes = record.bytes();
         self.offset += bytes as u64;
         self.bytes = self.bytes.slice(bytes.min(self.bytes.len())..);
-        Ok(Some(record))
+        self.reader
+            .segment
+            .operations(record)
+            .map(Some)
+            .ok_or_else(|| io::Error::other("a record fails authentication"))
     }
 }

@@ -3,8 +3,11 @@
 //!
 //! ```text
 //! block 0:  CRC32C (4), magic (8), format (4), number of the segment (8), sequence of its first record (8), salt (4)
-//! records:  CRC32C (4), length of the operations (4), sequence (8), operations; zeros to the end of the block
+//!           in format 3 also: id of the storage key (4), salt of the segment's key (32)
+//! records:  CRC32C (4), length of the payload (4), sequence (8), payload; zeros to the end of the block
 //! ```
+//!
+//! The payload is the operations: plaintext in format 2, and encrypted in format 3 (`cipher`).
 //!
 //! A segment's first record holds every shard's pointers (owner, vote and log bounds), so earlier segments are needed
 //! only for their entries. Record checksums are seeded with the segment's random salt, so neither the old contents of a
@@ -17,13 +20,17 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_proto::ids::{ReplicaId, ShardId};
 
+use super::cipher::KeySource;
 use super::queue::Action;
 use crate::codec::{self, CodecError};
+use crate::encryption::KeyId;
 use crate::failpoint;
 use crate::types::{Entry, LogId, Vote};
 
-/// The log's format version. Other versions fail to open. Changing it needs an ADR and a migration.
+/// The format of a plaintext segment. Unknown formats fail to open. Changing one needs an ADR and a migration.
 pub(super) const FORMAT: u32 = 2;
+/// The format of an encrypted segment.
+pub(super) const ENCRYPTED_FORMAT: u32 = 3;
 /// The alignment of all writes. It permits direct I/O, and ensures that an acknowledged block is never rewritten.
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// The maximum record size. A batch is far smaller, so a greater length means corruption.
@@ -33,6 +40,7 @@ pub(super) const RECORD_HEADER_BYTES: usize = 16;
 
 const MAGIC: &[u8; 8] = b"kv-log\r\n";
 const HEADER_BYTES: usize = 36;
+const ENCRYPTED_HEADER_BYTES: usize = 72;
 const MAGIC_END: usize = 12;
 
 const ENTRIES: u8 = 1;
@@ -59,12 +67,14 @@ pub(super) struct Header {
     pub(super) first: u64,
     /// Seeds the checksums of its records.
     pub(super) salt: u32,
+    /// `None` in a plaintext segment.
+    pub(super) key: Option<KeySource>,
 }
 
 /// The result of parsing a file's first block.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FirstBlock {
-    /// A valid header of the current format.
+    /// A valid header of a supported format.
     Header(Header),
     /// A segment of another format.
     Format(u32),
@@ -73,14 +83,22 @@ pub(super) enum FirstBlock {
 }
 
 impl Header {
+    pub(super) fn key_id(&self) -> Option<KeyId> {
+        self.key.map(|key| key.id)
+    }
+
     pub(super) fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
         out.put_u32(0);
         out.put_slice(MAGIC);
-        out.put_u32(FORMAT);
+        out.put_u32(if self.key.is_some() { ENCRYPTED_FORMAT } else { FORMAT });
         out.put_u64(self.number);
         out.put_u64(self.first);
         out.put_u32(self.salt);
+        if let Some(key) = &self.key {
+            out.put_u32(key.id);
+            out.put_slice(&key.salt);
+        }
         codec::write_checksum(out, start);
     }
 }
@@ -90,13 +108,24 @@ impl FirstBlock {
         if block.len() < HEADER_BYTES || block.get(4..MAGIC_END) != Some(MAGIC) {
             return Self::Damaged;
         }
-        let format = block.slice(MAGIC_END..).get_u32();
-        if format != FORMAT {
-            return Self::Format(format);
+        let length = match block.slice(MAGIC_END..).get_u32() {
+            FORMAT => HEADER_BYTES,
+            ENCRYPTED_FORMAT => ENCRYPTED_HEADER_BYTES,
+            format => return Self::Format(format),
+        };
+        if block.len() < length {
+            return Self::Damaged;
         }
-        let Ok(mut body) = codec::verify_checksum(block.slice(..HEADER_BYTES)) else { return Self::Damaged };
+        let Ok(mut body) = codec::verify_checksum(block.slice(..length)) else { return Self::Damaged };
         body.advance(MAGIC.len() + 4);
-        Self::Header(Header { number: body.get_u64(), first: body.get_u64(), salt: body.get_u32() })
+        Self::Header(Header {
+            number: body.get_u64(),
+            first: body.get_u64(),
+            salt: body.get_u32(),
+            key: body
+                .has_remaining()
+                .then(|| KeySource { id: body.get_u32(), salt: std::array::from_fn(|_| body.get_u8()) }),
+        })
     }
 }
 
@@ -104,7 +133,7 @@ fn checksum(salt: u32, sealed: &[u8]) -> u32 {
     crc32c::crc32c_append(salt, sealed)
 }
 
-/// Fills the header in front of a record's operations.
+/// Fills the header in front of a record's payload.
 pub(super) fn seal(record: &mut [u8], sequence: u64, salt: u32) {
     let length = u32::try_from(record.len().saturating_sub(RECORD_HEADER_BYTES)).unwrap_or(u32::MAX);
     if let Some((sum, sealed)) = record.split_first_chunk_mut::<4>() {
@@ -122,8 +151,8 @@ pub(super) fn seal(record: &mut [u8], sequence: u64, salt: u32) {
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) sequence: u64,
-    /// Its operations.
-    pub(super) operations: Bytes,
+    /// Its operations, which may be encrypted.
+    pub(super) payload: Bytes,
 }
 
 /// Returns the unverified payload length and sequence number from a record's header.
@@ -135,7 +164,7 @@ pub(super) fn claimed(header: &[u8]) -> Option<(usize, u64)> {
 impl Record {
     /// Returns the record's size on disk.
     pub(super) fn bytes(&self) -> usize {
-        blocks(RECORD_HEADER_BYTES + self.operations.len())
+        blocks(RECORD_HEADER_BYTES + self.payload.len())
     }
 
     /// Parses the record at the start of `bytes`, if it is complete and belongs to this segment.
@@ -144,7 +173,7 @@ impl Record {
         let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(length)?)?;
         let (sum, sealed) = record.split_first_chunk::<4>()?;
         (checksum(salt, sealed) == u32::from_be_bytes(*sum))
-            .then(|| Self { sequence, operations: bytes.slice(RECORD_HEADER_BYTES..record.len()) })
+            .then(|| Self { sequence, payload: bytes.slice(RECORD_HEADER_BYTES..record.len()) })
     }
 }
 
@@ -348,7 +377,7 @@ mod tests {
     fn a_record_is_one_of_its_segment_only_and_only_whole() {
         let bytes = Bytes::from(sealed(b"operations", 7, 3));
         let record = Record::parse(&bytes, 3).unwrap();
-        assert_eq!((record.sequence, &record.operations[..], record.bytes()), (7, &b"operations"[..], BLOCK_BYTES));
+        assert_eq!((record.sequence, &record.payload[..], record.bytes()), (7, &b"operations"[..], BLOCK_BYTES));
         assert!(Record::parse(&bytes, 4).is_none(), "a record of another segment");
         for at in 0..RECORD_HEADER_BYTES + 10 {
             let mut flipped = bytes.to_vec();
@@ -373,7 +402,12 @@ mod tests {
 
     #[test]
     fn a_first_block_is_a_header_of_this_format_or_another_or_none() {
-        let header = Header { number: 5, first: 900, salt: 77 };
+        for key in [None, Some(KeySource::new(9).unwrap())] {
+            assert_parsed_only_if_intact(Header { number: 5, first: 900, salt: 77, key });
+        }
+    }
+
+    fn assert_parsed_only_if_intact(header: Header) {
         let mut bytes = BytesMut::new();
         header.encode(&mut bytes);
         let whole = bytes.clone().freeze();

@@ -9,6 +9,7 @@
 //! | a missing segment | gaps in segment numbers, sequence numbers or entries |
 //! | a corrupt entry, vote or pointer | the checksums of the record and the entry |
 //! | a missing entry, or a shard's log that lost its end | gaps in indexes, and the checkpoint that starts each segment |
+//! | a wrong storage key, or an altered encrypted record | a valid checksum with an invalid authentication tag |
 //!
 //! Two cases are not detected: a corrupt last record after a power loss under load (see `acknowledged`), and the loss
 //! of the oldest segment when it has no live entries.
@@ -28,23 +29,26 @@ use parking_lot::Mutex;
 
 use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
-use super::disk::{RecoveredLog, SPARES_MAX};
+use super::cipher::{Cipher, KeySource};
+use super::directory::Directory;
+use super::disk::RecoveredLog;
 use super::entry_index::{EntryIndex, Location, SegmentUsage};
 use super::error::OpenError;
 use super::options::Sizes;
 use super::read::Files;
-use super::record::{self, BLOCK_BYTES, Entries, FirstBlock, Header, Operation, Record};
+use super::record::{self, BLOCK_BYTES, Entries, FirstBlock, Operation, Record};
 use super::segment::{self, ActiveSegment, Segment};
 use super::shard::State;
 use super::shard_index::ShardIndex;
 use crate::codec;
+use crate::encryption::StorageKeys;
 use crate::failpoint;
+use crate::storage::Storage;
 use crate::types::LogId;
 
 /// A replayed segment.
 struct ReplayedSegment {
-    header: Header,
-    path: PathBuf,
+    segment: Segment,
     /// The offset of the first record that may be unacknowledged, or 0 if that applies to the whole segment.
     unsure: u64,
     end: u64,
@@ -53,6 +57,7 @@ struct ReplayedSegment {
 /// The state that replaying the records builds.
 #[derive(Default)]
 struct Replay {
+    keys: StorageKeys,
     kept: BTreeMap<ShardId, ShardIndex>,
     live: SegmentUsage,
     /// The last record's sequence number, or `None` before the first segment.
@@ -66,10 +71,19 @@ struct Replay {
 pub(super) type Shards = BTreeMap<ShardId, (State, Arc<Mutex<EntryIndex>>)>;
 
 /// Opens and verifies a log directory. Returns the writer's state and the shards.
-pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(RecoveredLog, Shards), OpenError> {
+pub(super) fn open(
+    storage: &Storage,
+    dir: &Path,
+    sizes: Sizes,
+    files: &Files,
+) -> Result<(RecoveredLog, Shards), OpenError> {
+    let Storage::Disk(keys) = storage else {
+        let empty = RecoveredLog::begin(Directory::new(Storage::Memory, dir, sizes.for_memory()), None, files);
+        return Ok((empty.map_err(OpenError::io(dir))?, Shards::new()));
+    };
     std::fs::create_dir_all(dir).map_err(OpenError::io(dir))?;
     let acknowledged = Acknowledged::open(dir)?;
-    let replay = Replay::of(dir, acknowledged.sequence())?;
+    let replay = Replay::of(keys, dir, acknowledged.sequence())?;
     let shards =
         replay.kept.iter().map(|(shard, kept)| (*shard, (State::found(kept), Arc::clone(&kept.points)))).collect();
     let sizes = sizes.for_dir(dir);
@@ -81,8 +95,8 @@ pub(super) fn open(dir: &Path, sizes: Sizes, files: &Files) -> Result<(Recovered
 }
 
 impl Replay {
-    fn of(dir: &Path, acknowledged: u64) -> Result<Self, OpenError> {
-        let mut replay = Self::default();
+    fn of(keys: &StorageKeys, dir: &Path, acknowledged: u64) -> Result<Self, OpenError> {
+        let mut replay = Self { keys: keys.clone(), ..Self::default() };
         let listed = segment::segments(dir).map_err(OpenError::io(dir))?;
         let newest = listed.last().map(|(number, _)| *number);
         for (number, path) in &listed {
@@ -108,7 +122,7 @@ impl Replay {
         let header = match FirstBlock::of(&bytes) {
             FirstBlock::Header(header) if header.number == number => header,
             FirstBlock::Format(found) => {
-                return Err(OpenError::Format { dir: path.to_owned(), found, known: record::FORMAT });
+                return Err(OpenError::Format { dir: path.to_owned(), found });
             }
             FirstBlock::Header(_) | FirstBlock::Damaged if is_newest => {
                 self.unbegun = Some(path.to_owned());
@@ -116,7 +130,7 @@ impl Replay {
             }
             FirstBlock::Header(_) | FirstBlock::Damaged => return Err(damaged("its header is damaged".to_owned())),
         };
-        let last = self.segments.last().map(|last| last.header.number);
+        let last = self.segments.last().map(|last| last.segment.header.number);
         if let Some(last) = last.filter(|last| last + 1 != number) {
             return Err(OpenError::damaged(
                 &segment::path(path.parent().unwrap_or(path), last + 1),
@@ -131,6 +145,8 @@ impl Replay {
                 expected - 1
             )));
         }
+        let cipher = header.key.map(|source| self.cipher(source, path)).transpose()?;
+        let segment = Segment::new(path.to_owned(), header, cipher);
         let mut at = BLOCK_BYTES;
         let mut next = header.first;
         let mut unsure = 0;
@@ -139,7 +155,11 @@ impl Replay {
         {
             let point = Location { segment: number, offset: at as u64, operation: 0 };
             let length = record.bytes();
-            self.record(record, point, next == header.first)
+            let operations = segment.operations(record).ok_or_else(|| match header.key_id() {
+                Some(key) if next == header.first => OpenError::WrongKey { file: path.to_owned(), key },
+                _ => damaged(format!("the record at byte {at} fails authentication")),
+            })?;
+            self.record(operations, point, next == header.first)
                 .map_err(|what| damaged(format!("the record at byte {at}: {what}")))?;
             // This may pass the end of the file if the last block's padding is missing.
             at += length;
@@ -161,12 +181,16 @@ impl Replay {
         self.sequence = Some(next - 1);
         let unsure = unsure as u64;
         let end = at as u64;
-        self.segments.push(ReplayedSegment { header, path: path.to_owned(), unsure, end });
+        self.segments.push(ReplayedSegment { segment, unsure, end });
         Ok(())
     }
 
-    fn record(&mut self, record: Record, at: Location, is_first: bool) -> Result<(), String> {
-        let mut operations = record.operations;
+    fn cipher(&self, KeySource { id, salt }: KeySource, path: &Path) -> Result<Cipher, OpenError> {
+        let key = self.keys.derive(id, &salt).map_err(|_| OpenError::MissingKey { file: path.to_owned(), key: id })?;
+        Cipher::new(&key).map_err(OpenError::io(path))
+    }
+
+    fn record(&mut self, mut operations: Bytes, at: Location, is_first: bool) -> Result<(), String> {
         let all = operations.len();
         let mut pointers = BTreeMap::new();
         loop {
@@ -247,18 +271,18 @@ impl Replay {
         if let Some(path) = &self.unbegun {
             std::fs::remove_file(path).map_err(OpenError::io(path))?;
         }
-        let spares = spares(dir, sizes).map_err(OpenError::io(dir))?;
+        let mut directory = Directory::new(Storage::Disk(self.keys), dir, sizes);
+        let newest_key = self.segments.last().and_then(|newest| newest.segment.header.key_id());
+        directory.recover_spares(newest_key).map_err(OpenError::io(dir))?;
         let Some(sequence) = self.sequence else {
-            let found = RecoveredLog::begin(dir, acknowledged, spares, sizes).map_err(OpenError::io(dir))?;
-            files.add(Arc::clone(&found.active.segment));
-            return Ok(found);
+            return RecoveredLog::begin(directory, Some(acknowledged), files).map_err(OpenError::io(dir));
         };
         let mut sealed = VecDeque::new();
         let mut active = None;
-        for ReplayedSegment { header, path, unsure, end } in self.segments {
-            let segment = Arc::new(Segment::new(path, header));
+        for ReplayedSegment { segment, unsure, end } in self.segments {
+            let segment = Arc::new(segment);
             files.add(Arc::clone(&segment));
-            sealed.push_back((header.number, end));
+            sealed.push_back(segment.sealed(end));
             active = Some((segment, unsure, end));
         }
         sealed.pop_back();
@@ -270,29 +294,15 @@ impl Replay {
         let noted = acknowledged.note(sequence).and_then(|()| acknowledged.sync());
         noted.map_err(OpenError::io(acknowledged.path()))?;
         Ok(RecoveredLog {
-            sizes,
-            acknowledged,
+            dir: directory,
+            acknowledged: Some(acknowledged),
             active,
             sealed,
-            spares,
             sequence: sequence + 1,
             kept: self.kept,
             live: self.live,
         })
     }
-}
-
-/// Returns the spare files to reuse, and deletes surplus or oversized ones.
-fn spares(dir: &Path, sizes: Sizes) -> std::io::Result<Vec<PathBuf>> {
-    let mut spares = Vec::new();
-    for path in segment::spares(dir)? {
-        if spares.len() < SPARES_MAX && std::fs::metadata(&path)?.len() <= sizes.segment {
-            spares.push(path);
-        } else {
-            std::fs::remove_file(path)?;
-        }
-    }
-    Ok(spares)
 }
 
 /// Verifies that the entries are intact and consecutive. Returns their log ids and sizes.

@@ -1,26 +1,28 @@
-//! Creates, recycles and appends to the Raft log's segment files.
+//! Names, reads and appends to the Raft log's segment files.
 //!
-//! Overwriting a block has a third to a half less latency than writing a new one, whose allocation the file system must
-//! journal. Obsolete segment files are therefore reused, and a new file is gradually zero-filled ahead of the writes.
+//! A new file on disk is gradually zero-filled ahead of the writes, because overwriting a block is faster than
+//! allocating one.
 //!
-//! Invariants: a segment is append-only and has one writer; its directory entry is synced before any of its records is
-//! acknowledged.
+//! Invariants: a segment is append-only and has one writer.
 //!
-//! Not here: the file format (`record`); deciding when to rotate (`disk`).
+//! Not here: the file format (`record`); recycling files (`directory`); deciding when to rotate (`disk`).
 
 use std::fs::{File, OpenOptions};
-use std::hash::{BuildHasher as _, Hasher as _};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::OFlags;
 
 use super::buffer::Buffer;
+use super::cipher::{self, Cipher};
+use super::file::LogFile;
 use super::options::Sizes;
-use super::record::{BLOCK_BYTES, Header};
+use super::record::{BLOCK_BYTES, Header, Record};
+use crate::encryption::KeyId;
 
 /// A new file is zero-filled ahead by its current length, within these bounds.
 const FILL_BYTES: std::ops::RangeInclusive<u64> = 64 << 10..=1 << 20;
@@ -76,19 +78,48 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 pub(super) struct Segment {
     pub(super) path: PathBuf,
     pub(super) header: Header,
-    open: Mutex<Weak<File>>,
+    cipher: Option<Cipher>,
+    open: Mutex<Weak<LogFile>>,
+    /// Keeps a file in memory open, because closing it discards its contents.
+    _in_memory: Option<Arc<LogFile>>,
+}
+
+/// A completed segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SealedSegment {
+    pub(super) number: u64,
+    pub(super) bytes: u64,
+    pub(super) key: Option<KeyId>,
 }
 
 /// An open segment, which stays readable even if the segment is removed.
 #[derive(Clone, Debug)]
 pub(super) struct Reader {
     pub(super) segment: Arc<Segment>,
-    file: Arc<File>,
+    file: Arc<LogFile>,
 }
 
 impl Segment {
-    pub(super) fn new(path: PathBuf, header: Header) -> Self {
-        Self { path, header, open: Mutex::default() }
+    pub(super) fn new(path: PathBuf, header: Header, cipher: Option<Cipher>) -> Self {
+        Self { path, header, cipher, open: Mutex::default(), _in_memory: None }
+    }
+
+    /// Describes the segment once it is complete and ends at offset `bytes`.
+    pub(super) fn sealed(&self, bytes: u64) -> SealedSegment {
+        SealedSegment { number: self.header.number, bytes, key: self.header.key_id() }
+    }
+
+    /// Returns the bytes that encryption adds to each record.
+    pub(super) fn record_overhead(&self) -> usize {
+        if self.cipher.is_some() { cipher::OVERHEAD_BYTES } else { 0 }
+    }
+
+    /// Returns the operations of one of the segment's records, or `None` if they cannot be decrypted.
+    pub(super) fn operations(&self, record: Record) -> Option<Bytes> {
+        match &self.cipher {
+            Some(cipher) => cipher.decrypt(record.sequence, &record.payload),
+            None => Some(record.payload),
+        }
     }
 
     /// Returns a reader. Readers share one open file. The segment must not have been removed.
@@ -96,7 +127,7 @@ impl Segment {
         let mut open = self.open.lock();
         let file = match open.upgrade() {
             Some(file) => file,
-            None => Arc::new(File::open(&self.path)?),
+            None => Arc::new(LogFile::Disk(File::open(&self.path)?)),
         };
         *open = Arc::downgrade(&file);
         Ok(Reader { segment: Arc::clone(self), file })
@@ -105,19 +136,8 @@ impl Segment {
 
 impl Reader {
     /// Reads `bytes` at `offset`. The result is shorter only at the end of the file.
-    pub(super) fn read(&self, offset: u64, bytes: usize) -> io::Result<bytes::Bytes> {
-        let mut out = bytes::BytesMut::zeroed(bytes);
-        let mut read = 0;
-        while let Some(rest) = out.get_mut(read..).filter(|rest| !rest.is_empty()) {
-            match self.file.read_at(rest, offset + read as u64) {
-                Ok(0) => break,
-                Ok(more) => read += more,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        out.truncate(read);
-        Ok(out.freeze())
+    pub(super) fn read(&self, offset: u64, bytes: usize) -> io::Result<Bytes> {
+        self.file.read(offset, bytes)
     }
 }
 
@@ -125,10 +145,10 @@ impl Reader {
 #[derive(Debug)]
 pub(super) struct ActiveSegment {
     pub(super) segment: Arc<Segment>,
-    file: File,
+    file: Arc<LogFile>,
     /// Where the next record begins.
     pub(super) end: u64,
-    /// The blocks below this offset are already allocated.
+    /// The blocks below this offset need no zero-filling.
     filled: u64,
 }
 
@@ -141,36 +161,32 @@ fn open_to_write(path: &Path, sizes: Sizes) -> io::Result<File> {
     options.open(path)
 }
 
-/// Returns an unpredictable salt.
-fn salt() -> u32 {
-    let drawn = std::hash::RandomState::new().build_hasher().finish();
-    (drawn ^ drawn >> 32) as u32
-}
-
 impl ActiveSegment {
-    /// Starts a segment, reusing a spare file if there is one. It is durable after its first sync.
-    pub(super) fn begin(
-        dir: &Path,
-        (number, first): (u64, u64),
-        spare: Option<&Path>,
-        sizes: Sizes,
-        buffer: &mut Buffer,
-    ) -> io::Result<Self> {
-        let path = path(dir, number);
-        if let Some(spare) = spare {
-            std::fs::rename(spare, &path)?;
-        }
-        let file = open_to_write(&path, sizes)?;
-        // Sync the rename before writing. Under its old name, the file would look corrupt.
-        sync_dir(dir)?;
+    /// Opens or creates the file of a new segment.
+    pub(super) fn on_disk(segment: Segment, sizes: Sizes) -> io::Result<Self> {
+        let file = open_to_write(&segment.path, sizes)?;
+        Self::with_file(Arc::new(segment), file, BLOCK_BYTES as u64)
+    }
+
+    /// Creates the file of a new segment in memory.
+    pub(super) fn in_memory(path: PathBuf, header: Header) -> Self {
+        let file = Arc::new(LogFile::Memory(RwLock::default()));
+        let open = Mutex::new(Arc::downgrade(&file));
+        let segment = Arc::new(Segment { path, header, cipher: None, open, _in_memory: Some(Arc::clone(&file)) });
+        Self { segment, file, end: BLOCK_BYTES as u64, filled: u64::MAX }
+    }
+
+    fn with_file(segment: Arc<Segment>, file: File, end: u64) -> io::Result<Self> {
         let filled = file.metadata()?.len() / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-        let header = Header { number, first, salt: salt() };
+        Ok(Self { segment, file: Arc::new(LogFile::Disk(file)), end, filled: filled.max(end) })
+    }
+
+    /// Writes the header of a new segment.
+    pub(super) fn begin(self, buffer: &mut Buffer) -> io::Result<Self> {
         buffer.begin(BLOCK_BYTES);
-        header.encode(buffer.out());
-        file.write_all_at(buffer.finish(), 0)?;
-        let end = BLOCK_BYTES as u64;
-        let segment = Arc::new(Segment::new(path, header));
-        Ok(Self { segment, file, end, filled: filled.max(end) })
+        self.segment.header.encode(buffer.out());
+        self.file.write(buffer.finish(), 0)?;
+        Ok(self)
     }
 
     /// Reopens the segment for appending, and makes its contents durable. It rewrites the unacknowledged part from
@@ -187,8 +203,7 @@ impl ActiveSegment {
         buffer.out().extend_from_slice(&again);
         file.write_all_at(buffer.finish(), unsure)?;
         file.sync_all()?;
-        let filled = file.metadata()?.len() / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-        Ok(Self { segment, file, end, filled: filled.max(end) })
+        Self::with_file(segment, file, end)
     }
 
     /// Returns whether a record of this size belongs in the next segment.
@@ -196,9 +211,14 @@ impl ActiveSegment {
         self.end > BLOCK_BYTES as u64 && self.end + bytes as u64 > sizes.segment
     }
 
-    /// Writes whole blocks at the end; durable with the next sync.
-    pub(super) fn write(&mut self, blocks: &[u8], sizes: Sizes) -> io::Result<()> {
-        self.file.write_all_at(blocks, self.end)?;
+    /// Appends the buffered operations as record `sequence`; durable with the next sync.
+    pub(super) fn write(&mut self, record: &mut Buffer, sequence: u64, sizes: Sizes) -> io::Result<()> {
+        if let Some(cipher) = &self.segment.cipher {
+            record.encrypt(sequence, cipher)?;
+        }
+        record.seal(sequence, self.segment.header.salt);
+        let blocks = record.finish();
+        self.file.write(blocks, self.end)?;
         self.end += blocks.len() as u64;
         if self.end > self.filled {
             match self.fill(sizes) {
@@ -218,7 +238,7 @@ impl ActiveSegment {
         while self.end.max(self.filled) < filled {
             let from = self.end.max(self.filled);
             let bytes = usize::try_from(filled - from).unwrap_or(usize::MAX).min(zeros.blocks().len());
-            self.file.write_all_at(zeros.blocks().get(..bytes).unwrap_or_default(), from)?;
+            self.file.write(zeros.blocks().get(..bytes).unwrap_or_default(), from)?;
             self.filled = from + bytes as u64;
         }
         Ok(())
@@ -226,7 +246,7 @@ impl ActiveSegment {
 
     /// Makes all writes durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file.sync()
     }
 }
 

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
+
 use super::disk::Disk;
 use super::engine::Shared;
 use super::error::LogError;
@@ -26,7 +28,8 @@ const EVICTIONS_MAX: usize = 1 << 16;
 /// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
-    disk: Disk,
+    /// Shared with re-encryption, which writes its records between two batches.
+    disk: Arc<Mutex<Disk>>,
     /// The shard and last index of each completed append, oldest first.
     evictable: VecDeque<(Arc<ShardLog>, u64)>,
 }
@@ -40,6 +43,23 @@ impl Drop for Unwinding<'_> {
             self.0.poison("the log writer panicked");
         }
     }
+}
+
+/// Runs `work` on the files unless the engine has failed. An error fails the engine before the lock is released, so
+/// that no record follows a failed write.
+pub(super) fn with_disk<T>(
+    shared: &Shared,
+    disk: &Mutex<Disk>,
+    work: impl FnOnce(&mut Disk) -> Result<T, String>,
+) -> Result<T, LogError> {
+    let mut disk = disk.lock();
+    let _unwinding = Unwinding(shared);
+    shared.check()?;
+    let result = work(&mut disk).inspect_err(|failure| shared.poison(failure)).map_err(LogError::Poisoned)?;
+    shared.position.store(disk.position(), Ordering::Relaxed);
+    // Batches and re-encryption take turns, however busy either is.
+    MutexGuard::unlock_fair(disk);
+    Ok(result)
 }
 
 /// The running writer thread.
@@ -78,7 +98,7 @@ impl Writer {
         Ok(WriterHandle(tokio::spawn(self.run())))
     }
 
-    pub(super) fn new(shared: Arc<Shared>, disk: Disk) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, disk: Arc<Mutex<Disk>>) -> Self {
         Self { shared, disk, evictable: VecDeque::new() }
     }
 
@@ -122,7 +142,7 @@ impl Writer {
     }
 
     fn sync_note(&mut self) {
-        if let Err(failure) = self.disk.sync_note() {
+        if let Err(failure) = self.disk.lock().sync_note() {
             self.shared.poison(&failure);
         }
     }
@@ -159,30 +179,26 @@ impl Writer {
             return Ok(());
         }
         let started = Instant::now();
-        let written = self.commit(changes);
+        let written = with_disk(&self.shared, &self.disk, |disk| self.commit(disk, changes));
         let metrics = &self.shared.metrics;
         metrics.synced(started.elapsed());
         metrics.entries.inc_by(entries);
         if let Ok(bytes) = &written {
-            self.shared.position.store(self.disk.position(), Ordering::Relaxed);
             metrics.batch_bytes.observe(*bytes as f64);
         }
         #[cfg(kv_sim)]
         if written.is_ok() {
             changes.iter().for_each(Change::report);
         }
-        written.map(|_| ()).map_err(|failure| {
-            self.shared.poison(&failure);
-            LogError::Poisoned(failure)
-        })
+        written.map(|_| ())
     }
 
     /// Writes and syncs one record.
-    fn commit(&mut self, changes: &[Change]) -> Result<usize, String> {
+    fn commit(&self, disk: &mut Disk, changes: &[Change]) -> Result<usize, String> {
         #[cfg(test)]
         self.shared.fault.before_write()?;
         failpoint!("log.write", "a failpoint".to_owned());
-        self.disk.write(changes)
+        disk.write(changes)
     }
 
     fn answer(&mut self, change: Change, result: Result<(), LogError>) {

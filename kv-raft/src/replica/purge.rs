@@ -3,7 +3,7 @@
 //! A log always keeps its most recent entries, so that a briefly absent follower can catch up from them. It retains
 //! more for lagging followers, and for receivers of a snapshot, which would otherwise need another one immediately.
 //! This extra retention has a node-wide budget. Above it, the follower that needs the most gets a snapshot, repeatedly
-//! if necessary.
+//! if necessary. For a log in memory, its memory budget limits each of the two kinds of retention.
 //!
 //! Invariants: a log is purged only up to the durably applied index, because only a flush reports that to openraft;
 //! nothing extra is retained for a stalled follower or on a nearly full disk.
@@ -80,23 +80,26 @@ impl PurgeCandidates {
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(POLL_INTERVAL.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let disk =
-        rustix::fs::statvfs(shared.log.dir()).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+    let room = shared.log.memory_budget().unwrap_or_else(|| {
+        let disk = rustix::fs::statvfs(shared.log.dir());
+        disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)) / DISK_SHARE
+    });
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let has_room = shared.transport.has_room(shared.transport.node());
-        poll(&shared, if has_room { disk / DISK_SHARE } else { 0 }).await;
+        poll(&shared, if has_room { room } else { 0 }).await;
     }
 }
 
-/// Purges the logs, except for needed entries that fit in the budget and in `room` bytes of disk space.
+/// Purges the logs, except for needed entries that fit in the budget and in `room` bytes of storage.
 async fn poll(shared: &Shared, room: u64) {
+    let bytes_kept = bytes_kept(shared.timing.log_bytes_kept, shared.log.memory_budget(), shared.log.shard_count());
     let mut logs = Vec::new();
     let mut needs = Vec::new();
     shared.surplus.0.lock().retain(|shard, remembered| {
         let Some(replica) = shared.replica(*shard) else { return false };
         let metrics = replica.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let Some(log) = replica.surplus(metrics.snapshot) else {
+        let Some(log) = replica.surplus(metrics.snapshot, bytes_kept) else {
             // openraft may not know of the last flush yet.
             return !replica.raft_knows_flush(metrics.snapshot);
         };
@@ -105,7 +108,7 @@ async fn poll(shared: &Shared, room: u64) {
             RetentionNeed {
                 shard: *shard,
                 from,
-                bytes: shared.log.bytes_after(*shard, from).saturating_sub(shared.timing.log_bytes_kept),
+                bytes: shared.log.bytes_after(*shard, from).saturating_sub(bytes_kept),
             }
         }));
         logs.push(log);
@@ -120,6 +123,11 @@ async fn poll(shared: &Shared, room: u64) {
             replica.purge_below(end).await;
         }
     }
+}
+
+/// Returns the normal retention of each shard. Logs in memory share their budget equally.
+fn bytes_kept(configured: u64, memory_budget: Option<u64>, shards: usize) -> u64 {
+    memory_budget.map_or(configured, |budget| configured.min(budget / shards.max(1) as u64))
 }
 
 /// Returns the budget for extra retention. It grows to the size of the largest shard that is catching up, because the
@@ -175,11 +183,11 @@ fn end(last: Option<LogId>) -> u64 {
 impl Replica {
     /// Returns the purgeable part of the log, or `None` if it is too small. `durable` is the durable log id that
     /// openraft knows.
-    fn surplus(&self, durable: Option<LogId>) -> Option<Log> {
+    fn surplus(&self, durable: Option<LogId>, bytes_kept: u64) -> Option<Log> {
         let timing = &self.context.timing;
         let first = end(self.log.bounds().last_purged_log_id);
         let by_entries = end(durable).saturating_sub(timing.log_entries_kept);
-        let by_bytes = self.context.log.excess(self.shard, timing.log_bytes_kept).map_or(0, |last| last + 1);
+        let by_bytes = self.context.log.excess(self.shard, bytes_kept).map_or(0, |last| last + 1);
         let kept = by_entries.max(by_bytes.min(end(durable)));
         let replica = self.arc().filter(|_| self.is_worth_purging(first, kept))?;
         Some(Log { replica, first, kept })
@@ -207,6 +215,13 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn logs_in_memory_together_keep_at_most_their_budget() {
+        assert_eq!(bytes_kept(64 << 20, None, 16), 64 << 20);
+        assert_eq!(bytes_kept(64 << 20, Some(32 << 20), 16), 2 << 20);
+        assert_eq!(bytes_kept(1 << 20, Some(32 << 20), 0), 1 << 20);
+    }
 
     #[test]
     fn the_budget_grows_with_a_large_shard_unless_it_was_changed() {

@@ -11,7 +11,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::{LogEngine, LogStore, open};
+use super::{LogEngine, LogStore, Storage, options};
 use crate::command::Replies;
 use crate::types::{LogId, ShardRaft, StoredMembership};
 
@@ -81,12 +81,12 @@ impl RaftSnapshotBuilder<ShardRaft> for Memory {
     }
 }
 
-struct Builder;
+struct Builder(Storage);
 
 impl StoreBuilder<ShardRaft, LogStore, Memory, (LogEngine, TempDir)> for Builder {
     async fn build(&self) -> Result<((LogEngine, TempDir), LogStore, Memory), openraft::StorageError<ShardRaft>> {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open(dir.path());
+        let engine = LogEngine::open_on(&self.0, dir.path(), options()).unwrap();
         let store = engine.store(ShardId(7), ReplicaId(0)).unwrap();
         Ok(((engine, dir), store, Memory::default()))
     }
@@ -94,5 +94,10 @@ impl StoreBuilder<ShardRaft, LogStore, Memory, (LogEngine, TempDir)> for Builder
 
 #[tokio::test]
 async fn the_log_store_keeps_every_promise_openraft_checks() {
-    Suite::test_all(Builder).await.unwrap();
+    Suite::test_all(Builder(Storage::default())).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_log_in_memory_keeps_every_promise_openraft_checks() {
+    Suite::test_all(Builder(Storage::Memory)).await.unwrap();
 }

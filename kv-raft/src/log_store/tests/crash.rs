@@ -48,6 +48,10 @@ async fn a_copy_made_mid_run_holds_everything_acknowledged_before_it_began() {
     }
     for round in 1..=25 {
         rounds.send_replace(round);
+        if round % 4 == 0 {
+            rotate_key();
+            engine.reencrypt_step().unwrap();
+        }
         eventually("every shard goes on", || acknowledged.lock().iter().all(|(entries, _)| *entries >= begun(round)));
         let expected = acknowledged.lock().clone();
         let image = crash_image(dir.path());
@@ -170,7 +174,7 @@ async fn a_segment_that_was_not_begun_is_dropped_whatever_is_in_it() {
     let next = newest.with_file_name(format!("segment-{:016}.log", number + 1));
     let fresh = {
         let sequence = u64::from_be_bytes(bytes[last_record(bytes).start + 8..][..8].try_into().unwrap());
-        let header = Header { number: number + 1, first: sequence + 1, salt: 7 };
+        let header = Header { number: number + 1, first: sequence + 1, salt: 7, key: None };
         let mut out = bytes::BytesMut::new();
         header.encode(&mut out);
         out.resize(BLOCK_BYTES, 0);

@@ -12,6 +12,7 @@ async fn folder(dir: &Path) -> Vec<(u64, Vec<Entry>, Option<Vote>)> {
         }
         log.save_vote(&vote(shard)).await.unwrap();
     }
+    rotate_key();
     for shard in 1..4 {
         let mut log = store(&engine, shard);
         log.purge(log_id(1, 9)).await.unwrap();
@@ -131,14 +132,15 @@ async fn a_folder_of_another_format_is_refused() {
     engine.close().await;
     let (path, whole) = contents(dir.path()).into_iter().find(|(path, _)| is_segment(path)).unwrap();
     let mut future = whole.clone();
-    future[15] += 1;
+    future[15] = 4;
     std::fs::write(&path, future).unwrap();
     let refused = try_open(dir.path()).unwrap_err();
-    assert!(matches!(refused, OpenError::Format { found: 3, known: 2, .. }), "{refused}");
+    assert!(matches!(refused, OpenError::Format { found: 4, .. }), "{refused}");
+    assert!(refused.to_string().ends_with("supports only formats 2 and 3"), "{refused}");
     std::fs::write(&path, &whole).unwrap();
     std::fs::write(dir.path().join("CURRENT"), "MANIFEST-000001\n").unwrap();
     let refused = try_open(dir.path()).unwrap_err();
-    assert!(matches!(refused, OpenError::Format { found: 1, known: 2, .. }), "{refused}");
+    assert!(matches!(refused, OpenError::Format { found: 1, .. }), "{refused}");
 }
 
 #[tokio::test]

@@ -6,10 +6,6 @@ fn segments(dir: &Path) -> usize {
     files(dir).iter().filter(|path| is_segment(path)).count()
 }
 
-fn spares(dir: &Path) -> usize {
-    files(dir).iter().filter(|path| name(path).starts_with("spare-")).count()
-}
-
 #[tokio::test]
 async fn what_is_read_from_disk_is_what_was_written_over_many_segments_and_shards() {
     let dir = tempfile::tempdir().unwrap();
@@ -79,11 +75,11 @@ async fn segments_go_once_what_they_hold_is_purged_and_their_files_are_used_agai
     log.purge(log_id(1, 77)).await.unwrap();
     append(&mut log, vec![entry(1, 80, 10)]).await;
     eventually("old segments go", || segments(dir.path()) <= 3);
-    assert_eq!(spares(dir.path()), crate::log_store::disk::SPARES_MAX);
+    assert_eq!(spares(dir.path()), crate::log_store::directory::SPARES_MAX);
     for index in 81..100 {
         append(&mut log, vec![entry(1, index, 9_000)]).await;
     }
-    assert!(spares(dir.path()) < crate::log_store::disk::SPARES_MAX);
+    assert!(spares(dir.path()) < crate::log_store::directory::SPARES_MAX);
     let expected: Vec<_> = (78..100).map(|index| entry(1, index, if index == 80 { 10 } else { 9_000 })).collect();
     assert_eq!(read(&log).await, expected);
     engine.close().await;
@@ -219,6 +215,6 @@ async fn files_longer_than_a_segment_are_not_kept() {
     assert!(spares(dir.path()) > 0);
     // A smaller segment than any file.
     let smaller = Sizes { segment: 8 << 10, ..SMALL };
-    LogEngine::open_sized(dir.path(), options(), smaller).unwrap().close().await;
+    LogEngine::open_sized(&Storage::default(), dir.path(), options(), smaller).unwrap().close().await;
     assert_eq!(spares(dir.path()), 0);
 }

@@ -3,7 +3,9 @@
 pub(crate) mod conformance;
 mod crash;
 mod damage;
+mod encrypted;
 mod files;
+mod memory;
 mod order;
 mod random;
 
@@ -21,11 +23,12 @@ use openraft::{EntryPayload, RaftLogReader};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-use super::options::Sizes;
+use super::options::{Sizes, SpaceLimit};
 use super::record::{BLOCK_BYTES, FirstBlock, Record};
 use super::{LogEngine, LogMetrics, LogOptions, LogStore, OpenError};
 use crate::command::{Command, CommandBatch, EncodedCommand, Operation};
 use crate::direct::tests::disk_dir;
+use crate::storage::Storage;
 use crate::types::{Entry, LeaderId, LogId, ShardRaft, Vote};
 
 /// Holds up or fails the writer.
@@ -105,6 +108,9 @@ fn try_open(dir: &Path) -> Result<LogEngine, OpenError> {
     LogEngine::open(dir, options())
 }
 
+/// Marks where a test changes the storage key when `encrypted` runs it. A plaintext log has no key to change.
+fn rotate_key() {}
+
 fn store(engine: &LogEngine, shard: u64) -> LogStore {
     engine.store(ShardId(shard), ReplicaId(shard * 10)).unwrap()
 }
@@ -167,11 +173,11 @@ fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Segments so small that a few writes fill one.
-const SMALL: Sizes = Sizes { entries: 0, segment: 48 << 10, direct: false };
+const SMALL: Sizes = Sizes { entries: 0, segment: 48 << 10, direct: false, space: SpaceLimit::DISK };
 
 /// An engine with small segments and no entries in memory.
 fn open_small(dir: &Path) -> LogEngine {
-    LogEngine::open_sized(dir, options(), SMALL).unwrap()
+    LogEngine::open_sized(&Storage::default(), dir, options(), SMALL).unwrap()
 }
 
 fn name(path: &Path) -> &str {
@@ -180,6 +186,10 @@ fn name(path: &Path) -> &str {
 
 fn is_segment(path: &Path) -> bool {
     name(path).starts_with("segment-")
+}
+
+fn spares(dir: &Path) -> usize {
+    files(dir).iter().filter(|path| name(path).starts_with("spare-")).count()
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {

@@ -15,6 +15,8 @@ enum Step {
     Committed,
     Destroy,
     Reopen,
+    RotateKey,
+    Reencrypt,
 }
 
 #[derive(Default, PartialEq, Debug)]
@@ -44,8 +46,10 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
         2 => Just(Step::Committed),
         1 => Just(Step::Destroy),
         2 => Just(Step::Reopen),
+        2 => Just(Step::RotateKey),
+        2 => Just(Step::Reencrypt),
     ];
-    proptest::collection::vec((1_u64..3, step), 1..40)
+    proptest::collection::vec((1_u64..3, step), 1..50)
 }
 
 async fn found(engine: &LogEngine, shard: u64) -> Model {
@@ -99,6 +103,10 @@ async fn run(steps: Vec<(u64, Step)>) {
             Step::Destroy => {
                 engine.destroy(ShardId(shard)).await.unwrap();
                 *model = Model::default();
+            }
+            Step::RotateKey => rotate_key(),
+            Step::Reencrypt => {
+                engine.reencrypt_step().unwrap();
             }
             Step::Reopen => {
                 engine.close().await;

@@ -1,0 +1,26 @@
+//! The log with its segments in memory.
+
+use super::*;
+
+#[tokio::test]
+async fn a_log_in_memory_stays_small_under_overwrites_loses_nothing_and_creates_no_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LogEngine::open_sized(&Storage::Memory, &dir.path().join("log"), options(), SMALL).unwrap();
+    let first_segment = std::sync::Arc::downgrade(&engine.shared().files.reader(1).unwrap().unwrap().segment);
+    let mut idle = store(&engine, 1);
+    let mut busy = store(&engine, 2);
+    append(&mut idle, entries(1, 0..10)).await;
+    for index in 0..600 {
+        let written = vec![entry(1, index, if index % 3 == 0 { 9_000 } else { 20 })];
+        append(&mut busy, written.clone()).await;
+        assert_eq!(read(&busy).await, written);
+        busy.purge(log_id(1, index)).await.unwrap();
+        let bytes = engine.bytes_by_key().unwrap()[&None];
+        assert!(bytes <= 5 * SMALL.segment, "{bytes} bytes after {index} writes");
+    }
+    assert_eq!(read(&idle).await, entries(1, 0..10));
+    assert_eq!(first_segment.strong_count(), 0);
+    assert!(!engine.reencrypt_step().unwrap());
+    engine.close().await;
+    assert!(files(dir.path()).is_empty());
+}
