@@ -108,6 +108,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Compresses large requests and responses with zstd, where the node agrees. This trades CPU time for bandwidth.
+    /// Off by default.
+    pub fn compression(mut self, is_enabled: bool) -> Self {
+        self.connection.compression = is_enabled;
+        self
+    }
+
     /// Enables TLS; see [`crate::tls`]. Connections are unencrypted by default.
     pub fn tls(mut self, tls: Connector) -> Self {
         self.connection.tls = tls;

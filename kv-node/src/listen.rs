@@ -3,6 +3,7 @@
 //! Not here: accepting and limiting connections (`connections`); request handlers (`services`).
 
 pub mod grpc;
+mod compress;
 mod gate;
 #[cfg(not(kv_sim))]
 pub mod http;

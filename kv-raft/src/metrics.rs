@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use kv_net::compression::grpc::BodyHooks;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -39,6 +40,38 @@ pub enum Stage {
     Read,
 }
 
+/// The bytes of one kind of traffic before and after compression. Uncompressed messages count equally in both.
+#[derive(Clone, Debug, Default)]
+pub struct CompressionMetrics {
+    input: Counter,
+    output: Counter,
+}
+
+impl CompressionMetrics {
+    /// Registers both counters. `traffic` describes the messages in their help.
+    #[must_use]
+    pub fn new(registry: &mut Registry, prefix: &str, traffic: &str) -> Self {
+        let metrics = Self::default();
+        for (name, when, counter) in [("input", "before", &metrics.input), ("output", "after", &metrics.output)] {
+            let help = format!("Bytes of {traffic}, {when} compression");
+            registry.register(format!("{prefix}_compression_{name}_bytes"), help, counter.clone());
+        }
+        metrics
+    }
+
+    /// Counts a message.
+    pub fn count(&self, input_bytes: usize, output_bytes: usize) {
+        self.input.inc_by(input_bytes as u64);
+        self.output.inc_by(output_bytes as u64);
+    }
+}
+
+impl BodyHooks for CompressionMetrics {
+    fn record(&self, input_bytes: usize, output_bytes: usize) {
+        self.count(input_bytes, output_bytes);
+    }
+}
+
 /// The crate's metric handles, registered once per process.
 #[derive(Debug)]
 pub struct RaftMetrics {
@@ -67,6 +100,8 @@ pub struct RaftMetrics {
     pub frames_sent: Counter,
     /// Transport messages sent, each a batch of frames.
     pub messages_sent: Counter,
+    /// Bytes of the frames sent, except the catalog's.
+    pub compression: CompressionMetrics,
     /// Bytes of snapshots sent.
     pub snapshot_bytes_sent: Counter,
     /// Bytes of snapshots received.
@@ -105,6 +140,7 @@ impl RaftMetrics {
         let log_bytes_held = Gauge::default();
         let help = "Raft log bytes retained beyond the normal limit for replicas that are catching up";
         registry.register_with_unit("kv_log_held", help, Unit::Bytes, log_bytes_held.clone());
+        let compression = CompressionMetrics::new(registry, "kv_raft", "Raft requests sent for data shards");
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
             registry.register(name, help, counter.clone());
@@ -139,6 +175,7 @@ impl RaftMetrics {
             snapshots_resumed: counter("kv_snapshots_resumed", "Interrupted snapshot transfers that were resumed"),
             snapshots_installed: counter("kv_snapshots_installed", "Snapshots installed"),
             log_bytes_held,
+            compression,
             hibernations: counter("kv_hibernations", "Idle shards hibernated by a leader on this node"),
             wakes: counter("kv_wakes", "Replicas woken from hibernation on this node"),
             expired: counter("kv_keys_expired", "Expired keys removed by a leader on this node"),

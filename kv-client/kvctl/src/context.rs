@@ -26,7 +26,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::shards::{Kinds, kinds};
 
-use crate::context::options::{ConsistencyArg, GlobalOptions};
+use crate::context::options::{CompressionArg, ConsistencyArg, GlobalOptions};
 use crate::context::signals::{JobSignals, Session};
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::Output;
@@ -58,6 +58,7 @@ pub(crate) fn client(global: &GlobalOptions, tls: &Connector, credentials: Crede
     if let Some(id) = global.cluster_id.as_deref().filter(|id| !id.is_empty()) {
         client = client.cluster_id(id);
     }
+    let client = client.compression(global.compression == Some(CompressionArg::Zstd));
     let client = client.timeout(global.timeout).tls(tls.clone()).credentials(credentials);
     client.build_lazy().map_err(|error| error.read(""))
 }
@@ -95,7 +96,7 @@ impl Context {
             (global.tls_ca.clone(), secret, global.user.clone(), global.context.clone())
         };
         let connects = |global: &GlobalOptions| {
-            (global.endpoints.clone(), global.cluster_id.clone(), global.timeout, identity(global))
+            (global.endpoints.clone(), global.cluster_id.clone(), global.timeout, global.compression, identity(global))
         };
         if connects(&global) != connects(&self.global) {
             return Self::new(global, self.session);

@@ -12,6 +12,7 @@ mod pool;
 mod pipeline;
 
 mod calls;
+mod compression;
 pub(crate) mod circuit;
 mod authorizer;
 mod credentials;
@@ -20,6 +21,7 @@ mod token;
 mod error;
 
 pub use calls::{pipeline_call, pipeline_reply};
+pub(crate) use compression::stream_client;
 pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};

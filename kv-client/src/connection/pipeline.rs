@@ -24,7 +24,6 @@ use std::time::Duration;
 use futures::Stream;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_CALLS_MAX};
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{PipelineCall, PipelineReply, PipelineRequest, PipelineResponse, pipeline_call, pipeline_reply};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -34,6 +33,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::compression::stream_client;
 use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
 use super::token::Token;
@@ -284,13 +284,12 @@ impl Link {
         address: Arc<str>,
         channel: Channel,
         credentials: &Credentials,
+        compression: bool,
     ) -> Result<(Self, Reader), Status> {
         let (queue, receiver) = mpsc::channel(CALLS_QUEUED_MAX);
         let calls = Arc::new(Calls::new(address));
         let gather = CallBatcher { queue: receiver, carried: None, calls: calls.clone() };
-        let mut client = KvServiceClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = stream_client(channel.clone(), compression);
         let mut request = Request::new(gather);
         let (token, denied) = match credentials.current_token(&channel).await {
             // The node is healthy, so open the stream and fail each call with this error.

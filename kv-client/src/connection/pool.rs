@@ -54,6 +54,8 @@ pub struct ConnectionOptions {
     pub tls: Connector,
     /// The client's credentials.
     pub credentials: Credentials,
+    /// Whether to compress large requests and responses, where the node agrees.
+    pub compression: bool,
 }
 
 impl Default for ConnectionOptions {
@@ -65,6 +67,7 @@ impl Default for ConnectionOptions {
             user_agent: String::new(),
             tls: Connector::default(),
             credentials: Credentials::default(),
+            compression: false,
         }
     }
 }
@@ -116,6 +119,11 @@ impl NodePool {
         let node = NodeConnection::new(address.clone(), self.0.options.clone(), self.0.owner.clone());
         nodes.insert(address, node.clone());
         node
+    }
+
+    /// Returns whether streams offer compression.
+    pub(crate) fn compression(&self) -> bool {
+        self.0.options.compression
     }
 
     /// Authenticates one call that is not pipelined.
@@ -484,7 +492,7 @@ async fn open(
         Some(channel) => channel,
         None => new_channel(address, options).await?,
     };
-    let opened = Link::open(address.clone(), channel, &options.credentials).await;
+    let opened = Link::open(address.clone(), channel, &options.credentials, options.compression).await;
     opened.map_err(|status| if speaks_otherwise(&status) { NOT_GRPC.to_owned() } else { describe(&status) })
 }
 

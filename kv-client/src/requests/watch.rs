@@ -19,9 +19,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
@@ -38,7 +36,7 @@ use tonic::{Code, Status, Streaming};
 
 pub use self::commit::{Commit, Event};
 use self::search::{Search, is_behind, next_attempt_timeout, timed_out};
-use crate::connection::{CallFailure, ConnectionError, NodePool};
+use crate::connection::{CallFailure, ConnectionError, NodePool, stream_client};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
@@ -438,7 +436,7 @@ async fn start_stream(
     start: pb::WatchRequest,
     deadline: Instant,
 ) -> std::result::Result<(OpenStream, Option<Response>), Status> {
-    let mut client = KvServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut client = stream_client(channel.clone(), pool.compression());
     let mut authorizer = pool.authorizer(deadline);
     loop {
         let (requests, sent) = mpsc::channel(1);

@@ -7,10 +7,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kv_net::compression::Compression;
 use kv_proto::duration::months_warning;
 use kv_proto::levels::NEWEST;
 
-use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket, storage, weight};
+use super::units::{
+    compression, duration, list, log_format, optional_socket, path, plain, size, socket, storage, weight,
+};
 use super::{LogFormat, MemoryLimit, StorageKind};
 
 /// When a new value of a setting takes effect.
@@ -215,6 +218,9 @@ settings! {
          the disk; the default grows to the size of the shard";
     snapshot_bytes_per_second: u64 = 128 << 20, size "SIZE", Live,
         "Rate limit for sending Raft snapshots, per node; 0: no limit";
+    compression: Compression = Compression::Auto, compression "MODE", OnRestart,
+        "Compression on the wire: auto (Raft messages that shrink to half), eager (spends more CPU, for slow or \
+         metered links) or off (also for clients that ask for it)";
     check_interval: Duration = Duration::from_secs(600), duration "DURATION", OnRestart,
         "Minimum interval between consistency checks, which compare the replicas of a changed shard; \
          0: only on demand";

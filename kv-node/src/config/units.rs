@@ -151,6 +151,25 @@ pub(super) mod storage {
     }
 }
 
+/// The mode of compression on the wire.
+pub(super) mod compression {
+    use kv_net::compression::Compression;
+
+    pub(in super::super) fn parse(text: &str) -> Result<Compression, String> {
+        let mut modes = [Compression::Auto, Compression::Eager, Compression::Off].into_iter();
+        let named = modes.find(|mode| show(mode).eq_ignore_ascii_case(text.trim()));
+        named.ok_or_else(|| format!("{text:?} is not auto, eager or off"))
+    }
+
+    pub(in super::super) fn show(value: &Compression) -> String {
+        match value {
+            Compression::Auto => "auto".to_owned(),
+            Compression::Eager => "eager".to_owned(),
+            Compression::Off => "off".to_owned(),
+        }
+    }
+}
+
 /// Text or JSON.
 pub(super) mod log_format {
     use super::LogFormat;

@@ -8,7 +8,7 @@
 //! - an async thread decompresses at most [`INLINE_BYTES_MAX`] before other tasks run;
 //! - a caller that is not authenticated uses none of the budget, so it cannot take the budget from other callers.
 //!
-//! Not here: responses, which are never compressed.
+//! Not here: responses (`compress`).
 
 use std::io::Read;
 use std::sync::Arc;
@@ -18,6 +18,8 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
+use kv_net::compression::Encoding;
+use kv_net::compression::grpc::{COMPRESSED, ENCODING, PREFIX_BYTES, REQUEST_ENCODING};
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_raft::blocking::spawn_blocking;
@@ -28,13 +30,8 @@ use tonic::metadata::MetadataValue;
 use crate::admission::DecompressionBudget;
 use crate::errors::overloaded;
 
-const ENCODING: &str = "grpc-encoding";
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const ACCEPTED: &str = "gzip,zstd,identity";
-
-/// The compressed flag and the length that precede each message.
-const PREFIX_BYTES: usize = 5;
-const COMPRESSED: u8 = 1;
 
 /// Expansion that is not charged, so that an exhausted budget never refuses small requests.
 const FREE_BYTES: usize = 16 << 10;
@@ -43,12 +40,6 @@ const FREE_BYTES: usize = 16 << 10;
 /// consists of empty blocks takes milliseconds for each KiB.
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
-#[derive(Clone, Copy, Debug)]
-enum Encoding {
-    Gzip,
-    Zstd,
-}
-
 /// Replaces the body of a compressed request with an uncompressed one. Returns whether the request was compressed.
 ///
 /// `budget` is called only for a compressed request, and returns None if the caller is not authenticated.
@@ -56,11 +47,10 @@ pub(super) fn request(
     request: &mut Request,
     budget: impl FnOnce(&Request) -> Option<DecompressionBudget>,
 ) -> Result<bool, Status> {
-    let encoding = match request.headers().get(ENCODING).map(HeaderValue::as_bytes) {
+    let headers = request.headers();
+    let encoding = match headers.get(REQUEST_ENCODING).or(headers.get(ENCODING)).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => return Ok(false),
-        Some(b"gzip") => Encoding::Gzip,
-        Some(b"zstd") => Encoding::Zstd,
-        Some(other) => return Err(unsupported(other)),
+        Some(name) => Encoding::named(name).ok_or_else(|| unsupported(name))?,
     };
     request.headers_mut().remove(ENCODING);
     let budget = budget(request);

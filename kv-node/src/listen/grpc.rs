@@ -13,6 +13,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1::kv_service_server::KvServiceServer;
+use kv_raft::metrics::CompressionMetrics;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use tonic::transport::Server as Transport;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::{Listener, decompress, gate, overdue};
+use super::{Listener, compress, decompress, gate, overdue};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, limits};
@@ -96,6 +97,7 @@ impl Grpc {
         let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
         let admission = Arc::clone(&shared.admission);
+        let compression = services.server.metrics().compression.clone();
         let tasks = grpc.serving.tasks();
         let stop = grpc.serving.stop();
         tasks.spawn(supervise(
@@ -111,16 +113,12 @@ impl Grpc {
         let routes = with_reflection(services.others.add_service(api).add_service(health_service));
         let unsent = UnsentResponses::default();
         grpc.serving.tasks().spawn(unsent.clone().run(admission, grpc.serving.stop().clone()));
-        let watch = move |response| {
-            let watched = unsent.watch(response);
-            async { watched }
-        };
+        let state = Arc::new(CallState { shared, unsent, compression });
         grpc.routes = routes
             .into_axum_router()
             .layer(axum::middleware::map_response(malformed::respond))
             .layer(axum::middleware::from_fn(overdue::answer))
-            .layer(axum::middleware::map_response(watch))
-            .layer(axum::middleware::from_fn_with_state(shared, admit_contained));
+            .layer(axum::middleware::from_fn_with_state(state, admit_contained));
         let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
         let stop = grpc.serving.stop().clone();
         let server = Transport::builder()
@@ -178,9 +176,17 @@ impl Listener for Grpc {
     }
 }
 
-/// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Layers of their
-/// own would cost every call allocations.
-async fn admit_contained(shared: State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
+/// The state of [`admit_contained`].
+struct CallState {
+    shared: Arc<NodeShared>,
+    unsent: UnsentResponses,
+    compression: CompressionMetrics,
+}
+
+/// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Then compresses
+/// and tracks the response. Layers of their own would cost every call allocations.
+async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, next: Next) -> Response {
+    let shared = Arc::clone(&state.shared);
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
     let budget =
         |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.decompression().clone());
@@ -188,12 +194,16 @@ async fn admit_contained(shared: State<Arc<NodeShared>>, mut request: Request, n
         Ok(is_compressed) => is_compressed,
         Err(status) => return status.into_http(),
     };
-    let response = contain_future(Scope::Request, gate::admit(shared, request, next)).await;
+    let encoding = compress::negotiate(&shared, &request);
+    let response = contain_future(Scope::Request, gate::admit(State(shared), request, next)).await;
     let mut response = response.unwrap_or_else(|panicked| tonic::Status::from(panics::error(panicked)).into_http());
     if is_compressed {
         decompress::advertise(response.headers_mut());
     }
-    response
+    if let Some(encoding) = encoding {
+        response = compress::response(response, encoding, &state.compression);
+    }
+    state.unsent.watch(response)
 }
 
 async fn set_serving(health: &HealthReporter, serving: bool) {

@@ -455,6 +455,7 @@ fn transport(
         known_level: config.known_feature_level,
         timing: timing(config),
         tls: keyring.connector().clone(),
+        compression: config.compression,
     };
     let directory = Arc::new(ViewDirectory(Arc::clone(current)));
     Transport::new(config, directory, Registry::new(), clock.clone(), Arc::clone(metrics))

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_raft::metrics::RaftMetrics;
+use kv_raft::metrics::{CompressionMetrics, RaftMetrics};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -56,6 +56,8 @@ pub struct EdgeMetrics {
     pub stream_messages: Counter,
     /// Replies sent on pipelined streams.
     pub stream_replies: Counter,
+    /// Bytes of the gRPC and REST responses for which the client asked for compression.
+    pub compression: CompressionMetrics,
     /// Metrics of Redis command execution.
     pub redis: RedisMetrics,
 }
@@ -122,6 +124,7 @@ impl EdgeMetrics {
             watches: Gauge::default(),
             stream_messages: Counter::default(),
             stream_replies: Counter::default(),
+            compression: CompressionMetrics::new(registry, "kv_response", "responses that clients asked to compress"),
             redis: RedisMetrics::new(registry),
         };
         let help = "Cross-shard transactions coordinated by this node, by outcome";

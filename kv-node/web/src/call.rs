@@ -60,6 +60,11 @@ pub trait Node: Send + Sync {
         Err("the node exports no metrics".to_owned())
     }
 
+    /// Compresses a response body, or returns `None` if it is to be sent as it is.
+    async fn gzip(&self, _body: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
 }

@@ -16,6 +16,7 @@ mod activity;
 mod users;
 mod tenants;
 mod redis;
+mod compression;
 mod input;
 mod route;
 mod fields;
@@ -61,8 +62,16 @@ pub(crate) async fn answer(mut call: Call, body: Body) -> Result<Response, Probl
         return Ok(no_route(path, &others.join(", ")));
     };
     let (fields, _held) = input::gather(&mut call, route, named, body).await?;
-    let id = matches!(route.kind, Kind::Read | Kind::Write).then(|| [("x-request-id", call.trace.id())]);
-    Ok((id, (route.run)(Arc::new(call), fields).await).into_response())
+    let call = Arc::new(call);
+    let response = (route.run)(Arc::clone(&call), fields).await.into_response();
+    Ok(match route.kind {
+        Kind::Read | Kind::Write => {
+            let response = compression::compress(&call, response).await;
+            ([("x-request-id", call.trace.id())], response).into_response()
+        }
+        // These responses may hold secrets, about which a compressed length would reveal something.
+        Kind::Plain | Kind::Previewed => response,
+    })
 }
 
 /// Returns 405 if the path supports other `methods`, and 404 otherwise.

@@ -59,6 +59,7 @@ fn context(engines: &(LogEngine, DataEngine), timing: &Timing) -> RaftContext {
 fn context_at((log, data): &(LogEngine, DataEngine), timing: &Timing, clock: Clock) -> RaftContext {
     let metrics = Arc::new(RaftMetrics::new(&mut MetricsRegistry::default()));
     let config = TransportConfig {
+        compression: kv_net::compression::Compression::Auto,
         known_level: NEWEST,
         cluster_id: "test".to_owned(),
         node: NodeId(1),

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kv_net::compression::Compression;
 use kv_proto::ids::NodeId;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::raft::v1::{Hello, Refusal};
@@ -136,6 +137,7 @@ impl Inner {
             starts: self.starts.own().to_vec(),
             address: self.config.address.clone(),
             known_feature_level: self.config.known_level,
+            accepts_zstd: self.config.compression != Compression::Off,
             ..self.hello(to, echo_us)
         }
     }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_net::compression::Compressor;
 use kv_net::dial::{Pings, Settings, dial};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::transport_service_client::TransportServiceClient;
@@ -28,7 +29,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::peers::{PeerCell, PeerStreamGuard};
-use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
+use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX, compression};
 use crate::failpoint;
 
 /// The maximum queued frames per peer. The appends, heartbeats and votes of a thousand shards fill it only if the peer
@@ -263,15 +264,15 @@ async fn session(
         Ok(opened) => opened,
         Err(reason) => return StreamEnd::before_it_was_up(reason),
     };
-    let presence = match greet(inner, link.node, &outgoing, &mut incoming).await {
-        Ok(presence) => presence,
+    let (presence, compressor) = match greet(inner, link.node, &outgoing, &mut incoming).await {
+        Ok(accepted) => accepted,
         Err(ended) => return ended,
     };
     inner.metrics.links_opened.inc();
     cell.set_connected(true);
     link.reachable.store(true, Ordering::Relaxed);
     tracing::info!(peer = %link.node, "link to node is up");
-    let reason = exchange(inner, link, &presence, queue, outgoing, incoming).await;
+    let reason = exchange(inner, link, &presence, compressor, queue, outgoing, incoming).await;
     StreamEnd { was_up: true, reason, refusal: None }
 }
 
@@ -281,7 +282,7 @@ async fn greet(
     node: NodeId,
     outgoing: &mpsc::Sender<ExchangeRequest>,
     incoming: &mut Streaming<ExchangeResponse>,
-) -> Result<PeerStreamGuard, StreamEnd> {
+) -> Result<(PeerStreamGuard, Compressor), StreamEnd> {
     let within = inner.config.timing.election_max * 2;
     let first = tokio::time::timeout(within, incoming.message()).await;
     let first = first.map_err(|_| StreamEnd::before_it_was_up("the node sent no handshake"))?;
@@ -295,13 +296,13 @@ async fn greet(
     }
     inner.check_hello(&hello, Some(node)).map_err(StreamEnd::before_it_was_up)?;
     match inner.admit(&hello).await {
-        Ok(presence) => Ok(presence),
+        Ok(presence) => Ok((presence, compression::negotiate(inner.config.compression, &hello))),
         Err(refusal) => {
             let reason = format!("refused: {}", refusal.why);
             let hello = Some(Hello { refusal: Some(refusal), ..inner.hello(node, 0) });
             // The peer closes the stream after reading the rejection.
             let reported = async {
-                outgoing.send(ExchangeRequest { hello, frames: Vec::new() }).await.ok()?;
+                outgoing.send(ExchangeRequest { hello, ..ExchangeRequest::default() }).await.ok()?;
                 incoming.message().await.ok()
             };
             drop(tokio::time::timeout(within, reported).await);
@@ -330,7 +331,7 @@ type Opened = (mpsc::Sender<ExchangeRequest>, Streaming<ExchangeResponse>);
 async fn open(inner: &Arc<Inner>, node: NodeId) -> Result<Opened, String> {
     let mut client = connect(inner, node).await?;
     let (outgoing, requests) = mpsc::channel(MESSAGES_AHEAD);
-    let hello = ExchangeRequest { hello: Some(inner.introduction(node, 0)), frames: Vec::new() };
+    let hello = ExchangeRequest { hello: Some(inner.introduction(node, 0)), ..ExchangeRequest::default() };
     outgoing.try_send(hello).map_err(|e| e.to_string())?;
     let opened = client.exchange(ReceiverStream::new(requests));
     let response = tokio::time::timeout(inner.config.timing.election_max * 2, opened)
@@ -345,6 +346,7 @@ async fn exchange(
     inner: &Arc<Inner>,
     link: &Arc<Link>,
     presence: &PeerStreamGuard,
+    mut compressor: Compressor,
     queue: &mut mpsc::Receiver<Frame>,
     outgoing: mpsc::Sender<ExchangeRequest>,
     mut incoming: Streaming<ExchangeResponse>,
@@ -405,13 +407,14 @@ async fn exchange(
                         break;
                     }
                 }
-                let mut message = ExchangeRequest { hello: None, frames: take_frames(link, &mut gathered) };
+                let frames = take_frames(link, &mut gathered);
+                inner.metrics.frames_sent.inc_by(u64::try_from(frames.len()).unwrap_or(0));
+                let mut message = compression::pack(frames, &mut compressor, &inner.metrics.compression).await;
                 if hello_due {
                     message.hello = Some(inner.hello(link.node, 0));
                     (hello_due, hello_sent) = (false, Instant::now());
                 }
                 inner.metrics.messages_sent.inc();
-                inner.metrics.frames_sent.inc_by(u64::try_from(message.frames.len()).unwrap_or(0));
                 failpoint!("transport.send");
                 permit.send(message);
             }

@@ -24,6 +24,8 @@ mod snapshot;
 
 mod link;
 
+mod compression;
+
 mod handshake;
 
 mod registry;
@@ -39,6 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use kv_net::compression::Compression;
 use kv_net::tls::connector::Connector;
 use kv_proto::ids::NodeId;
 use kv_proto::levels::FIRST;
@@ -122,6 +125,8 @@ pub struct TransportConfig {
     pub timing: Timing,
     /// The TLS connector for links.
     pub tls: Connector,
+    /// Which appends are compressed, and how snapshots are.
+    pub compression: Compression,
 }
 
 /// The node's end of all links; clones share it.

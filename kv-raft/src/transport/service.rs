@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::peers::PeerStreamGuard;
 use super::registry::Origin;
-use super::{Inner, MESSAGE_BYTES_TARGET, snapshot};
+use super::{Inner, MESSAGE_BYTES_TARGET, compression, snapshot};
 use crate::failpoint;
 
 /// The maximum frames in flight per stream: a full append window for many shards. They wait for an fsync, so a lower
@@ -194,7 +194,14 @@ impl Stream {
                         greeted = Some(hello.sent_us);
                     }
                     failpoint!("transport.receive");
-                    for frame in message.frames {
+                    let frames = match compression::unpack(message) {
+                        Ok(frames) => frames,
+                        Err(reason) => {
+                            let _ = answers.send(Err(Status::invalid_argument(reason))).await;
+                            return;
+                        }
+                    };
+                    for frame in frames {
                         self.begin(frame, &mut in_flight).await;
                     }
                 }

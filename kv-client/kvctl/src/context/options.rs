@@ -87,6 +87,10 @@ pub(crate) struct GlobalOptions {
     #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
 
+    /// Compression of large requests and responses: zstd or off. Default: zstd for `replicate`, otherwise off
+    #[arg(long, global = true, value_name = "CODEC", hide_possible_values = true)]
+    pub(crate) compression: Option<CompressionArg>,
+
     /// Output format: table (default) or json; get also accepts value, which is its default
     #[arg(long, short, global = true, value_name = "FORMAT", hide_possible_values = true)]
     pub(crate) output: Option<Format>,
@@ -164,11 +168,19 @@ impl GlobalOptions {
         if named("value_encoding") {
             self.value_encoding = given.value_encoding;
         }
+        self.compression = given.compression.or(session.compression);
         self.trace |= given.trace;
         if named("color") {
             self.color = given.color;
         }
     }
+}
+
+/// The values of `--compression`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum CompressionArg {
+    Zstd,
+    Off,
 }
 
 /// How a command uses the cluster secret, if it has one.

@@ -7,6 +7,7 @@ use axum::Router;
 use axum::http::uri::PathAndQuery;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_net::compression::{Compression, Compressor, Encoding};
 use kv_proto::codec::BytesCodec;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
@@ -49,6 +50,15 @@ impl kv_web::Node for Bridge {
         let shared = Arc::clone(&self.shared);
         let text = kv_raft::blocking::spawn_blocking(move || scrape::text(&telemetry.registry, Some(&*shared)));
         text.await.map_err(|error| error.to_string())
+    }
+
+    async fn gzip(&self, body: &[u8]) -> Option<Vec<u8>> {
+        if self.shared.config.compression == Compression::Off {
+            return None;
+        }
+        let compressed = Compressor::new(Encoding::Gzip, Compression::Eager).compress(body).await;
+        self.telemetry.edge.compression.count(body.len(), compressed.as_ref().map_or(body.len(), Vec::len));
+        compressed
     }
 
     fn answers_to(&self, host: &str) -> bool {

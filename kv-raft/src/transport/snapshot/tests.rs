@@ -176,6 +176,7 @@ impl Node {
             level: std::sync::atomic::AtomicU32::new(kv_proto::levels::FIRST),
             snapshots: Transfers { resume_within, keep_for, ..Transfers::new(&timing) },
             config: TransportConfig {
+                compression: kv_net::compression::Compression::Auto,
                 known_level: kv_proto::levels::NEWEST,
                 cluster_id,
                 node: NodeId(id),

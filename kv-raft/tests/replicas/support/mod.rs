@@ -171,6 +171,7 @@ impl Cluster {
         let clock = Clock::new(Duration::from_millis(500));
         let transport = Transport::new(
             TransportConfig {
+                compression: kv_net::compression::Compression::Auto,
                 known_level: kv_proto::levels::NEWEST,
                 cluster_id: cluster_id.to_owned(),
                 node: id,

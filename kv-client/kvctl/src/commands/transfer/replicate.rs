@@ -28,8 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use self::view::{rollback_note, table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
-use crate::context::Context;
-use crate::context::signals;
+use crate::context::{Context, client, signals};
 use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
@@ -158,7 +157,8 @@ impl Context {
     }
 
     fn pair(&self, source: &SourceArgs) -> Result<Pair, Failure> {
-        let target = Site { client: self.client.clone(), address: self.global.endpoints.join(",") };
+        let client = client(&self.replication_options(), &self.tls, self.credentials.clone())?;
+        let target = Site { client, address: self.global.endpoints.join(",") };
         Ok(Pair { source: self.source(source)?, target })
     }
 

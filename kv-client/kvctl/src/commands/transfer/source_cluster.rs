@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use kv_mirror::pair::Site;
 use kv_proto::address;
 
-use crate::context::options::{GlobalOptions, SecretUse};
+use crate::context::options::{CompressionArg, GlobalOptions, SecretUse};
 use crate::context::trust;
 use crate::context::{Context, client};
 use crate::io::exit::Failure;
@@ -33,6 +33,11 @@ pub(crate) struct SourceArgs {
 }
 
 impl Context {
+    /// Returns the global options with compression on by default, because one of the clusters is usually far away.
+    pub(crate) fn replication_options(&self) -> GlobalOptions {
+        GlobalOptions { compression: self.global.compression.or(Some(CompressionArg::Zstd)), ..self.global.clone() }
+    }
+
     /// Creates a client for the primary cluster.
     pub(crate) fn source(&self, args: &SourceArgs) -> Result<Site, Failure> {
         let mut global = GlobalOptions {
@@ -44,7 +49,7 @@ impl Context {
             secret_use: SecretUse::Identity,
             user: None,
             context: args.from_context.clone(),
-            ..self.global.clone()
+            ..self.replication_options()
         };
         let known = trust::login(&global)?;
         if let Some(known) = known.as_ref().filter(|_| args.from.is_empty()) {
