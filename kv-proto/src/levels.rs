@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 14;
+pub const NEWEST: u32 = 15;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -68,6 +68,9 @@ pub const COUNTERS: u32 = 14;
 /// All nodes delete ranges, count keys, scan in reverse, and start watches at a timestamp.
 pub const RANGE_CALLS: u32 = 14;
 
+/// The files of nodes and all backups may be encrypted.
+pub const ENCRYPTION_AT_REST: u32 = 15;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -83,4 +86,4 @@ const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWES
 const _: () = assert!(REDIS <= NEWEST);
 const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
-const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST);
+const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
