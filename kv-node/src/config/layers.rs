@@ -9,7 +9,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::check::check;
-use super::file;
+use super::file::{self, FileEntry};
 use super::settings::{SETTINGS, Setting};
 use super::{Config, MemoryLimit};
 use crate::version::VERSION;
@@ -54,7 +54,7 @@ impl fmt::Display for ConfigErrors {
 #[must_use]
 pub fn command() -> Command {
     let file = Arg::new("config").long("config").value_name("FILE").global(true);
-    let file = file.help("Configuration file (TOML); environment variables and flags override it [env: KV_CONFIG]");
+    let file = file.help("Configuration file (TOML, or by its extension YAML or JSON); environment variables and flags override it [env: KV_CONFIG]");
     let command = Command::new("kv-node").version(VERSION).about("Run one node of a key-value cluster");
     let command = command.subcommand_negates_reqs(true).arg(file);
     let command = command.subcommand(Command::new("config").about("Print the effective configuration and exit"));
@@ -129,10 +129,20 @@ pub fn load_with_warnings(
         (setting.set)(&mut config, text)
     };
 
+    // The file and line of each effective value that comes from the file.
+    let mut locations = BTreeMap::new();
     let given = matches.try_get_one::<String>("config").ok().flatten().cloned();
     if let Some(path) = given.or_else(|| variable("KV_CONFIG")) {
         match file::read(Path::new(&path)) {
-            Ok(values) => errors.extend(apply_file(&mut set, values, &path)),
+            Ok(entries) => {
+                for FileEntry { key, line, value } in entries {
+                    let location = format!("{path} line {line}");
+                    if let Err(what) = value.and_then(|(setting, text)| set(setting, &text)) {
+                        errors.push(SettingError::new(&key, what).from(&location));
+                    }
+                    locations.insert(key, location);
+                }
+            }
             Err(what) => errors.push(SettingError::new("config", what)),
         }
     }
@@ -141,6 +151,7 @@ pub fn load_with_warnings(
         let from_variable = variable(&name).map(|text| (text, name));
         let from_flag = flag_value(matches, setting.key).map(|text| (text, format!("--{}", setting.flag())));
         for (text, origin) in from_variable.into_iter().chain(from_flag) {
+            locations.remove(setting.key);
             if let Err(what) = set(setting, &text) {
                 errors.push(SettingError::new(setting.key, what).from(origin));
             }
@@ -158,58 +169,16 @@ pub fn load_with_warnings(
     let unread: Vec<String> = errors.iter().map(|error| error.key.clone()).collect();
     // If the file could not be read, any setting may be missing.
     let is_known = !unread.iter().any(|key| key == "config");
-    errors.extend(check(&config).into_iter().filter(|error| is_known && !unread.contains(&error.key)));
+    for error in check(&config).into_iter().filter(|error| is_known && !unread.contains(&error.key)) {
+        let location = locations.get(&error.key).cloned().unwrap_or_default();
+        errors.push(error.from(location));
+    }
     if errors.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(ConfigErrors(errors)) }
 }
 
 fn flag_value(matches: &ArgMatches, key: &str) -> Option<String> {
     let given = matches.value_source(key) == Some(ValueSource::CommandLine);
     given.then(|| matches.get_one::<String>(key).cloned()).flatten()
-}
-
-fn apply_file(
-    mut set: impl FnMut(&Setting, &str) -> Result<(), String>,
-    values: toml::Table,
-    file: &str,
-) -> Vec<SettingError> {
-    let settings: BTreeMap<&str, &Setting> = SETTINGS.iter().map(|setting| (setting.key, setting)).collect();
-    let apply = |(key, value): (String, toml::Value)| {
-        let applied = match settings.get(key.as_str()) {
-            None => Err(unknown_key(&key)),
-            Some(setting) => value_text(setting, &value).and_then(|text| set(setting, &text)),
-        };
-        applied.err().map(|what| SettingError::new(key, what).from(file))
-    };
-    values.into_iter().filter_map(apply).collect()
-}
-
-/// Minimum Jaro-Winkler similarity for a "did you mean" suggestion.
-const SIMILARITY_MIN: f64 = 0.9;
-
-pub(super) fn unknown_key(key: &str) -> String {
-    let with_underscores = key.replace('-', "_");
-    let likeness = |setting: &&Setting| strsim::jaro_winkler(setting.key, &with_underscores);
-    let nearest = SETTINGS.iter().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
-    nearest.filter(|setting| likeness(setting) > SIMILARITY_MIN).map_or_else(
-        || "is not a known key".to_owned(),
-        |setting| format!("is not a known key; did you mean {}", setting.key),
-    )
-}
-
-fn value_text(setting: &Setting, value: &toml::Value) -> Result<String, String> {
-    match value {
-        toml::Value::String(text) => Ok(text.clone()),
-        toml::Value::Integer(number) => Ok(number.to_string()),
-        toml::Value::Float(number) if setting.value == "FACTOR" => Ok(number.to_string()),
-        toml::Value::Boolean(switch) => Ok(switch.to_string()),
-        toml::Value::Array(items) => {
-            let items: Result<Vec<String>, String> = items.iter().map(|item| value_text(setting, item)).collect();
-            Ok(items?.join(","))
-        }
-        toml::Value::Float(_) | toml::Value::Datetime(_) | toml::Value::Table(_) => {
-            Err(format!("is a {}, which this setting does not take", value.type_str()))
-        }
-    }
 }
 
 /// Formats the configuration as a TOML file that reproduces it.

@@ -10,7 +10,7 @@ use kv_proto::pb::admin::v1::{Setting, SettingChange, SettingListing, UpdateSett
 
 use super::Config;
 use super::check::check;
-use super::layers::unknown_key;
+use super::file::unknown_key;
 use super::settings::{self, SETTINGS};
 
 /// Maximum length of a value. Every catalog update carries all values.

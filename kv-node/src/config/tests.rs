@@ -231,7 +231,7 @@ fn enumerated_values_ignore_letter_case() {
 fn a_file_that_is_no_toml_is_named() {
     let file = file("data_dir = \n");
     let text = load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap_err().to_string();
-    assert!(text.contains(&format!("{} is not TOML", file.path().display())), "{text}");
+    assert!(text.contains(&format!("{} line 1: not valid TOML", file.path().display())), "{text}");
     assert!(!text.contains("is required"), "nobody knows what else it says: {text}");
     assert!(load_from(&["--config", "/nowhere"], &[]).unwrap_err().to_string().contains("cannot read /nowhere"));
 }

@@ -1,6 +1,6 @@
 //! `kvctl apply`: makes settings, tenants, keyspaces, roles, users and backup schedules match a YAML or TOML file.
 //!
-//! The file (`tree`, `manifest`) and the cluster (`state`) are both reduced to objects with fields (`schema`). The pure
+//! The file (`manifest`) and the cluster (`state`) are both reduced to objects with fields (`schema`). The pure
 //! planner (`plan`) compares them, and each change becomes ordinary admin calls (`requests`, `execute`).
 //!
 //! Invariants: nothing changes until the whole file is valid; passwords are never printed.
@@ -15,7 +15,6 @@ mod state;
 mod manifest;
 mod schema;
 mod value;
-mod tree;
 mod problem;
 #[cfg(test)]
 mod tests;

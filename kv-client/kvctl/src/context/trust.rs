@@ -24,7 +24,6 @@ use tokio::task::spawn_blocking;
 use crate::context::logins::{Login, Logins};
 use crate::context::options::{GlobalOptions, SecretUse};
 use crate::io::exit::Failure;
-use crate::io::lines;
 
 /// The validity of the certificate that is made from the secret. It must outlast services such as `backup archive`; its
 /// key never leaves the process, and replacing the secret ends it.
@@ -245,7 +244,7 @@ fn text_of(path: &Path) -> Result<String, Failure> {
     let shown =
         if looks_like_token(path) { Path::new("the file (its name looks like a token: pass a path)") } else { path };
     let bytes = fs::read(path).map_err(|error| Failure::local("read", shown, &error))?;
-    lines::text(bytes).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
+    kv_syntax::encoding::text(bytes).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 use std::path::Path;
 
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_syntax::encoding::{BYTE_ORDER_MARK, Encoding};
 use kv_view::human;
 
 use crate::io::exit::{Exit, Failure};
@@ -16,67 +17,6 @@ use crate::io::input::Input;
 
 /// Maximum line length: the largest key and value with every byte escaped as `\xNN`, plus the command and its options.
 const LINE_BYTES_MAX: usize = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
-
-const BYTE_ORDER_MARK: char = '\u{feff}';
-
-/// The character encoding of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    /// UTF-8, including ASCII.
-    Utf8,
-    /// Little-endian UTF-16.
-    Utf16Little,
-    /// Big-endian UTF-16.
-    Utf16Big,
-    /// Detected only to be refused; no common tool writes it.
-    Utf32,
-}
-
-impl Encoding {
-    /// Detects the encoding from the byte-order mark, or else from a zero byte next to the first character.
-    pub(crate) fn of(start: &[u8]) -> Self {
-        match start {
-            [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Self::Utf32,
-            [0xff, 0xfe, ..] => Self::Utf16Little,
-            [0xfe, 0xff, ..] => Self::Utf16Big,
-            [letter, 0, ..] if *letter != 0 => Self::Utf16Little,
-            [0, letter, ..] if *letter != 0 => Self::Utf16Big,
-            _ => Self::Utf8,
-        }
-    }
-
-    /// Returns whether the bytes end with a line feed in this encoding.
-    fn ends(self, line: &[u8]) -> bool {
-        match self {
-            Self::Utf8 | Self::Utf32 => line.ends_with(b"\n"),
-            Self::Utf16Little => line.len().is_multiple_of(2) && line.ends_with(b"\n\0"),
-            Self::Utf16Big => line.len().is_multiple_of(2) && line.ends_with(b"\0\n"),
-        }
-    }
-
-    fn decode(self, bytes: Vec<u8>) -> Result<String, &'static str> {
-        let units = |unit: fn([u8; 2]) -> u16| {
-            let (pairs, rest) = bytes.as_chunks();
-            let text = char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>();
-            text.ok()
-                .filter(|_| rest.is_empty())
-                .ok_or("not UTF-16, although the file begins as UTF-16: save it as UTF-8")
-        };
-        match self {
-            Self::Utf8 => String::from_utf8(bytes)
-                .map_err(|_| "not UTF-8: save the file as UTF-8; for binary data write \"\\xNN\" or use key_base64"),
-            Self::Utf16Little => units(u16::from_le_bytes),
-            Self::Utf16Big => units(u16::from_be_bytes),
-            Self::Utf32 => Err("the file is in UTF-32: save it as UTF-8"),
-        }
-    }
-}
-
-/// Decodes a whole file and strips its byte-order mark.
-pub(crate) fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
-    let text = Encoding::of(&bytes).decode(bytes)?;
-    Ok(text.strip_prefix(BYTE_ORDER_MARK).map(str::to_owned).unwrap_or(text))
-}
 
 /// A line reader that tracks its line number and byte offset.
 pub(crate) struct Lines {
@@ -145,7 +85,9 @@ impl Lines {
             self.too_long = bytes;
             return Err(self.error(&format!("longer than {}", human::size(LINE_BYTES_MAX as u64))));
         }
-        let text = self.encoding.decode(bytes).map_err(|why| self.error(why))?;
+        let hint =
+            if self.encoding == Encoding::Utf8 { "; for binary data write \"\\xNN\" or use key_base64" } else { "" };
+        let text = self.encoding.decode(bytes).map_err(|why| self.error(&format!("{why}{hint}")))?;
         let text = text.trim_start_matches(BYTE_ORDER_MARK);
         if let Some(line) = text.strip_suffix('\n') {
             let line = line.strip_suffix('\r').unwrap_or(line);

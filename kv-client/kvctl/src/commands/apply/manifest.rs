@@ -1,13 +1,14 @@
 //! The objects that a file for `kvctl apply` declares, with the line of each section, object and field. No I/O.
 //!
-//! Not here: syntax (`tree`); checks that depend on the cluster (`plan`, `validate`).
+//! Not here: syntax (`kv_syntax`); checks that depend on the cluster (`plan`, `validate`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use kv_syntax::tree::{self, Content, Format, Node};
+
 use super::problem::Problem;
 use super::schema::{FieldType, Kind, ObjectId};
-use super::tree::{self, Content, Node};
 use super::value::Fields;
 
 /// The content of a file.
@@ -30,9 +31,9 @@ impl Manifest {
     /// Parses as much of a file as possible, and adds its errors to `problems`.
     pub(super) fn parse(bytes: Vec<u8>, file: &Path, problems: &mut Vec<Problem>) -> Self {
         let mut manifest = Self::default();
-        match tree::parse(bytes, file) {
+        match tree::decode(bytes).and_then(|text| tree::parse(&text, format_of(&text, file))) {
             Ok(root) => manifest.read_sections(&root, problems),
-            Err(problem) => problems.push(problem),
+            Err(error) => problems.push(Problem::new(error.line, &[], error.message)),
         }
         manifest
     }
@@ -69,6 +70,15 @@ impl Manifest {
             }
         }
     }
+}
+
+/// Decides by the extension or, without a known one, by the first line that is not a comment. JSON is read as YAML,
+/// which also allows comments and trailing commas.
+fn format_of(text: &str, file: &Path) -> Format {
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    let looks_like_toml =
+        first.is_some_and(|line| line.starts_with('[') || line.matches(['=', ':', '#']).next() == Some("="));
+    if Format::of(file).map_or(looks_like_toml, |format| format == Format::Toml) { Format::Toml } else { Format::Yaml }
 }
 
 impl Declaration {

@@ -9,11 +9,11 @@ use kv_backup::target::Target;
 use kv_client::latest::access::Verb;
 use kv_proto::duration;
 use kv_proto::limits::{NAME_BYTES_MAX, USER_NAME_BYTES_MAX};
+use kv_syntax::tree::{Content, Node};
 use kv_view::access::parse_grant;
 
 use self::FieldType::{Choice, Count, Duration, Flag, Grants, Names, Rate, Size, SplitSize, Text, TimeOfDay, Zones};
 use self::Mutability::{Fixed, Initial, Mutable};
-use super::tree::{Content, Node};
 use super::value::{Permission, Value};
 use crate::commands::backup::{schedule, target};
 

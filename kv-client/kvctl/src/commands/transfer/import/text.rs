@@ -9,8 +9,7 @@ use std::io::{self, Read};
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-
-use crate::io::lines;
+use kv_syntax::encoding;
 
 /// The size of each read, and of the sample from which the file's layout is detected.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -89,11 +88,11 @@ impl<R: Read> Text<R> {
         let mut text =
             Self { source, decoder: None, ready, taken: 0, is_over: false, consumed: 0, limit: 0, lines, spaces };
         let start = text.raw()?;
-        let marked = match lines::Encoding::of(&start) {
-            lines::Encoding::Utf8 => None,
-            lines::Encoding::Utf16Little => Some(UTF_16LE),
-            lines::Encoding::Utf16Big => Some(UTF_16BE),
-            lines::Encoding::Utf32 => return Err(unreadable("it is in UTF-32: save it as UTF-8")),
+        let marked = match encoding::Encoding::of(&start) {
+            encoding::Encoding::Utf8 => None,
+            encoding::Encoding::Utf16Little => Some(UTF_16LE),
+            encoding::Encoding::Utf16Big => Some(UTF_16BE),
+            encoding::Encoding::Utf32 => return Err(unreadable("it is in UTF-32: save it as UTF-8")),
         };
         let encoding = encoding.or(marked).filter(|encoding| *encoding != encoding_rs::UTF_8);
         text.decoder = encoding.map(Encoding::new_decoder_with_bom_removal);
