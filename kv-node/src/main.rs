@@ -150,7 +150,7 @@ fn start(config: &Config) -> anyhow::Result<()> {
         Ok(ended) => ended == Ended::Refused,
         Err(error) => {
             let why = error.to_string();
-            if !full_disk::is_cause(&why) {
+            if config.is_in_memory() || !full_disk::is_cause(&why) {
                 return Err(error.into());
             }
             on_runtime(config, full_disk::wait(config, &why))?

@@ -10,6 +10,7 @@
 //! Not here: starting and stopping storage and consensus (`node`); the shutdown order (`listen`).
 
 pub mod full_disk;
+mod ports;
 pub mod recover;
 
 use std::sync::Arc;
@@ -17,14 +18,14 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use futures::future::LocalBoxFuture;
-use kv_net::listen::{BindError, bind, share};
+use kv_net::listen::{BindError, share};
 use kv_raft::log_store::LogMetrics;
 use kv_raft::panics::{Scope, contain};
-use kv_redis::Port as Clients;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::ports::Ports;
 use crate::admission::Admission;
 use crate::config::Config;
 use crate::connections::port::Port;
@@ -50,6 +51,14 @@ pub enum RunError {
     /// A port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
+    /// The address of a setting cannot be bound.
+    #[error("{error}; to use another address, pass --{flag}")]
+    Port {
+        /// The setting's flag.
+        flag: &'static str,
+        /// The cause.
+        error: BindError,
+    },
     /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -123,7 +132,7 @@ async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let hangups = signal(SignalKind::hangup()).map_err(RunError::Signals)?;
     tracing::info!(version = VERSION, "starting");
     log_resources(&config);
-    let ended = serve(Arc::new(config), &mut signals, hangups).await?;
+    let ended = serve(config, &mut signals, hangups).await?;
     let is_stopped = ended == Ended::Refused && tokio::time::timeout(RESTART_DELAY, signals.next()).await.is_ok();
     Ok(if is_stopped { Ended::Stopped } else { ended })
 }
@@ -153,17 +162,10 @@ async fn reload_on_hangup(mut hangups: Signal, keyring: Arc<Keyring>, config: Ar
     }
 }
 
-async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> Result<Ended, RunError> {
-    let (grpc_listener, early_listener) = share(bind(config.listen).await?, config.listen)?;
-    let http_listener = bind(config.http_listen).await?;
-    let mut redis_ports = Vec::new();
-    for (clients, address) in
-        [(Clients::Ordinary, config.redis_listen), (Clients::Cluster, config.redis_cluster_listen)]
-    {
-        if let Some(address) = address {
-            redis_ports.push((clients, address, bind(address).await?));
-        }
-    }
+async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Result<Ended, RunError> {
+    let Ports { grpc, http: http_listener, redis: redis_ports } = Ports::bind(&mut config).await?;
+    let config = Arc::new(config);
+    let (grpc_listener, early_listener) = share(grpc, config.listen)?;
     let mut telemetry = Telemetry::new(&requests::LABELS);
     let log_metrics = LogMetrics::new(&mut telemetry.registry);
     let telemetry = Arc::new(telemetry);
@@ -231,10 +233,15 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
             keyring.follow(&config, until).await;
         },
     ));
-    watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), report_disk));
+    let measured = Arc::clone(node.shared());
+    let measure = move || disk::node_space(&measured);
+    watchers.spawn(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), cancel.clone(), report_disk));
     #[cfg(not(kv_sim))]
     watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
+    if config.is_in_memory() {
+        watchers.spawn(serving.clone().run_until_cancelled_owned(ports::print_when_ready(Arc::clone(node.shared()))));
+    }
 
     let ended = tokio::select! {
         why = node.failed() => {

@@ -26,6 +26,7 @@ mod backups;
 mod disks;
 mod distance;
 mod leaders;
+mod memory;
 mod nodes;
 pub mod redis_values;
 mod security;
@@ -207,8 +208,12 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
     let mut findings = endpoints(&cluster);
     findings.extend(catalog(&cluster));
     if !facts.nodes.is_empty() {
-        findings.extend(disks::findings(&cluster));
-        findings.extend(disks::filling(&cluster));
+        if let Some(found) = memory::finding_of(&cluster) {
+            findings.push(found);
+        } else {
+            findings.extend(disks::findings(&cluster));
+            findings.extend(disks::filling(&cluster));
+        }
         findings.extend(nodes::findings(&cluster));
         findings.extend(distance::findings(&cluster));
         findings.extend(security::findings(&cluster));
@@ -338,6 +343,11 @@ impl<'a> ClusterState<'a> {
         self.facts.shards.iter().filter(is_one).all(|listing| !self.candidates(listing).is_empty())
     }
 
+    /// Returns the status of the cluster's only node if that is a memory node.
+    fn memory_node(&self) -> Option<&'a NodeStatus> {
+        self.nodes.values().filter_map(|(_, status)| *status).find(|status| status.in_memory)
+    }
+
     fn has_running_action(&self, shard: u64) -> bool {
         self.running.iter().any(|action| action.shard_id == shard)
     }
@@ -389,6 +399,10 @@ fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
             finding(Severity::Critical, "endpoints-mixed", "cluster", what)
                 .help("list the endpoints of one cluster only", advice),
         );
+    }
+    // kvctl's default endpoints are those of three local nodes, and a memory node has only the first.
+    if cluster.memory_node().is_some() {
+        return findings;
     }
     let members: BTreeSet<&str> = cluster.nodes.values().map(|(node, _)| node.address.as_str()).collect();
     for endpoint in unreachable.iter().filter(|endpoint| !members.contains(endpoint.address.as_str())) {

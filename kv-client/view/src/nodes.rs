@@ -34,6 +34,18 @@ pub fn forecast(status: &NodeStatus) -> String {
     }
 }
 
+/// Describes how much of its space for data a memory node uses.
+pub fn memory_use(status: &NodeStatus) -> String {
+    let used = human::size(status.disk_total_bytes.saturating_sub(status.disk_free_bytes));
+    let limit = human::size(status.disk_total_bytes.saturating_sub(status.disk_free_min_bytes));
+    format!("{used} of {limit} used")
+}
+
+/// Describes the storage of a memory node; `None` for a durable node.
+pub fn memory_storage(status: &NodeStatus) -> Option<String> {
+    status.in_memory.then(|| format!("memory, {}; nothing is kept when the node stops", memory_use(status)))
+}
+
 document! {
     /// A node's record in the catalog.
     NodeRecordView(node: &Node) {
@@ -70,6 +82,8 @@ document! {
         disk_total_bytes: u64 = status.disk_total_bytes,
         disk_free_bytes: u64 = status.disk_free_bytes,
         disk_free_min_bytes: u64 = status.disk_free_min_bytes,
+        /// Whether this is a memory node, whose disk sizes describe a share of its memory.
+        in_memory: bool = status.in_memory,
         read_only: bool = status.read_only,
         clock_offset_ms: i64 = status.clock_offset_ms,
         may_lead: bool = status.may_lead,

@@ -27,9 +27,9 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
     };
 
     need(
-        !config.data_dir.as_os_str().is_empty(),
+        config.is_in_memory() || !config.data_dir.as_os_str().is_empty(),
         "data_dir",
-        "is required: pass this node's data directory with --data-dir".to_owned(),
+        "is required: pass this node's data directory with --data-dir, or --dev to keep no data".to_owned(),
     );
     need(
         config.backup_folder.as_os_str().is_empty() || config.backup_folder.is_absolute(),
@@ -167,6 +167,7 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
         format!("must be at most {WORKER_THREADS_MAX}"),
     );
     memory(&mut need, config);
+    super::in_memory::check(&mut need, config);
     if let Err(error) = super::log_filter::parse(&config.log) {
         need(false, "log", format!("is not a valid log filter: {error}"));
     }

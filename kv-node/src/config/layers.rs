@@ -10,8 +10,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::check::check;
 use super::file::{self, FileEntry};
+use super::in_memory;
 use super::settings::{SETTINGS, Setting};
-use super::{Config, MemoryLimit};
+use super::{Config, MemoryLimit, StorageKind};
 use crate::version::VERSION;
 
 /// An error in one setting.
@@ -56,7 +57,9 @@ pub fn command() -> Command {
     let file = Arg::new("config").long("config").value_name("FILE").global(true);
     let file = file.help("Configuration file (TOML, or by its extension YAML or JSON); environment variables and flags override it [env: KV_CONFIG]");
     let command = Command::new("kv-node").version(VERSION).about("Run one node of a key-value cluster");
-    let command = command.subcommand_negates_reqs(true).arg(file);
+    let dev = Arg::new("dev").long("dev").action(ArgAction::SetTrue).global(true);
+    let dev = dev.help("Run a single node in memory, with gRPC, HTTP and Redis on loopback; nothing is kept");
+    let command = command.subcommand_negates_reqs(true).arg(file).arg(dev);
     let command = command.subcommand(Command::new("config").about("Print the effective configuration and exit"));
     let shard = Arg::new("shard").long("shard").value_name("NUMBER").required(true);
     let shard = shard.value_parser(clap::value_parser!(u64)).help("The shard that permanently lost its quorum");
@@ -123,6 +126,10 @@ pub fn load_with_warnings(
     let variable = |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
     let mut config = Config::default();
     let mut errors = Vec::new();
+    let is_dev = matches.get_flag("dev");
+    if is_dev {
+        in_memory::set_dev_defaults(&mut config);
+    }
     let mut warnings = BTreeMap::new();
     let mut set = |setting: &Setting, text: &str| {
         warnings.insert(setting.key, setting.warning(text));
@@ -157,7 +164,12 @@ pub fn load_with_warnings(
             }
         }
     }
+    // A file or variable that was meant for a durable node must not make `--dev` open that node's data.
+    if is_dev && flag_value(matches, "storage").is_none() {
+        config.storage = StorageKind::Memory;
+    }
     config.memory_limit = MemoryLimit::of_process();
+    warnings.insert("data_dir", in_memory::imply_settings(&mut config));
     warnings.insert("memory_budget", config.memory_warning());
     if config.advertise.is_empty() {
         config.advertise = config.listen.to_string();

@@ -3,13 +3,14 @@
 //! These are the parts that grow with load. The rest of the budget covers the program itself, idle Raft groups,
 //! connection buffers, compactions and allocator overhead.
 //!
-//! Invariants: the default shares add up to three quarters of the budget; an explicit budget and its shares are the
-//! same on every machine.
+//! Invariants: the default shares add up to at most three quarters of the budget; an explicit budget and its shares
+//! are the same on every machine.
 //!
 //! Not here: finding the process's limit (`memory_limit`); how the storage engines subdivide their shares
 //! (`kv_raft::log_store`, `kv_raft::data_engine`).
 
 use bytesize::ByteSize;
+use kv_raft::timing::Timing;
 
 use super::Config;
 
@@ -18,6 +19,9 @@ const FALLBACK_BUDGET_BYTES: u64 = 512 << 20;
 
 /// The cap on each share of an automatic budget, except the data cache. Larger buffers lengthen flushes and queues.
 const BUFFER_BYTES_MAX: u64 = 1 << 30;
+
+/// A memory node needs less caching, so its engines get 1/N of their usual shares. That makes room for their files.
+const IN_MEMORY_SHARE_DIVISOR: u64 = 4;
 
 impl Config {
     /// Returns the effective memory budget. The default is half of the memory limit, which leaves the other half to the
@@ -41,6 +45,17 @@ impl Config {
     pub(crate) fn large_command_budget(&self) -> u64 {
         let budget = self.memory_budget();
         if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
+    }
+
+    /// Returns the part of the budget that replaces the disk of a memory node.
+    pub(crate) fn memory_file_bytes(&self) -> u64 {
+        self.memory_budget() / 2
+    }
+
+    /// Returns the growth of the Raft log that triggers a flush. On a memory node, the log takes space from the data.
+    pub(crate) fn flush_log_bytes(&self) -> u64 {
+        let usual = Timing::default().flush_log_bytes;
+        if self.is_in_memory() { usual.min(self.memory().log / 2) } else { usual }
     }
 
     /// Returns a warning if the budget exceeds the memory limit.
@@ -78,10 +93,11 @@ impl Memory {
         let or = |set: u64, share: u64| if set == 0 { share } else { set };
         let eighth = budget / 8;
         let buffer = if config.memory_budget == 0 { eighth.min(BUFFER_BYTES_MAX) } else { eighth };
+        let divisor = if config.is_in_memory() { IN_MEMORY_SHARE_DIVISOR } else { 1 };
         Self {
-            log: or(config.log_cache, buffer),
-            data_cache: or(config.data_cache, eighth * 6 - buffer * 4),
-            data_write_buffer: or(config.data_write_buffer, buffer),
+            log: or(config.log_cache, buffer / divisor),
+            data_cache: or(config.data_cache, (eighth * 6 - buffer * 4) / divisor),
+            data_write_buffer: or(config.data_write_buffer, buffer / divisor),
             requests: or(config.request_bytes_max, buffer),
         }
     }

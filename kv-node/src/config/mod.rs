@@ -12,6 +12,7 @@
 
 mod check;
 mod file;
+mod in_memory;
 mod layers;
 pub mod live;
 pub(crate) mod log_filter;

@@ -23,6 +23,28 @@ fn a_data_folder_is_all_a_node_needs_to_be_told() {
 }
 
 #[test]
+fn dev_changes_defaults_and_only_a_flag_overrides_its_storage() {
+    let config = load_from(&["--dev"], &[]).unwrap();
+    assert!(config.is_in_memory() && config.bootstrap);
+    assert_eq!(config.redis_listen.unwrap().to_string(), "127.0.0.1:6379");
+    assert!(config.memory().total() + config.memory_file_bytes() < config.memory_budget());
+
+    let durable = [("KV_STORAGE", "rocksdb"), ("KV_DATA_DIR", "/data"), ("KV_LOG", "debug")];
+    let config = load_from(&["--dev", "--redis-listen="], &durable).unwrap();
+    assert!(config.is_in_memory());
+    assert_eq!((config.redis_listen, config.log.as_str()), (None, "debug"));
+    assert!(!load_from(&["--dev", "--storage=rocksdb"], &durable).unwrap().is_in_memory());
+}
+
+#[test]
+fn a_memory_node_is_never_one_of_several() {
+    for flag in ["--join=a:1", "--join-token-file=/token", "--bootstrap-nodes=3"] {
+        let errors = load_from(&["--storage=memory", "--bootstrap", flag], &[]).unwrap_err().to_string();
+        assert!(errors.contains("a memory node always runs alone"), "{errors}");
+    }
+}
+
+#[test]
 fn threads_are_half_of_the_cores_unless_they_are_set() {
     let half = std::thread::available_parallelism().unwrap().get() / 2;
     assert_eq!(load_from(&["--data-dir", "/data"], &[]).unwrap().worker_threads(), half.max(1));

@@ -1,4 +1,5 @@
 //! Monitors the free space and inodes of the data directory, so that the node refuses writes before the disk is full.
+//! The disk of a memory node is a share of its memory budget.
 //!
 //! Invariants: the thresholds have hysteresis, so the state does not flap; the disk is polled again before writes could
 //! fill it to the next threshold.
@@ -13,6 +14,7 @@ use std::time::Duration;
 use kv_raft::replica::DiskSpace;
 use tokio_util::sync::CancellationToken;
 
+use super::shared::NodeShared;
 use crate::config::Config;
 use crate::observe::readiness::{Check, Readiness};
 
@@ -42,6 +44,18 @@ pub fn space(folder: &Path) -> std::io::Result<Space> {
     let files = (stats.f_files > 0).then_some(stats.f_favail);
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Ok(Space { free: bytes(stats.f_bavail), total: bytes(stats.f_blocks), files })
+}
+
+/// Returns the space for a node's files, on disk or in memory. Blocking.
+pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {
+    if !node.config.is_in_memory() {
+        return space(&node.config.data_dir);
+    }
+    let context = node.host.context();
+    let used: u64 =
+        context.log().bytes_by_key()?.into_values().chain(context.data().bytes_by_key()?.into_values()).sum();
+    let total = node.config.memory_file_bytes();
+    Ok(Space { free: total.saturating_sub(used), total, files: None })
 }
 
 /// Classifies the free space: low below `free_min`, and exhausted below half of it. A level is left only at an eighth
@@ -83,23 +97,31 @@ fn scarcity(space: Space, free_min: u64, files: DiskSpace, folder: &Path) -> Str
     }
 }
 
-/// Polls the disk until cancelled. Calls `report` after every poll, with a reason if space is short.
+fn memory_scarcity(space: Space, free_min: u64) -> String {
+    format!(
+        "this memory node has filled its {} MiB for data: delete a keyspace, or restart it with a larger --memory-budget",
+        space.total.saturating_sub(free_min) >> 20
+    )
+}
+
+/// Polls `measure` until cancelled. Calls `report` after every poll, with a reason if space is short.
 pub async fn watch(
     config: Arc<Config>,
+    measure: impl Fn() -> std::io::Result<Space> + Clone + Send + 'static,
     readiness: Arc<Readiness>,
     stop: CancellationToken,
     report: impl Fn(DiskSpace, Option<String>),
 ) {
     let interval = config.disk_check_interval;
     let free_min = config.disk_free_min;
+    let medium = if config.is_in_memory() { "memory for data" } else { "disk" };
     let mut bytes = DiskSpace::Plenty;
     let mut files = DiskSpace::Plenty;
     let mut room = DiskSpace::Plenty;
     let mut until_next = Duration::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(until_next)).await.is_some() {
         until_next = interval;
-        let folder = config.data_dir.clone();
-        let space = match kv_raft::blocking::spawn_blocking(move || space(&folder)).await {
+        let space = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
             Ok(Ok(space)) => space,
             Ok(Err(error)) => {
                 tracing::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
@@ -111,13 +133,21 @@ pub async fn watch(
         files = level(files, space.files.unwrap_or(u64::MAX), FILES_MIN);
         until_next = pause(bytes, space.free, free_min, interval);
         let was = std::mem::replace(&mut room, bytes.max(files));
-        let why = (room != DiskSpace::Plenty).then(|| scarcity(space, free_min, files, &config.data_dir));
+        let why = (room != DiskSpace::Plenty).then(|| {
+            if config.is_in_memory() {
+                memory_scarcity(space, free_min)
+            } else {
+                scarcity(space, free_min, files, &config.data_dir)
+            }
+        });
         if room != was {
             let why = why.as_deref().unwrap_or_default();
             match room {
-                DiskSpace::Plenty => tracing::info!("the disk has free space again: the node accepts writes"),
-                DiskSpace::Low => tracing::error!(why, "the disk is nearly full: the node refuses writes"),
-                DiskSpace::None => tracing::error!(why, "the disk is full: the node also refuses replicated entries"),
+                DiskSpace::Plenty => tracing::info!("the {medium} has free space again: the node accepts writes"),
+                DiskSpace::Low => tracing::error!(why, "the {medium} is nearly full: the node refuses writes"),
+                DiskSpace::None => {
+                    tracing::error!(why, "the {medium} is full: the node also refuses replicated entries")
+                }
             }
         }
         if room != was || room != DiskSpace::Plenty {
@@ -175,10 +205,17 @@ mod tests {
             ..Config::default()
         };
         let (stop, told) = (CancellationToken::new(), parking_lot::Mutex::new(None));
-        let watching = watch(Arc::new(config), Arc::default(), stop.clone(), |room, why| {
-            *told.lock() = Some((room, why));
-            stop.cancel();
-        });
+        let directory = config.data_dir.clone();
+        let watching = watch(
+            Arc::new(config),
+            move || space(&directory),
+            Arc::default(),
+            stop.clone(),
+            |room, why| {
+                *told.lock() = Some((room, why));
+                stop.cancel();
+            },
+        );
         tokio::time::timeout(kv_tier::HANG_TIMEOUT, watching).await.unwrap();
         let (room, why) = told.into_inner().unwrap();
         assert_eq!(room, DiskSpace::None);

@@ -4,17 +4,17 @@
 //!
 //! Not here: a disk that is nearly full now (`disk`).
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use kv_proto::pb::admin::v1::DiskForecast;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::space;
+use super::disk::{Space, node_space};
 use super::shared::NodeShared;
 use crate::atomic_file;
-use crate::config::Config;
+use crate::data_path::DataPath;
 use crate::time::now_ms;
 
 /// The history file in the data directory. Each line has the hours since the Unix epoch and the bytes in use.
@@ -30,9 +30,16 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     // Skip the first sample: disk use just after a start is not typical.
     let mut should_record = false;
     loop {
-        let config = Arc::clone(&shared.config);
+        let node = Arc::clone(&shared);
         match kv_raft::blocking::spawn_blocking(move || {
-            sample_and_forecast(&config, now_ms() / 3_600_000, should_record)
+            let file = node.directory.join(FILE);
+            sample_and_forecast(
+                &file,
+                node_space(&node)?,
+                node.config.disk_free_min,
+                now_ms() / 3_600_000,
+                should_record,
+            )
         })
         .await
         {
@@ -46,19 +53,23 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-fn sample_and_forecast(config: &Config, now: u64, should_record: bool) -> io::Result<Option<DiskForecast>> {
-    let file = config.data_dir.join(FILE);
-    let space = space(&config.data_dir)?;
+fn sample_and_forecast(
+    file: &DataPath,
+    space: Space,
+    free_min: u64,
+    now: u64,
+    should_record: bool,
+) -> io::Result<Option<DiskForecast>> {
+    let history = file.read().ok().flatten().unwrap_or_default();
     let sample = |line: &str| line.split_once(' ').and_then(|(hour, used)| hour.parse().ok().zip(used.parse().ok()));
-    let mut samples: Vec<(u64, u64)> =
-        fs::read_to_string(&file).unwrap_or_default().lines().filter_map(sample).collect();
+    let mut samples: Vec<(u64, u64)> = String::from_utf8_lossy(&history).lines().filter_map(sample).collect();
     samples.retain(|(hour, _)| now.checked_sub(*hour).is_some_and(|age| age < HOURS_KEPT));
     if should_record && samples.last().is_none_or(|(hour, _)| *hour < now) {
         samples.push((now, space.total.saturating_sub(space.free)));
         let lines: String = samples.iter().map(|(hour, used)| format!("{hour} {used}\n")).collect();
-        atomic_file::replace(&file, lines.as_bytes(), atomic_file::DEFAULT_MODE)?;
+        file.replace(lines.as_bytes(), atomic_file::DEFAULT_MODE)?;
     }
-    Ok(forecast(&samples, space.free.saturating_sub(config.disk_free_min)))
+    Ok(forecast(&samples, space.free.saturating_sub(free_min)))
 }
 
 /// Estimates growth from the quartiles of the slopes between samples that are a fifth of the history apart. A single
@@ -98,9 +109,10 @@ mod tests {
     #[test]
     fn a_day_of_samples_is_gathered_over_restarts_and_damage() {
         let folder = tempfile::tempdir().unwrap();
-        let config = Config { data_dir: folder.path().to_owned(), ..Config::default() };
-        fs::write(folder.path().join(FILE), "torn\n99999 1\n").unwrap();
-        assert!((0..46).all(|half| sample_and_forecast(&config, half / 2, true).unwrap().is_none()));
-        assert!(sample_and_forecast(&config, 23, true).unwrap().is_some());
+        let file = DataPath::from(folder.path()).join(FILE);
+        let space = Space { free: 1, total: 2, files: None };
+        std::fs::write(&file, "torn\n99999 1\n").unwrap();
+        assert!((0..46).all(|half| sample_and_forecast(&file, space, 0, half / 2, true).unwrap().is_none()));
+        assert!(sample_and_forecast(&file, space, 0, 23, true).unwrap().is_some());
     }
 }

@@ -1,4 +1,5 @@
-//! Compacts the replicas of tenants that have a space quota, so that deleted keys stop counting.
+//! Compacts the replicas of tenants that have a space quota, so that deleted keys stop counting. A memory node
+//! compacts all replicas, or garbage could keep it full forever.
 //!
 //! Followers compact too: the leader's replica is measured, and any of them may become the leader.
 //!
@@ -28,8 +29,9 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         loop {
             sleep(POLL_INTERVAL).await;
             let due = schedule.due(&candidates(&shared), Instant::now());
-            // A compaction writes its output before it deletes its input, so it needs free disk space.
-            if !due.is_empty() && !shared.is_read_only() {
+            // A compaction writes its output before it deletes its input, so it needs free disk space. A memory node
+            // reserves that space.
+            if !due.is_empty() && (shared.config.is_in_memory() || !shared.is_read_only()) {
                 compact(&shared, &mut schedule, due).await;
                 measure(&shared).await;
             }
@@ -40,15 +42,20 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
 
 fn candidates(shared: &NodeShared) -> Vec<Candidate> {
     let view = shared.view.load();
-    if !view.policies().tenants().any(|tenant| tenant.bytes > 0) {
+    let is_in_memory = shared.config.is_in_memory();
+    if !is_in_memory && !view.policies().tenants().any(|tenant| tenant.bytes > 0) {
         return Vec::new();
     }
     let now = std::time::Instant::now();
-    let candidate = |shard: ShardId| {
+    let is_at_quota = |shard: ShardId| {
         let policy = view.policies().of(view.shard(shard)?.keyspace().0)?;
         let tenant = policy.tenant.as_ref().filter(|tenant| tenant.bytes > 0)?;
-        let is_tenant_full = shared.quotas.is_full(tenant, now);
-        Some(Candidate { shard, churn: shared.host.context().data().churn(shard)?, is_tenant_full })
+        Some(shared.quotas.is_full(tenant, now))
+    };
+    let candidate = |shard: ShardId| {
+        let is_full =
+            if is_in_memory { shared.is_read_only() || is_at_quota(shard) == Some(true) } else { is_at_quota(shard)? };
+        Some(Candidate { shard, churn: shared.host.context().data().churn(shard)?, is_full })
     };
     shared.host.replicas().into_iter().filter_map(|replica| candidate(replica.shard())).collect()
 }

@@ -428,6 +428,7 @@ fn timing(config: &Config) -> Timing {
         election_max: config.election_timeout_max,
         hibernate_after: Some(config.hibernate_after.max(config.election_timeout_max)),
         flush_interval: config.flush_interval,
+        flush_log_bytes: config.flush_log_bytes(),
         log_entries_kept: config.log_entries_kept,
         log_bytes_kept: config.log_bytes_kept,
         log_bytes_held: config.log_bytes_held,

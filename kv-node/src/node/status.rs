@@ -2,7 +2,6 @@
 //!
 //! Not here: the status of one replica (`cluster::host::report`), the disk monitor (`disk`).
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus};
 use kv_raft::transport::{PeerState, Refused};
 
+use super::disk::node_space;
 use super::shared::NodeShared;
 use crate::cluster::host::distance::too_far;
 use crate::cluster::host::report::replica_status;
@@ -30,7 +30,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
     let view = shared.view.load();
     let peers = shared.host.context().transport().peers();
     let process = Process::read();
-    let (disk_total_bytes, disk_free_bytes) = disk(&shared.config.data_dir);
+    let (disk_total_bytes, disk_free_bytes) = node_space(shared).map_or((0, 0), |space| (space.total, space.free));
     let may_not_lead = shared.host.may_not_lead();
     NodeStatus {
         node_id: shared.node().0,
@@ -101,13 +101,6 @@ fn peer_status(peer: &PeerState, config: &Config) -> PeerStatus {
 
 fn refused(Refused { node, address, why, help }: Refused) -> RefusedProcess {
     RefusedProcess { node_id: node.0, address, why, help }
-}
-
-fn disk(folder: &Path) -> (u64, u64) {
-    match rustix::fs::statvfs(folder) {
-        Ok(stats) => (stats.f_blocks.saturating_mul(stats.f_frsize), stats.f_bavail.saturating_mul(stats.f_frsize)),
-        Err(_) => (0, 0),
-    }
 }
 
 /// Returns the CPU time that this process has used, if available. `None` in the simulation, which must be

@@ -99,6 +99,10 @@ impl PeerApi {
         let (token_number, sends_secret) = self.token_number(asked)?;
         let request = asked.get_ref();
         self.check_cluster(&request.cluster_id)?;
+        if self.shared.config.is_in_memory() && request.instance_id != self.shared.identity.instance_bytes() {
+            let why = format!("{} is a memory node, which always runs alone", self.shared.config.advertise);
+            return Err(ServiceError::Refused { why, force: String::new() });
+        }
         self.check_address(request).await?;
         let decide = |records: &Records| {
             let (change, node) = nodes::join(records, request, &token_number, now_ms())?;

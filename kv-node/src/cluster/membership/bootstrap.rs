@@ -11,13 +11,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ReplicaId, SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
 use kv_proto::pb::access::v1::SecurityMode;
-use kv_proto::pb::admin::v1::{Node, NodeState};
+use kv_proto::pb::admin::v1::{Keyspace, Node, NodeState};
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Replica, ReplicaSpec, StartError};
 
+use crate::catalog::change::Change;
 use crate::catalog::edits::bootstrap::first_records;
+use crate::catalog::edits::keyspaces::create_default;
+use crate::catalog::records::{Record, Records};
 use crate::catalog::store::{self, StoreError};
 use crate::cluster::host::Host;
 use crate::config::Config;
@@ -42,6 +47,9 @@ pub enum BootstrapError {
     /// Writing the initial records failed.
     #[error("cannot write the initial catalog")]
     Store(#[from] StoreError),
+    /// The settings of the default keyspace are invalid.
+    #[error("cannot create the default keyspace")]
+    DefaultKeyspace(#[source] ServiceError),
     /// The stored records belong to another cluster.
     #[error(
         "shard 1 in this data directory belongs to cluster {found}, but the identity file names {ours}; nothing \
@@ -85,6 +93,19 @@ pub fn first_replica() -> ReplicaSpec {
     }
 }
 
+/// Completes the initial records of a cluster that no node will join. The catalog needs only one replica, and the
+/// default keyspace exists before the first request.
+fn complete_for_one_node(change: &mut Change) -> Result<(), ServiceError> {
+    let records = change.applied_to(&Records::default(), Timestamp(0));
+    if let Some(system) = records.keyspaces.get(&SYSTEM_KEYSPACE.0) {
+        change.put(Record::Keyspace(Keyspace { replicas: 1, ..system.clone() }));
+    }
+    for record in create_default(&records, |_| true, now_ms())?.writes().filter_map(|(_, record)| record) {
+        change.put(record.clone());
+    }
+    Ok(())
+}
+
 async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Result<(), BootstrapError> {
     let records = store::read(replica).await?;
     if let Some(cluster) = &records.cluster {
@@ -108,7 +129,10 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
     // A first node with a cluster secret creates a secure cluster.
     let has_secret = !config.cluster_secret_file.as_os_str().is_empty();
     let mode = if has_secret { SecurityMode::Required } else { SecurityMode::Open };
-    let change = first_records(&identity.cluster_id, node, sizes, config.known_feature_level, mode);
+    let mut change = first_records(&identity.cluster_id, node, sizes, config.known_feature_level, mode);
+    if config.is_in_memory() {
+        complete_for_one_node(&mut change).map_err(BootstrapError::DefaultKeyspace)?;
+    }
     store::apply(replica, &records, &change).await?;
     tracing::info!(cluster = identity.cluster_id, "cluster created");
     Ok(())

@@ -68,7 +68,7 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
         let help = "Time until the disk is full at the faster observed growth rate; absent while usage is not growing";
         gauge(now, "kv_disk_full_in_seconds", help, u64::from(days) * 24 * 3600);
     }
-    if let Ok(space) = disk::space(&node.config.data_dir) {
+    if let Ok(space) = disk::node_space(node) {
         gauge(now, "kv_disk_free_bytes", "Free space on the file system of the data directory", space.free);
         gauge(now, "kv_disk_total_bytes", "Size of the file system of the data directory", space.total);
     }

@@ -29,15 +29,15 @@ struct Pace {
     pause_min: Duration,
 }
 
-/// A replica on this node whose tenant has a space quota.
+/// A replica on this node whose tenant has a space quota, or any replica of a memory node.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
     /// Its shard.
     pub shard: ShardId,
     /// Its current counters.
     pub churn: Churn,
-    /// Whether its tenant has used up the quota.
-    pub is_tenant_full: bool,
+    /// Whether its tenant has used up the quota, or its memory node is full.
+    pub is_full: bool,
 }
 
 /// The compactions that this node has run since it started.
@@ -55,13 +55,13 @@ impl Schedule {
         let present: BTreeSet<ShardId> = candidates.iter().map(|candidate| candidate.shard).collect();
         self.compacted.retain(|shard, _| present.contains(shard));
         let mut due = Vec::new();
-        for &Candidate { shard, churn, is_tenant_full } in candidates {
+        for &Candidate { shard, churn, is_full } in candidates {
             let last = self.compacted.get(&shard);
             let before = last.map(|(before, _)| *before).unwrap_or_default();
             let has_deletions = churn.deletions != before.deletions;
-            let (has_changed, pace) = if is_tenant_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
+            let (has_changed, pace) = if is_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
             if has_changed && self.has_paused(&pace, now) {
-                due.push((!is_tenant_full, !has_deletions, last.map(|(_, at)| *at), shard));
+                due.push((!is_full, !has_deletions, last.map(|(_, at)| *at), shard));
             }
         }
         due.sort_unstable();
@@ -94,9 +94,9 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn candidate(shard: u64, last_commit: u64, deletions: u64, is_tenant_full: bool) -> Candidate {
+    fn candidate(shard: u64, last_commit: u64, deletions: u64, is_full: bool) -> Candidate {
         let churn = Churn { last_commit: Timestamp(last_commit), deletions };
-        Candidate { shard: ShardId(shard), churn, is_tenant_full }
+        Candidate { shard: ShardId(shard), churn, is_full }
     }
 
     #[test]
@@ -122,14 +122,14 @@ mod tests {
 
     #[test]
     fn constant_deletions_take_a_bounded_share_of_the_time_and_starve_no_shard() {
-        for (is_tenant_full, passes_expected) in [(true, 72), (false, 4)] {
+        for (is_full, passes_expected) in [(true, 72), (false, 4)] {
             let (mut schedule, start) = (Schedule::default(), Instant::now());
             let (mut now, mut passes) = (start, [0, 0]);
             for round in 1.. {
                 if now >= start + HOUR {
                     break;
                 }
-                let candidates = [0, 1].map(|shard| candidate(shard, round, round, is_tenant_full));
+                let candidates = [0, 1].map(|shard| candidate(shard, round, round, is_full));
                 let Some(shard) = schedule.due(&candidates, now).first().copied() else {
                     now += Duration::from_secs(1);
                     continue;

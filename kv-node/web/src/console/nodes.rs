@@ -62,7 +62,7 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = Row<'a>>) -> Table<'a, Row<'a
             |row| row.status.map(|status| human::whole(100.0 * status.cores_used / f64::from(status.cores.max(1)))),
         )
         .number("Memory", human::size, |row| Some(row.status?.resident_bytes))
-        .number("Disk free", human::size, |row| Some(row.status?.disk_free_bytes))
+        .number("Disk free", human::size, |row| Some(row.status.filter(|status| !status.in_memory)?.disk_free_bytes))
         .number("Uptime", seconds, |row| Some(row.status?.uptime_seconds))
 }
 
@@ -117,12 +117,15 @@ fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) 
         ("Uptime", known(row.status.map(|status| seconds(status.uptime_seconds)))),
         ("CPU", from_status(|status| format!("{:.1} of {} cores", status.cores_used, status.cores))),
         ("Memory", from_status(|status| human::size(status.resident_bytes))),
-        (
-            "Disk free",
-            from_status(|status| {
-                format!("{} of {}", human::size(status.disk_free_bytes), human::size(status.disk_total_bytes))
-            }),
-        ),
+        match row.status.and_then(kv_view::nodes::memory_storage) {
+            Some(storage) => ("Storage", html! { (storage) }),
+            None => (
+                "Disk free",
+                from_status(|status| {
+                    format!("{} of {}", human::size(status.disk_free_bytes), human::size(status.disk_total_bytes))
+                }),
+            ),
+        },
         ("Disk forecast", from_status(forecast)),
         ("Clock", from_status(|status| format!("{} ms from its peers", status.clock_offset_ms.unsigned_abs()))),
     ]);

@@ -47,11 +47,19 @@ fn totals(summary: &Summary) -> Markup {
     let of =
         |some: usize, all: usize| html! { (human::grouped(some as u64)) small { " of " (human::grouped(all as u64)) } };
     let fullest = answering().min_by_key(|status| status.disk_free_bytes);
+    let (data_label, space) = match fullest.filter(|status| status.in_memory) {
+        Some(status) => ("Data", ("Memory node: nothing is kept", html! { (kv_view::nodes::memory_use(status)) })),
+        None => {
+            let free =
+                fullest.map(|node| html! { (human::size(node.disk_free_bytes)) small { " on node " (node.node_id) } });
+            ("Data on disk, one copy", ("Lowest free disk space", known(free)))
+        }
+    };
     html! { section.card.totals { (facts(&[
         ("Nodes that answer", of(answering().count(), summary.members().count())),
         ("Unavailable shards", shards_that_are(shards::UNAVAILABLE, Tone::Bad)),
         ("Under-replicated shards", shards_that_are(shards::UNDER_REPLICATED, Tone::Warn)),
-        ("Data on disk, one copy", html! { (human::size(data)) }),
-        ("Lowest free disk space", known(fullest.map(|node| html! { (human::size(node.disk_free_bytes)) small { " on node " (node.node_id) } }))),
+        (data_label, html! { (human::size(data)) }),
+        space,
     ])) } }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, ReplicaStatus};
 use kv_view::human;
-use kv_view::nodes::{forecast, leaders, state_word};
+use kv_view::nodes::{forecast, leaders, memory_storage, state_word};
 
 use crate::io::output::{self, Grid, Text, toned};
 use crate::io::style::{Style, Tone};
@@ -74,7 +74,7 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
             cell(&|status| leaders(&status.replicas).to_string()),
             cell(&|status| status.replicas.len().to_string()),
             cell(&|status| human::size(status.resident_bytes)),
-            cell(&|status| human::size(status.disk_free_bytes)),
+            cell(&|status| if status.in_memory { "in memory".to_owned() } else { human::size(status.disk_free_bytes) }),
             cell(&|status| human::duration(Duration::from_secs(status.uptime_seconds))),
             node.http_address.as_str().into(),
             node.version.as_str().into(),
@@ -113,6 +113,7 @@ fn status_facts(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
         0 => String::new(),
         bytes => format!("; writes require {}", human::size(bytes)),
     };
+    let medium = if status.in_memory { "memory for data" } else { "disk" };
     let leads = if status.may_lead {
         ("yes".to_owned(), Tone::Plain)
     } else {
@@ -136,11 +137,14 @@ fn status_facts(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
         ("Version", status.version.clone(), Tone::Plain),
         ("Memory", human::size(status.resident_bytes), Tone::Plain),
         ("CPU time", format!("{} since start", human::seconds(status.processor_seconds)), Tone::Plain),
-        ("Disk", format!("{free} of {total} free in {}{needed}", status.data_dir), Tone::Plain),
+        match memory_storage(status) {
+            Some(storage) => ("Storage", storage, Tone::Warn),
+            None => ("Disk", format!("{free} of {total} free in {}{needed}", status.data_dir), Tone::Plain),
+        },
         ("Forecast", forecast(status), Tone::Plain),
         (
             "Writes",
-            if status.read_only { "refused: the disk is full" } else { "accepted" }.to_owned(),
+            if status.read_only { format!("refused: the {medium} is full") } else { "accepted".to_owned() },
             if status.read_only { Tone::Bad } else { Tone::Plain },
         ),
         ("May lead", leads.0, leads.1),

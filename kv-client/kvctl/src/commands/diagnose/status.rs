@@ -184,6 +184,7 @@ impl Context {
             no_quorum: without_quorum(&shards),
             data_bytes: shards.iter().filter_map(leader_of).map(|leader| leader.data_bytes).sum(),
             running_actions: actions.len(),
+            memory_storage: members.iter().find_map(|listing| kv_view::nodes::memory_storage(listing.status.as_ref()?)),
         };
         let json = json!({
             "cluster_id": summary.cluster_id,
@@ -194,6 +195,7 @@ impl Context {
             "leaderless_shards": summary.leaderless,
             "no_quorum_shards": summary.no_quorum,
             "data_bytes": summary.data_bytes,
+            "in_memory": summary.memory_storage.is_some(),
             "running_actions": summary.running_actions,
             "cost": { "nodes": costs.iter().map(ResourceUsage::to_json).collect::<Vec<_>>(), "all": all.to_json() },
         });
@@ -226,6 +228,7 @@ struct ClusterSummary {
     no_quorum: Vec<u64>,
     data_bytes: u64,
     running_actions: usize,
+    memory_storage: Option<String>,
 }
 
 impl ClusterSummary {
@@ -255,7 +258,8 @@ impl ClusterSummary {
             ("Actions", (format!("{} running", self.running_actions), Tone::Plain)),
         ];
         let mut text = String::new();
-        for (name, (value, tone)) in facts {
+        let storage = self.memory_storage.clone().map(|storage| ("Storage", (storage, Tone::Warn)));
+        for (name, (value, tone)) in facts.into_iter().chain(storage) {
             // Writing to a string cannot fail.
             let _ =
                 writeln!(text, "{}  {}", style.paint(&format!("{name:<9}"), Tone::Strong), style.paint(&value, tone));
@@ -337,6 +341,7 @@ mod tests {
             no_quorum: vec![2, 3],
             data_bytes: 0,
             running_actions: 0,
+            memory_storage: None,
         };
         let text = summary.render(Style::default());
         assert!(text.contains("Shards     7; without a quorum: 2 and 3\n"), "{text}");

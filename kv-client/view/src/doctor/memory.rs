@@ -1,0 +1,25 @@
+//! Doctor rules for a memory node. They replace the rules for disks, since such a node has no disk and no peers.
+
+use super::{ClusterState, Finding, Severity, finding};
+use crate::nodes::memory_use;
+
+/// Returns the one finding about a memory node; `None` in a durable cluster.
+pub(super) fn finding_of(cluster: &ClusterState<'_>) -> Option<Finding> {
+    let status = cluster.memory_node()?;
+    let name = cluster.name(status.node_id);
+    let used = memory_use(status);
+    let found = if status.read_only {
+        finding(Severity::Critical, "memory-full", "", format!("{name} is a memory node and refuses writes: {used}"))
+            .help("if it stays full, delete a keyspace", "kvctl keyspace delete NAME")
+            .help("or start an empty node with more memory", "kv-node --dev --memory-budget SIZE")
+    } else {
+        finding(
+            Severity::Note,
+            "memory-node",
+            "",
+            format!("{name} is a memory node ({used}): nothing is kept when it stops"),
+        )
+        .help("to keep data, run a durable node instead", "kv-node --data-dir EMPTY-DIR --bootstrap")
+    };
+    Some(found.of_nodes(&[status.node_id]))
+}
