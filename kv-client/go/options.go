@@ -90,6 +90,14 @@ func WithAttemptTimeout(timeout time.Duration) Option {
 	}
 }
 
+// WithCompression asks nodes to compress large responses with gzip. This trades CPU time for bandwidth.
+func WithCompression() Option {
+	return func(s *settings) error {
+		s.Compression = true
+		return nil
+	}
+}
+
 // WithConnectTimeout sets the timeout for connecting to a node. The default is 1 s.
 func WithConnectTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {

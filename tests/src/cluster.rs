@@ -23,6 +23,7 @@ use crate::http;
 use crate::image::ImageDisk;
 use crate::logs;
 use crate::network::Network;
+use crate::network::traffic::Traffic;
 use crate::node::NodeProcess;
 use crate::secured::{self, Secured};
 use crate::settings::Settings;
@@ -302,6 +303,11 @@ impl Cluster {
     #[must_use]
     pub fn secured(&self) -> Option<Secured> {
         self.nodes.first().and_then(|node| secured::of(&node.address()))
+    }
+
+    /// The byte counts of a breakable network.
+    pub fn traffic(&self) -> Result<&Traffic> {
+        Ok(self.network().context("only a breakable network counts its traffic")?.traffic())
     }
 
     /// A counter without labels, of all nodes together.

@@ -15,6 +15,7 @@ pub mod holders;
 pub mod leaseholders;
 pub mod bank;
 pub mod load;
+pub mod documents;
 pub mod stalls;
 pub mod replicas;
 pub mod cluster;

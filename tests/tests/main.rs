@@ -17,6 +17,7 @@ mod closing;
 mod combinations;
 mod command_line;
 mod compression;
+mod wire_compression;
 mod consumers;
 mod coordination;
 mod crowds;

@@ -1,6 +1,8 @@
 """What proxies, scrapers and gRPC libraries need of a node, without those programs. test_nginx.py has the real ones."""
 
+import gzip
 import html
+import json
 import random
 import re
 import shutil
@@ -12,7 +14,7 @@ import grpc
 
 from containers import Node, await_catalog, kvctl, until
 from ports import GRPC_PORT, HTTP_PORT
-from served import KEYS, ask, cluster, events, ok
+from served import KEYS, ask, cluster, events, ok, watch
 from tiers import HANG_SECONDS, long_tier, seed
 
 PREFIX = "https://proxy.test/apps/kv"
@@ -102,6 +104,23 @@ class StandardClients(unittest.TestCase):
         with grpc.insecure_channel(f"{self.node.host}:{GRPC_PORT}", options, grpc.Compression.Gzip) as channel:
             channel.unary_unary("/kv.v1.KvService/Put", bytes, bytes)(request, timeout=HANG_SECONDS - 1)
         self.assertEqual(ok(self.node, f"GET {KEYS}/gzip")["value"], "v" * 120)
+
+    def test_rest_compresses_only_large_data_for_a_client_that_accepts_gzip(self) -> None:
+        accepts = {"Accept-Encoding": "br, gzip"}
+        document = json.dumps([{"id": number, "status": "paid"} for number in range(10_000)]).encode()
+        for name, value in (("json", document), ("small", b"v" * 500), ("random", random.randbytes(50_000))):
+            ok(self.node, f"PUT {KEYS}/encoded/{name}", value)
+        for path in (f"{KEYS}/encoded/json", f"{KEYS}/encoded/json?raw=true"):
+            plain, packed = (ask(self.node, f"GET {path}", None, headers) for headers in ({}, accepts))
+            self.assertEqual((packed.headers["Content-Encoding"], packed.headers["Vary"]), ("gzip", "Accept-Encoding"))
+            self.assertEqual((gzip.decompress(packed.body), packed.headers["ETag"]), (plain.body, plain.headers["ETag"]))
+            self.assertLess(len(packed.body), len(plain.body) / 2)
+        for path in (f"{KEYS}/encoded/small", f"{KEYS}/encoded/random?raw=true", "/v1/shards", "/v1/settings"):
+            answer = ask(self.node, f"GET {path}", None, accepts)
+            self.assertEqual((answer.status, answer.headers["Content-Encoding"]), (200, None), path)
+        with watch(self.node, "prefix=encoded/", accepts) as changes:
+            ok(self.node, f"PUT {KEYS}/encoded/json", document)
+            self.assertEqual(next(event for event in changes if event["changes"])["changes"][0]["key"], "encoded/json")
 
     def watch_url(self, node: Node, keyspace: str) -> str:
         return f"http://{node.host}:{HTTP_PORT}/v1/keyspaces/{keyspace}/watch?timeout={HANG_SECONDS}s"

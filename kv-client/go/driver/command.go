@@ -56,6 +56,7 @@ type command struct {
 	ConnectTimeout *millis `json:"connect_timeout_ms"`
 	AttemptTimeout *millis `json:"attempt_timeout_ms"`
 	ClusterID      string  `json:"cluster_id"`
+	Compression    bool
 	CA, Bearer     *string
 	TokenFile      *string `json:"token_file"`
 	Certificate    *string
@@ -168,6 +169,9 @@ func (c *command) options() []kv.Option {
 	}
 	if c.AttemptTimeout != nil {
 		options = append(options, kv.WithAttemptTimeout(c.AttemptTimeout.duration()))
+	}
+	if c.Compression {
+		options = append(options, kv.WithCompression())
 	}
 	if c.CA != nil {
 		options = append(options, kv.WithCA([]byte(*c.CA)))

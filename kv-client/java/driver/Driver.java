@@ -137,6 +137,7 @@ public final class Driver {
         request.millis("timeout_ms").ifPresent(builder::timeout);
         request.millis("connect_timeout_ms").ifPresent(builder::connectTimeout);
         request.millis("attempt_timeout_ms").ifPresent(builder::attemptTimeout);
+        builder.compression(request.flag("compression"));
         request.maybe("cluster_id").ifPresent(builder::clusterId);
         request.maybe("ca")
                 .map(Tls::trusting)

@@ -132,7 +132,7 @@ class Driver:
 
     async def connect(self, request: Json) -> Json:
         times = ("timeout_ms", "connect_timeout_ms", "attempt_timeout_ms")
-        given = options(request, *times, "cluster_id", "token_file", "user", "password")
+        given = options(request, *times, "compression", "cluster_id", "token_file", "user", "password")
         shows = {"certificate": request.get("certificate"), "key": request.get("private_key")}
         tls = kv.Tls(request["ca"], **shows) if request.get("ca") else None
         client = self._kind(request["endpoints"], tls=tls, token=request.get("bearer"), **given)

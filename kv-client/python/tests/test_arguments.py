@@ -49,6 +49,7 @@ def test_only_loopback_counts_as_this_machine() -> None:
     [
         ({"timeout": 0}, "timeout: must be above 0"),
         ({"connect_timeout": -1}, "connect_timeout"),
+        ({"compression": "off"}, "compression: must be bool"),
         ({"hooks": [print]}, "hooks: must be Hook"),
         ({"user": "ann"}, "password"),
         ({"token": "top\nsecret"}, "^(?!.*secret).*token"),

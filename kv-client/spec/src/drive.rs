@@ -162,7 +162,7 @@ impl DriverObjects {
     }
 
     async fn connect(&self, request: &Request) -> Answer {
-        let mut builder = Client::builder().endpoints(request.endpoints.clone());
+        let mut builder = Client::builder().endpoints(request.endpoints.clone()).compression(request.compression);
         builder = request.timeout().into_iter().fold(builder, |builder, timeout| builder.timeout(timeout));
         if let Some(ms) = request.connect_timeout_ms {
             builder = builder.connect_timeout(Duration::from_millis(ms));

@@ -78,6 +78,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             timeoutMs: m.timeout_ms,
             connectTimeoutMs: m.connect_timeout_ms,
             attemptTimeoutMs: m.attempt_timeout_ms,
+            compression: m.compression,
             clusterId: m.cluster_id,
             tls: m.ca === undefined ? undefined : { ca: m.ca, cert: m.certificate, key: m.private_key },
             token: m.bearer,

@@ -19,6 +19,7 @@ export interface Message {
     endpoints: string[];
     connect_timeout_ms?: number;
     attempt_timeout_ms?: number;
+    compression?: boolean;
     cluster_id?: string;
     ca?: string;
     certificate?: string;

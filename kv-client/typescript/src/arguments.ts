@@ -55,6 +55,13 @@ export function checkText(field: string, text: string): string {
     return text;
 }
 
+export function checkFlag(field: string, flag: boolean): boolean {
+    if (typeof flag !== "boolean") {
+        throw invalid(field, `must be true or false, is ${kindOf(flag)}`);
+    }
+    return flag;
+}
+
 export function checkList<T>(field: string, list: readonly T[]): readonly T[] {
     if (!Array.isArray(list)) {
         throw invalid(field, `must be an array, is ${kindOf(list)}`);

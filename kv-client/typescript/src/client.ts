@@ -6,7 +6,7 @@ import { X509Certificate } from "node:crypto";
 import { setImmediate } from "node:timers/promises";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { readEndpoints } from "./address.js";
-import { checkObject, checkText, checkTimeout } from "./arguments.js";
+import { checkFlag, checkObject, checkText, checkTimeout } from "./arguments.js";
 import { Credentials, type Proof } from "./connection/credentials.js";
 import { Pool } from "./connection/pool.js";
 import { Core } from "./core.js";
@@ -45,6 +45,8 @@ export interface ConnectOptions extends Proof {
     readonly connectTimeoutMs?: number | undefined;
     /** The keepalive ping timeout, after which a connection is considered dead. Default 1 s. */
     readonly pingTimeoutMs?: number | undefined;
+    /** Asks nodes to compress large responses with gzip. This trades CPU time for bandwidth. Off by default. */
+    readonly compression?: boolean | undefined;
     /** Rejects nodes of any other cluster. By default, the client adopts the cluster id of the first response. */
     readonly clusterId?: string | undefined;
     /** The keyspace of calls made directly on the client. Defaults to `default`. */
@@ -109,6 +111,7 @@ export async function connect(endpoints: string | readonly string[], options: Co
         connectTimeoutMs: checkTimeout("connectTimeoutMs", connectTimeoutMs),
         pingTimeoutMs: checkTimeout("pingTimeoutMs", pingTimeoutMs),
         tls: tls === false ? undefined : toSecureContext(tls === true ? {} : checkObject("tls", tls, FIELDS.tls)),
+        compression: checkFlag("compression", options.compression ?? false),
         credentials: new Credentials(options),
     });
     const core = new Core(pool, {

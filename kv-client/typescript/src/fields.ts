@@ -11,7 +11,7 @@ const CREDENTIALS = ["token", "bearer", "tokenFile", "tokenProvider", "user", "p
 const TIMES = ["attemptTimeoutMs", "connectTimeoutMs", "pingTimeoutMs"] as const;
 
 export const FIELDS = {
-    connect: ["tls", ...CREDENTIALS, "keyspace", "clusterId", "logger", "hooks", ...TIMES, ...CALL],
+    connect: ["tls", ...CREDENTIALS, "keyspace", "compression", "clusterId", "logger", "hooks", ...TIMES, ...CALL],
     tls: ["ca", "cert", "key"],
     call: CALL,
     read: ["read", ...CALL],

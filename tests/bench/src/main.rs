@@ -27,6 +27,7 @@ mod transactions;
 mod expiring;
 mod splitting;
 mod backups;
+mod compression;
 mod watched;
 mod large;
 mod footprint;

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::against::Builds;
 use crate::awake::Awake;
 use crate::backups;
+use crate::compression;
 use crate::etcd::{Etcd, Spread};
 use crate::expiring;
 use crate::failover;
@@ -100,6 +101,9 @@ pub(crate) struct Arguments {
     /// With --against: the security mode of this build's cluster; the other cluster is insecure
     #[arg(long, default_value = "insecure", requires = "against")]
     guard: Guard,
+    /// Measure only compression on the wire: bytes and CPU time in each mode (two minutes)
+    #[arg(long, exclusive = true)]
+    compression: bool,
     /// The etcd binary to compare with; "none" skips etcd
     #[arg(long, default_value = "etcd")]
     etcd: String,
@@ -171,6 +175,10 @@ async fn measure(arguments: &Arguments) -> Result<()> {
     let known: Vec<&str> = parts().map(|(name, _)| name).collect();
     for name in &arguments.only {
         ensure!(known.contains(&name.as_str()), "unknown benchmark {name:?}: choose from {}", known.join(", "));
+    }
+    if arguments.compression {
+        println!("\n{}", compression::measure().await?);
+        return Ok(());
     }
     if let Some(directory) = &arguments.against {
         return against(arguments, directory).await;

@@ -10,6 +10,7 @@
 
 mod proxy;
 mod owner;
+pub mod traffic;
 pub mod rules;
 
 use std::path::PathBuf;
@@ -20,12 +21,14 @@ use anyhow::Result;
 use self::owner::Owners;
 use self::proxy::Proxy;
 use self::rules::Rules;
+use self::traffic::Traffic;
 
 /// The proxies of one cluster and the rules they obey.
 #[derive(Debug)]
 pub struct Network {
     owners: Arc<Owners>,
     rules: Rules,
+    traffic: Traffic,
     proxies: Vec<Proxy>,
 }
 
@@ -33,15 +36,28 @@ impl Network {
     /// For nodes whose folders lie in this one.
     #[must_use]
     pub fn new(folder: PathBuf) -> Self {
-        Self { owners: Arc::new(Owners::new(folder)), rules: Rules::default(), proxies: vec![] }
+        Self {
+            owners: Arc::new(Owners::new(folder)),
+            rules: Rules::default(),
+            traffic: Traffic::default(),
+            proxies: vec![],
+        }
     }
 
     /// Begins to listen for node `number`, which itself listens at `target`; where it is reached from now on.
     pub async fn add(&mut self, number: usize, target: &str) -> Result<String> {
-        let proxy = Proxy::start(number, target.to_owned(), self.owners.clone(), self.rules.clone()).await?;
+        let proxy =
+            Proxy::start(number, target.to_owned(), self.owners.clone(), self.rules.clone(), self.traffic.clone())
+                .await?;
         let address = proxy.address().to_owned();
         self.proxies.push(proxy);
         Ok(address)
+    }
+
+    /// The bytes that have passed.
+    #[must_use]
+    pub fn traffic(&self) -> &Traffic {
+        &self.traffic
     }
 
     /// What is broken now.

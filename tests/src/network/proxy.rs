@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::owner::Owners;
 use super::rules::{Party, Rule, Rules, Shocks, Table};
+use super::traffic::Traffic;
 use crate::ports::free_port;
 
 /// Read at once; small, so that a limited rate is even.
@@ -44,14 +45,21 @@ struct Node {
     target: String,
     owners: Arc<Owners>,
     rules: Rules,
+    traffic: Traffic,
 }
 
 impl Proxy {
-    pub(super) async fn start(number: usize, target: String, owners: Arc<Owners>, rules: Rules) -> Result<Self> {
+    pub(super) async fn start(
+        number: usize,
+        target: String,
+        owners: Arc<Owners>,
+        rules: Rules,
+        traffic: Traffic,
+    ) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", free_port()?)).await?;
         let address = listener.local_addr()?.to_string();
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, Node { number, target, owners, rules }));
+        tasks.spawn(accept(listener, Node { number, target, owners, rules, traffic }));
         Ok(Self { address, _tasks: tasks })
     }
 
@@ -81,8 +89,9 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(party) = spawn_blocking(move || owners.of(from, to)).await else { return };
     let rules = node.rules.watch();
     let shocks = rules.borrow().shocks(node.number);
-    let towards = Direction { rules: rules.clone(), from: party, to: Party::Node(node.number) };
-    let back = Direction { rules: rules.clone(), from: Party::Node(node.number), to: party };
+    let towards =
+        Direction { rules: rules.clone(), traffic: node.traffic.clone(), from: party, to: Party::Node(node.number) };
+    let back = Direction { from: towards.to, to: party, ..towards.clone() };
     let passes = async {
         if towards.rule().refused {
             return;
@@ -117,6 +126,7 @@ async fn shocked(mut rules: watch::Receiver<Table>, number: usize, before: Shock
 #[derive(Clone)]
 struct Direction {
     rules: watch::Receiver<Table>,
+    traffic: Traffic,
     from: Party,
     to: Party,
 }
@@ -166,6 +176,7 @@ async fn take(mut from: OwnedReadHalf, sets_out: mpsc::Sender<Piece>, direction:
         let mut piece = vec![0; PIECE_BYTES];
         let read = from.read(&mut piece).await?;
         piece.truncate(read);
+        direction.traffic.add(direction.from, direction.to, read);
         // Nobody takes it any more: the other half has ended with an error.
         let has_gone = sets_out.send((piece, direction.arrival())).await.is_err();
         if read == 0 || has_gone {

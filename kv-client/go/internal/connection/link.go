@@ -20,6 +20,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -124,6 +126,14 @@ func (l *Link) dial() error {
 	return err
 }
 
+// newStream opens a stream, and asks for compressed responses if the options say so.
+func (l *Link) newStream(ctx context.Context, method string) (grpc.ClientStream, error) {
+	if l.options.Compression {
+		ctx = metadata.AppendToOutgoingContext(ctx, "kv-response-encoding", gzip.Name)
+	}
+	return l.conn.NewStream(ctx, bothWays, method)
+}
+
 // begin opens the pipeline, and waits for the node's half of it.
 func (l *Link) begin() error {
 	token, f := l.options.Credentials.authorize(l.ctx, l)
@@ -131,7 +141,7 @@ func (l *Link) begin() error {
 	if f != nil {
 		return l.deny(f)
 	}
-	stream, err := l.conn.NewStream(withToken(l.ctx, token), bothWays, pb.MethodPipeline)
+	stream, err := l.newStream(withToken(l.ctx, token), pb.MethodPipeline)
 	if err != nil {
 		return err
 	}
@@ -261,7 +271,7 @@ func (l *Link) Watch(ctx context.Context, start *pb.StartWatch, told chan<- *pb.
 	if f != nil {
 		return f
 	}
-	stream, err := l.conn.NewStream(ctx, bothWays, pb.MethodWatch)
+	stream, err := l.newStream(ctx, pb.MethodWatch)
 	if err != nil {
 		return fault.FromStatus(l.address, err)
 	}

@@ -29,6 +29,8 @@ const (
 type Options struct {
 	// ConnectTimeout is the most time to connect and be answered once.
 	ConnectTimeout time.Duration
+	// Compression asks nodes to compress large responses.
+	Compression bool
 	// A node that is waited for is asked for a sign of life after PingAfter of silence, and has PingTimeout to give one.
 	PingAfter, PingTimeout time.Duration
 	TLS                    *tls.Config

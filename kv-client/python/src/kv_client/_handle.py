@@ -76,13 +76,17 @@ def make(
     cluster_id: str | None,
     hooks: Iterable[Hook],
     wait: Wait,
+    *,
+    compression: bool,
 ) -> Handle:
     names = ("timeout", "attempt_timeout", "connect_timeout")
     request, attempt, connect = (
         arguments.seconds(time, name, arguments.TIMEOUT_MAX) for time, name in zip(times, names, strict=True)
     )
     checked = tuple(arguments.typed(hook, Hook, "hooks") for hook in arguments.several(hooks, "hooks"))
-    options = Options(endpoints(addresses), request, attempt, connect, None if tls is None else Pems.of(tls), checked)
+    arguments.typed(compression, bool, "compression")
+    pems = None if tls is None else Pems.of(tls)
+    options = Options(endpoints(addresses), request, attempt, connect, pems, checked, compression)
     return Handle(options, credentials, "" if cluster_id is None else arguments.text(cluster_id, "cluster_id"), wait)
 
 

@@ -71,6 +71,7 @@ class Options:
     connect_timeout: float
     tls: Pems | None
     hooks: tuple[Hook, ...]
+    compression: bool
 
 
 def endpoints(given: str | Iterable[str]) -> list[str]:

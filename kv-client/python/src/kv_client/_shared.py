@@ -54,6 +54,7 @@ class ClientBase(KeyspaceBase):
         timeout: Seconds = 5.0,
         attempt_timeout: Seconds = 2.0,
         connect_timeout: Seconds = 1.0,
+        compression: bool = False,
         cluster_id: str | None = None,
         tls: Tls | None = None,
         token: str | None = None,
@@ -71,6 +72,7 @@ class ClientBase(KeyspaceBase):
             timeout: The default timeout of a call, including retries.
             attempt_timeout: The timeout of one attempt, after which another node is tried.
             connect_timeout: The timeout for connecting to a node.
+            compression: Asks nodes to compress large responses with gzip. This trades CPU time for bandwidth.
             cluster_id: Rejects any other cluster. By default, the client adopts the id of the first response.
             tls: Enables TLS. Connections are plaintext by default.
             token: An API key from `kvctl api-key create`, or a login token.
@@ -84,7 +86,7 @@ class ClientBase(KeyspaceBase):
         """
         times, wait = (timeout, attempt_timeout, connect_timeout), BLOCKING if self._IS_BLOCKING else ASYNCIO
         credentials = Credentials(token, user, password, token_file, token_provider)
-        handle = make(endpoints, times, tls, credentials, cluster_id, hooks, wait)
+        handle = make(endpoints, times, tls, credentials, cluster_id, hooks, wait, compression=compression)
         super().__init__(handle, keyspace)
 
     @property

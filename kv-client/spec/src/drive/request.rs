@@ -24,6 +24,7 @@ pub(super) struct Request {
     pub(super) guard: Option<String>,
     pub(super) endpoints: Vec<String>,
     pub(super) cluster_id: Option<String>,
+    pub(super) compression: bool,
     pub(super) ca: Option<String>,
     pub(super) certificate: Option<String>,
     pub(super) private_key: Option<String>,

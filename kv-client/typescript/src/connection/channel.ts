@@ -102,16 +102,18 @@ grpc.experimental.registerResolver(SCHEME, EndableAddress);
 export interface ChannelSettings {
     readonly tls: SecureContext | undefined;
     readonly pingTimeoutMs: number;
+    readonly compression?: boolean;
 }
 
 export class Channel {
     readonly address: string;
     readonly #client: grpc.Client;
     readonly #isSecure: boolean;
+    readonly #compression: boolean;
     readonly #ending = new AbortController();
     readonly #calls = new Set<{ cancel(): void }>();
 
-    constructor(address: string, { tls, pingTimeoutMs }: ChannelSettings) {
+    constructor(address: string, { tls, pingTimeoutMs, compression = false }: ChannelSettings) {
         const { host } = splitAddress(address);
         const options = {
             ...OPTIONS,
@@ -128,6 +130,7 @@ export class Channel {
             : grpc.credentials.createInsecure();
         this.address = address;
         this.#isSecure = tls !== undefined;
+        this.#compression = compression;
         this.#client = new grpc.Client(`${SCHEME}:${address}`, security, { ...options, ...name });
     }
 
@@ -165,7 +168,11 @@ export class Channel {
         { path, encode, decode }: Method<Request, Response>,
         bearer: string,
     ): Stream<Request, Response> {
-        const stream = this.#client.makeBidiStreamRequest(path, encode, decode, metadata(bearer));
+        const headers = metadata(bearer);
+        if (this.#compression) {
+            headers.set("kv-response-encoding", "gzip");
+        }
+        const stream = this.#client.makeBidiStreamRequest(path, encode, decode, headers);
         this.#calls.add(stream);
         // Its status says the same, and an error that nobody listens to would end the program.
         stream.on("error", ignore);

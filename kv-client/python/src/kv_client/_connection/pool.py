@@ -205,7 +205,7 @@ class Node:
         try:
             # A fork is no fault of the node.
             while why == FORKING and connected.value is None:
-                with dial(self.address, pool.options.tls) as wire:
+                with dial(self.address, pool.options) as wire:
                     pool.wires.add(wire)
                     why = CLOSED.message if pool.is_closed else self._use(wire, connected)
                 pool.wires.discard(wire)

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from .._failure import Failure, Silence, decode, silent
 from .._generated import messages as pb
-from .._options import MAKE_CA, Pems
+from .._options import MAKE_CA, Options
 from .._waiting import Cell
 
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
@@ -112,7 +112,8 @@ class Stream:
 class Wire:
     """A channel to one node. It is used by the thread that opened it, and by those of `spawn`."""
 
-    def __init__(self, address: str, tls: Pems | None) -> None:
+    def __init__(self, address: str, options: Options) -> None:
+        self._stream_metadata: Metadata = (("kv-response-encoding", "gzip"),) if options.compression else ()
         self.why_cut: Cell[str] = Cell()
         self.ended = threading.Event()
         self._lock = threading.Lock()
@@ -121,7 +122,7 @@ class Wire:
         # With the scheme a host that is called "unix" is a host.
         target = f"dns:///{address}"
         self._channel: grpc.Channel | None
-        if tls is None:
+        if (tls := options.tls) is None:
             self._channel = grpc.insecure_channel(target, _OPTIONS)
         else:
             secured = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
@@ -177,7 +178,7 @@ class Wire:
                 stream.failure = self.lost()
             else:
                 begin: grpc.StreamStreamMultiCallable[bytes, bytes] = self._channel.stream_stream(method)
-                stream.call = cast("_Call", begin(pull(), metadata=metadata))
+                stream.call = cast("_Call", begin(pull(), metadata=metadata + self._stream_metadata))
                 stream.call.add_callback(self._note_thread)
         try:
             yield stream
@@ -269,10 +270,10 @@ if hasattr(os, "register_at_fork"):
 
 
 @contextmanager
-def dial(address: str, tls: Pems | None) -> Iterator[Wire]:
+def dial(address: str, options: Options) -> Iterator[Wire]:
     """When it is left, the wire has no socket and no thread any more."""
     with _PROCESS.gate:
-        wire = Wire(address, tls)
+        wire = Wire(address, options)
         _PROCESS.wires.add(wire)
         _PROCESS.has_used_grpc = True
     try:

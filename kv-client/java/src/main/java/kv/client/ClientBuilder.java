@@ -17,6 +17,7 @@ public final class ClientBuilder {
     private Duration timeout = Duration.ofSeconds(5);
     private Duration attemptTimeout = Duration.ofSeconds(2);
     private Duration connectTimeout = Duration.ofSeconds(1);
+    private boolean compression;
     private String clusterId = "";
     private String keyspace = RouteCache.DEFAULT;
     private @Nullable Tls tls;
@@ -44,6 +45,12 @@ public final class ClientBuilder {
     /** Sets the timeout for connecting to a node and for logging in. The default is 1 s. */
     public ClientBuilder connectTimeout(Duration timeout) {
         this.connectTimeout = Durations.positive("connectTimeout", timeout);
+        return this;
+    }
+
+    /** Asks nodes to compress large responses with gzip. This trades CPU time for bandwidth. Off by default. */
+    public ClientBuilder compression(boolean enabled) {
+        this.compression = enabled;
         return this;
     }
 
@@ -89,6 +96,7 @@ public final class ClientBuilder {
                 endpoints,
                 attemptTimeout,
                 connectTimeout,
+                compression,
                 clusterId,
                 tls,
                 credentials,

@@ -43,6 +43,8 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private static final Duration IDLE_POLL = Duration.ofSeconds(1);
 
     private static final Metadata.Key<String> USER_ID = Metadata.Key.of("kv-user-id", Metadata.ASCII_STRING_MARSHALLER);
+    private static final Metadata.Key<String> RESPONSE_ENCODING =
+            Metadata.Key.of("kv-response-encoding", Metadata.ASCII_STRING_MARSHALLER);
 
     /** Is told once that the stream has ended, before its calls fail. */
     interface Owner {
@@ -77,6 +79,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     final Pings pings;
     private final Loop loop;
     private final Login login;
+    private final boolean compression;
     private final Owner owner;
     private final Map<Long, Call> waiting = new HashMap<>();
     private final Set<Call> unsent = new LinkedHashSet<>();
@@ -94,10 +97,11 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /** The node has served a call that named the cluster. A stream leads to one node to its end. */
     private boolean isConfirmed;
 
-    Pipeline(Loop loop, ManagedChannel channel, Login login, Owner owner) {
+    Pipeline(Loop loop, ManagedChannel channel, Login login, boolean compression, Owner owner) {
         this.loop = loop;
         this.channel = channel;
         this.login = login;
+        this.compression = compression;
         this.owner = owner;
         this.pings = new Pings(loop, channel, why -> end(true, why));
     }
@@ -118,7 +122,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private void start(Login.Token given) {
         token = given;
         stream = channel.newCall(Rpc.PIPELINE, CallOptions.DEFAULT);
-        stream.start(this, token.headers());
+        stream.start(this, newHeaders());
         stream.request(2);
     }
 
@@ -188,7 +192,15 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /** For calls beside the stream. */
     Metadata headers() {
         check();
-        return token.headers();
+        return newHeaders();
+    }
+
+    private Metadata newHeaders() {
+        Metadata headers = token.headers();
+        if (compression) {
+            headers.put(RESPONSE_ENCODING, "gzip");
+        }
+        return headers;
     }
 
     /** Calls on its channel must be left alone then: gRPC may have ended the threads that would serve them. */

@@ -74,7 +74,7 @@ final class Pool {
                 .build();
         channels.removeIf(ManagedChannel::isTerminated);
         channels.add(channel);
-        Pipeline pipeline = new Pipeline(loop, channel, login, owner);
+        Pipeline pipeline = new Pipeline(loop, channel, login, settings.compression(), owner);
         Duration limit = IS_LOADED.get()
                 ? settings.connectTimeout()
                 : settings.connectTimeout().plus(LOADING);

@@ -10,6 +10,7 @@ record Settings(
         List<String> endpoints,
         Duration attemptTimeout,
         Duration connectTimeout,
+        boolean compression,
         String clusterId,
         @Nullable Tls tls,
         @Nullable Credentials credentials,
