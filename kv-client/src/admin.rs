@@ -242,6 +242,8 @@ calls! {
         Reads list_cluster_events(ListClusterEventsRequest) -> ListClusterEventsResponse;
         /// Returns request counts over time and by key range.
         Reads get_activity(GetActivityRequest) -> GetActivityResponse;
+        /// Returns statistics of the costliest recent requests.
+        Reads get_query_stats(GetQueryStatsRequest) -> GetQueryStatsResponse;
     }
 }
 

@@ -130,6 +130,7 @@ pub(crate) fn header(cluster_id: String, deadline: Instant) -> pb::RequestHeader
         cluster_id,
         timeout_ms: u32::try_from(received).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX),
         wrong_node: pb::WrongNode::Redirect.into(),
+        maintenance: crate::maintenance::is_maintenance(),
         ..pb::RequestHeader::default()
     }
 }

@@ -58,6 +58,7 @@ mod budget;
 mod routes;
 mod session;
 mod trace;
+mod maintenance;
 mod error;
 mod data;
 pub mod connection;

@@ -16,6 +16,7 @@ mod frontend;
 mod expired;
 mod sweep;
 mod job_batches;
+mod observations;
 mod deliver;
 mod reads;
 mod rounds;

@@ -26,6 +26,7 @@ pub mod encryption;
 pub mod lease_access;
 pub mod local;
 pub mod max_age;
+pub mod observations;
 pub mod parts;
 pub mod validate;
 mod convert;

@@ -17,10 +17,12 @@ mod lag;
 mod lease_access;
 mod leases;
 mod policy;
+mod queries;
 mod record;
 mod routes;
 mod txn;
 
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +40,7 @@ use tokio::time::Instant;
 
 use self::counters::CounterQueues;
 pub use self::policy::RequestUsage;
+use self::queries::QueryOrigin;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::admission::Permit;
@@ -62,6 +65,8 @@ pub struct Server {
     metrics: Arc<EdgeMetrics>,
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
+    /// The client that this handle serves, for the query statistics.
+    client_address: Option<IpAddr>,
 }
 
 /// The local replica that serves a request, with the routing state that selected it.
@@ -100,6 +105,7 @@ struct Admission {
     cipher: Option<Arc<TenantCipher>>,
     /// The authorization checks that still need stored leases.
     lease_check: Option<Box<LeaseCheck>>,
+    origin: QueryOrigin,
     deadline: Instant,
 }
 
@@ -128,7 +134,13 @@ impl Server {
     /// Creates the request server of a node.
     #[must_use]
     pub fn new(shared: Arc<NodeShared>, metrics: Arc<EdgeMetrics>) -> Self {
-        Self { shared, metrics, coordinator: Arc::new(Coordinator::new()), counters: Arc::default() }
+        Self {
+            shared,
+            metrics,
+            coordinator: Arc::new(Coordinator::new()),
+            counters: Arc::default(),
+            client_address: None,
+        }
     }
 
     /// Returns the state that the node's services share.
@@ -236,7 +248,10 @@ impl Server {
 
     fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
         panic_failpoint!("request.served", request);
-        self.ended(&request, arrived, charge_response(&request, admission.permit, admission.cipher, response))
+        let mut served = charge_response(&request, admission.permit, admission.cipher, response);
+        let is_sampled = self.record_end(&request, arrived, &served);
+        self.record_query(&admission.origin, &request, &mut served, is_sampled);
+        served
     }
 
     fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
@@ -259,7 +274,7 @@ impl Server {
             requests::header_mut(request).hops = 0;
         }
         let (permissions, lease_check) = self.permit(caller, &view, request)?;
-        if let CallerPermissions::Bound(principal) = permissions {
+        if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
         let cipher = self.apply_policy(caller, &view, request)?;
@@ -267,7 +282,8 @@ impl Server {
             // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
-        let permit = self.shared.admission.admit(requests::cost(request))?;
+        let cost = requests::cost(request);
+        let permit = self.shared.admission.admit(cost)?;
         if requests::asks_for_values(request) {
             self.shared.admission.admit_answer()?;
         }
@@ -275,7 +291,8 @@ impl Server {
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied));
         }
-        Ok(Admission { permit, cipher, lease_check, deadline: arrived + timeout })
+        let origin = QueryOrigin::new(caller, permissions, cost);
+        Ok(Admission { permit, cipher, lease_check, origin, deadline: arrived + timeout })
     }
 
     /// Returns a future that routes an admitted request and completes it.

@@ -9,6 +9,7 @@ pub mod pipeline;
 pub mod access;
 
 pub mod activity;
+mod query_stats;
 pub mod admin;
 
 pub mod peer;

@@ -56,6 +56,7 @@ fn the_largest_page_is_one_that_clients_take() {
             header: header(),
             count: None,
             reverse: true,
+            examined: u32::MAX,
         };
         assert!(alone(pb::pipeline_reply::Response::Scan(page)) <= ANSWER_BYTES_MAX);
     }

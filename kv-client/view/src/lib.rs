@@ -7,6 +7,7 @@
 
 pub mod bundle;
 pub mod doctor;
+pub mod advise;
 pub mod actions;
 pub mod nodes;
 pub mod shards;

@@ -24,6 +24,7 @@ use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
 use kv_backup::target::Target;
+use kv_client::latest::as_maintenance;
 use kv_client::{Client, Timestamp};
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 use kv_raft::panic_failpoint;
@@ -70,7 +71,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
         match builder.build_lazy() {
             Ok(client) => {
                 let worker = Worker { shared, node_runtime, client, backup_lock: Mutex::default() };
-                _ = until.run_until_cancelled(worker.follow()).await;
+                _ = until.run_until_cancelled(as_maintenance(worker.follow())).await;
                 worker.client.close().await;
             }
             Err(error) => tracing::warn!(%error, "cannot create the client for scheduled backups"),

@@ -1,7 +1,8 @@
 //! An in-memory log of this node's recent requests, like Redis's `SLOWLOG`: a short record of each, details of slow and
 //! traced ones, and a time series of totals.
 //!
-//! Invariants: memory is bounded; no keys or values are stored; an ordinary request costs one lock and no allocation.
+//! Invariants: memory is bounded; no values are stored, and only `queries` stores keys; an ordinary request costs one
+//! lock and no allocation.
 //!
 //! Not here: producing the records (`serve`), querying all nodes (`services::activity`), Prometheus metrics
 //! (`metrics`).
@@ -11,6 +12,8 @@ pub mod explain;
 pub mod otlp;
 pub mod history;
 pub mod events;
+pub mod queries;
+pub mod observation;
 pub mod series;
 pub mod record;
 
@@ -24,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::attempts::RetriedRequests;
 use self::history::History;
+use self::queries::QueryLog;
 use self::record::{DetailedRecord, Record, RequestId};
 use self::series::{HEAT_ONE_IN, HeatSamples, RequestClass, TICK_MS, Tally};
 use crate::config::Config;
@@ -45,6 +49,8 @@ pub struct Activity {
     pub heat: Mutex<HeatSamples>,
     /// The past ticks and events of this node and its neighbours.
     pub history: Mutex<History>,
+    /// The statistics for `kvctl advise`.
+    pub queries: Mutex<QueryLog>,
 }
 
 /// The state that every request updates.
@@ -115,8 +121,13 @@ impl Activity {
     #[must_use]
     pub fn new(config: &Config) -> Self {
         let recent = RecentRecords { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..RecentRecords::default() };
-        let activity =
-            Self { recent: recent.into(), kept: Mutex::default(), heat: Mutex::default(), history: Mutex::default() };
+        let activity = Self {
+            recent: recent.into(),
+            kept: Mutex::default(),
+            heat: Mutex::default(),
+            history: Mutex::default(),
+            queries: Mutex::default(),
+        };
         activity.configure(config);
         activity
     }
@@ -242,6 +253,7 @@ impl Activity {
             let tally = std::mem::take(&mut self.recent.lock().tally);
             let heat = std::mem::take(&mut *self.heat.lock());
             self.history.lock().of(node.0).series.close(now_ms / TICK_MS, &tally, heat);
+            self.queries.lock().close_tick();
             let kept = &mut *self.kept.lock();
             kept.retried.sweep(now_us(), kept.slow_us);
         }

@@ -153,12 +153,13 @@ impl Database {
         Ok(found.entry.map(|entry| Row { value: entry.value, version: entry.commit_timestamp, expires }))
     }
 
+    /// Returns one page of keys, the position of the next, and the number of stored keys that were visited.
     pub(super) async fn scan(
         &self,
         (start, end): &Among,
         from: Option<&Position>,
         most: usize,
-    ) -> Result<(Vec<Bytes>, Option<Position>), ServiceError> {
+    ) -> Result<(Vec<Bytes>, Option<Position>, u32), ServiceError> {
         let start = start.clone();
         let end = end.clone();
         let page_size = i32::try_from(most).unwrap_or(i32::MAX);
@@ -171,7 +172,7 @@ impl Database {
         let Response::Scan(page) = self.call(Request::Scan(scan)).await? else { return Err(mismatched()) };
         let next = cursor::decode(bounds.fingerprint(), &page.cursor).ok();
         let next = next.and_then(|next| keys::slot_of(&next).zip(keys::decode(Layout::Hash, &next)));
-        Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next))
+        Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next, page.examined))
     }
 
     /// Returns whether [`Database::commit`] accepts batches that do not fit one request.

@@ -136,6 +136,8 @@ impl Redis {
         }
         let answer = |(caller, job): (Submitter, &Job)| match answers.next().flatten() {
             Some(answer) => {
+                let connection = || Some(format!("Redis client {} of node {}", job.connection, self.shared().node()));
+                self.record_query(queue_id.database, job, &answer, &connection);
                 let _ = caller.answer.send(Ok(answer));
                 None
             }

@@ -34,7 +34,7 @@ impl Redis {
                 what: format!("use keyspace {name:?}"),
             });
         }
-        Ok(Some(Rights { read, write }))
+        Ok(Some(Rights { read, write, user: principal.user.name.clone() }))
     }
 
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.

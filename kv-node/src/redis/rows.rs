@@ -57,6 +57,7 @@ pub(super) struct RowReader {
     fetched_bytes: Cell<usize>,
     /// The size of the rows that were read from local replicas.
     read_bytes: Cell<usize>,
+    examined_keys: Cell<u64>,
     has_remote_reads: Cell<bool>,
     requests: Cell<usize>,
     allows_follower_reads: bool,
@@ -75,6 +76,7 @@ impl RowReader {
             fetched,
             fetched_bytes,
             read_bytes: Cell::new(0),
+            examined_keys: Cell::new(0),
             has_remote_reads,
             requests,
             followers,
@@ -253,6 +255,13 @@ impl Rows for RowReader {
     }
 
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
-        self.wait(async { self.briefly().scan(among, from, most).await.map_err(|_| CommandError::Unreadable) })
+        let (keys, next, examined) =
+            self.wait(async { self.briefly().scan(among, from, most).await.map_err(|_| CommandError::Unreadable) })?;
+        self.examined_keys.update(|total| total + u64::from(examined));
+        Ok((keys, next))
+    }
+
+    fn examined_keys(&self) -> u64 {
+        self.examined_keys.get()
     }
 }

@@ -1,6 +1,7 @@
 //! The `kv.redis.v1` gRPC services: one runs Redis commands for gRPC clients, and the other receives job batches and
 //! pub/sub messages from other nodes.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use super::{LARGE_JOB_TIMEOUT, Redis};
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
 use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::services::kv::client_address;
 use crate::time::now_ms;
 
 /// Large enough for one largest element. A request is decoded before it is charged to a memory budget.
@@ -86,6 +88,7 @@ impl Api {
     async fn run(
         &self,
         caller: &Caller,
+        address: Option<IpAddr>,
         request: ExecuteRequest,
         grpc: GrpcTimeout,
     ) -> Result<Vec<Reply>, ServiceError> {
@@ -94,6 +97,7 @@ impl Api {
         let timeout = check(&request, shared.cluster_id(), grpc)?;
         let until = Instant::now() + timeout;
         let ExecuteRequest { header, database, commands } = request;
+        let is_maintenance = validate::header_of(&header).maintenance;
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
@@ -113,7 +117,8 @@ impl Api {
         }
         let queue_id =
             ShardQueueId::new(database, (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)));
-        let delivered = timeout_at(until, redis.deliver(queue_id, Arc::new(job_batch), until).boxed()).await;
+        let job_batch = Arc::new(job_batch);
+        let delivered = timeout_at(until, redis.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
         let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(queue_id, error) })?;
         let answer = answers
@@ -121,6 +126,9 @@ impl Api {
             .flatten()
             .next()
             .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
+        if let Some(job) = job_batch.jobs.first().filter(|_| !is_maintenance) {
+            redis.record_query(database, job, &answer, &|| address.map(|address| address.to_string()));
+        }
         self.frontend.publish(answer.publications);
         replies(answer.reply)
     }
@@ -146,7 +154,7 @@ impl RedisService for Api {
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let replies = self.run(&caller, request.into_inner(), grpc).await?;
+        let replies = self.run(&caller, client_address(&request), request.into_inner(), grpc).await?;
         let bytes = replies.iter().map(Reply::bytes).sum();
         Ok(large_messages::response(bytes, || ExecuteResponse {
             replies: replies.into_iter().map(Into::into).collect(),

@@ -141,7 +141,8 @@ pub(super) async fn read(
         None => Some(shard.range.end().clone())
             .filter(|end| !bounds.ends_before(end) && call.routing().holds_more(&call.space, end)),
     };
-    let response = page::response(page.entries, next, bounds, call.header());
+    let response =
+        ScanResponse { examined: page.examined, ..page::response(page.entries, next, bounds, call.header()) };
     Ok(if scan.count_only { page::counted(response) } else { response })
 }
 

@@ -50,6 +50,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     link: 0,
     trace: None,
     lease_caller: None,
+    maintenance: false,
 };
 
 /// The parsed `grpc-timeout` header.

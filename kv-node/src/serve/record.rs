@@ -19,8 +19,8 @@ use crate::requests::{self, Keys};
 use crate::security::access::caller::UNCHECKED;
 
 impl Server {
-    /// Records a completed request.
-    pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) {
+    /// Records a completed request, and returns whether it is one of the sampled requests.
+    pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) -> bool {
         let took = arrived.elapsed();
         let kind = requests::position(request);
         let header = requests::header(request);
@@ -45,9 +45,9 @@ impl Server {
             failure: failure.unwrap_or_default(),
         };
         let counted = if header.hops == 0 { counted } else { RequestClass::Elsewhere };
-        if let Some(wanted) = self.shared.activity.note(record, counted, header.trace.is_some()) {
-            self.record_more(request, served, record, wanted);
-        }
+        let Some(wanted) = self.shared.activity.note(record, counted, header.trace.is_some()) else { return false };
+        self.record_more(request, served, record, wanted);
+        wanted.for_heat
     }
 
     #[cold]

@@ -15,12 +15,14 @@ use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::pb::admin::v1::activity_service_server::ActivityService;
 use kv_proto::pb::admin::v1::{
     ExplainRequest, ExplainResponse, FetchHistoryRequest, FetchHistoryResponse, GetActivityRequest,
-    GetActivityResponse, ListClusterEventsRequest, ListClusterEventsResponse, ListEventsRequest, ListEventsResponse,
-    ListRequestsRequest, ListRequestsResponse, RequestRecord,
+    GetActivityResponse, GetQueryStatsRequest, GetQueryStatsResponse, ListClusterEventsRequest,
+    ListClusterEventsResponse, ListEventsRequest, ListEventsResponse, ListRequestsRequest, ListRequestsResponse,
+    RequestRecord,
 };
 use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
 
+use super::query_stats;
 use crate::config::live;
 use crate::node::NodeShared;
 use crate::node::history::{COPIED_MS, HISTORY_LEVEL};
@@ -28,6 +30,7 @@ use crate::observe::activity::explain::{NodeEvents, explain, window};
 use crate::observe::activity::record::RequestId;
 use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX, Window};
 use crate::observe::activity::{attempts, events};
+use crate::security::access::caller::Caller;
 use crate::time::now_ms;
 
 /// Default and maximum number of records in a response.
@@ -163,6 +166,24 @@ impl ActivityService for ActivityApi {
         events.sort_by_key(|event| Reverse(event.time_ms));
         events.truncate(limit);
         Ok(Response::new(ListClusterEventsResponse { events, unreached_node_ids }))
+    }
+
+    async fn get_query_stats(&self, request: Request<GetQueryStatsRequest>) -> RpcResult<GetQueryStatsResponse> {
+        let view = self.0.view.load_full();
+        let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
+        let permissions = self.0.authenticate(&caller, &view)?;
+        let window_seconds = query_stats::window(request.get_ref().window_seconds)?;
+        let mut stats = if request.get_ref().only_own {
+            query_stats::own(&self.0, window_seconds)
+        } else {
+            let (answers, missing) = self.ask(|_| true, &GetQueryStatsRequest { window_seconds, only_own: true }).await;
+            let total = query_stats::sum(answers.into_iter().map(|(_, answer)| answer));
+            let (older_node_ids, unreached_node_ids) =
+                missing.into_iter().partition(|node| query_stats::is_older(&self.0, NodeId(*node)));
+            GetQueryStatsResponse { window_seconds, older_node_ids, unreached_node_ids, ..total }
+        };
+        query_stats::hide_keys(&mut stats.groups, &view, &permissions);
+        Ok(Response::new(stats))
     }
 
     async fn fetch_history(&self, request: Request<FetchHistoryRequest>) -> RpcResult<FetchHistoryResponse> {

@@ -2,6 +2,7 @@
 //!
 //! Not here: request logic (`serve`, `watch`).
 
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -83,6 +84,11 @@ fn caller<T>(request: &Request<T>) -> Caller {
     request.extensions().get().cloned().unwrap_or_default()
 }
 
+/// Returns the IP address of the client's connection.
+pub(crate) fn client_address<T>(request: &Request<T>) -> Option<IpAddr> {
+    request.extensions().get::<Peer>().map(|peer| peer.address.ip())
+}
+
 /// Unwraps a request, copying its W3C `traceparent` into its header.
 fn traced(request: Request<Call>) -> Call {
     let (metadata, _, mut call) = request.into_parts();
@@ -104,7 +110,8 @@ macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
         let grpc = grpc_timeout(&$request);
         let caller = caller(&$request);
-        match $api.server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
+        let server = $api.server.for_client(client_address(&$request));
+        match server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
             (Reply::$kind(response), permit) => {
                 let mut response = Response::new(response);
                 // `listen::unsent` releases the permit once the response is sent.
@@ -183,10 +190,11 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::ScanStreamStream>, Status> {
         let grpc = grpc_timeout(&request);
         let caller = caller(&request);
+        let server = self.server.for_client(client_address(&request));
         let request = request.into_inner();
         requests::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
-            server: self.server.clone(),
+            server,
             caller,
             scan: request.scan.unwrap_or_default(),
             left: if request.limit == 0 { u64::MAX } else { request.limit },
@@ -208,7 +216,7 @@ impl KvService for KvApi {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let caller = caller(&request);
-        let address = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
+        let address = client_address(&request);
         let anonymous_stream = address
             .filter(|_| caller == Caller::Anonymous)
             .map(|address| self.server.shared().anonymous_clients.open(address));
@@ -220,7 +228,7 @@ impl KvService for KvApi {
         };
         let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));
         let (outbound, messages) = mpsc::channel(MESSAGES_UNSENT);
-        let server = self.server.clone();
+        let server = self.server.for_client(address);
         let limits = self.limits;
         let stop = self.stop.clone();
         self.tasks.spawn(async move {

@@ -16,7 +16,7 @@ use clap_complete::Shell;
 use crate::cli::help;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
-use crate::commands::diagnose::{bench, debug, doctor, slow, status};
+use crate::commands::diagnose::{advise, bench, debug, doctor, slow, status};
 use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
 use crate::commands::transfer::{export, import, mirror, replicate};
 use crate::commands::{apply, backup};
@@ -239,6 +239,8 @@ pub(crate) enum Command {
     Slow(slow::SlowArgs),
     /// Show where a request spent its time
     Explain(slow::ExplainArgs),
+    /// Find costly queries and suggest remedies
+    Advise(advise::AdviseArgs),
     /// Show settings, or change them at runtime
     Settings(settings::SettingsArgs),
     /// Measure throughput and latency under load

@@ -1,6 +1,7 @@
 //! Calls the implementation of a parsed command, and stops it when a signal arrives.
 
 use clap::CommandFactory as _;
+use kv_client::latest::as_maintenance;
 
 use crate::cli::args::{Cli, Command};
 use crate::commands::backup::BackupCommand;
@@ -16,7 +17,19 @@ impl Context {
         if self.output.format == Format::Value && !matches!(command, Command::Get(_)) {
             return Err(Failure::usage("-o value applies only to get: use table or json"));
         }
-        let work = self.traced(Box::pin(self.command(command)));
+        // `kvctl advise` must not blame an application for the requests of these tools.
+        let is_maintenance = matches!(
+            command,
+            Command::Backup(_)
+                | Command::Export(_)
+                | Command::Import(_)
+                | Command::Mirror(_)
+                | Command::Replicate(_)
+                | Command::Doctor(_)
+                | Command::Debug(_)
+        );
+        let work = Box::pin(self.command(command));
+        let work = self.traced(async { if is_maintenance { as_maintenance(work).await } else { work.await } });
         // These commands handle signals themselves: bench cleans up, watch prints its position, and locks and consumer
         // parts are released.
         let handles_signals = matches!(
@@ -82,6 +95,7 @@ impl Context {
             Command::Debug(command) => self.debug(command).await,
             Command::Slow(args) => self.slow(args).await,
             Command::Explain(args) => self.explain(args).await,
+            Command::Advise(args) => self.advise(args).await,
             Command::Settings(args) => self.settings(args).await,
             Command::Bench(args) => self.bench(args).await,
             Command::Completions { shell } => {

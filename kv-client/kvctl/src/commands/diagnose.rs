@@ -5,4 +5,5 @@ pub(crate) mod doctor;
 pub(crate) mod health;
 pub(crate) mod status;
 pub(crate) mod slow;
+pub(crate) mod advise;
 pub(crate) mod bench;

@@ -220,7 +220,8 @@ impl Store {
             if request.keys_only { pb::KeyValue { value: Bytes::new(), ..entry } } else { entry }
         };
         let entries = if count_only { Vec::new() } else { listed.iter().map(entry).collect() };
-        pb::ScanResponse { header: None, entries, cursor, count: count_only.then_some(listed.len() as u64), reverse }
+        let count = count_only.then_some(listed.len() as u64);
+        pb::ScanResponse { entries, cursor, count, reverse, ..Default::default() }
     }
 
     fn tick(&mut self) -> u64 {

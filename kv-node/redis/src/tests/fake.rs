@@ -227,8 +227,8 @@ impl Caller for User {
     fn permissions(&self, _: u32) -> Result<Option<Rights>, ServiceError> {
         let own = || vec![UserRange { start: "a".into(), end: "b".into() }];
         Ok(match self.identity()?.user.as_str() {
-            "reader" => Some(Rights { read: vec![UserRange::default()], write: Vec::new() }),
-            "a" => Some(Rights { read: own(), write: own() }),
+            "reader" => Some(Rights { read: vec![UserRange::default()], write: Vec::new(), ..Rights::default() }),
+            "a" => Some(Rights { read: own(), write: own(), ..Rights::default() }),
             _ => None,
         })
     }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
-use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
+use kv_proto::pb::redis::v1::{self as pb, Job, Publication, ScanCost, Wait};
 use kv_resp::Reply;
 
 pub use self::deduplication::{is_job_batch_name, job_batch_name};
@@ -73,11 +73,13 @@ pub struct JobResponse {
     pub publications: Vec<Publication>,
     /// Set if a blocking command found nothing.
     pub wait: Option<Wait>,
+    /// The cost of the job's scans.
+    pub scans: Vec<ScanCost>,
 }
 
 impl From<Reply> for JobResponse {
     fn from(reply: Reply) -> Self {
-        Self { reply, publications: Vec::new(), wait: None }
+        Self { reply, publications: Vec::new(), wait: None, scans: Vec::new() }
     }
 }
 
@@ -85,14 +87,19 @@ impl JobResponse {
     /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
-        let sent = |Self { reply, publications, wait }| pb::Answer { reply: Some(reply.into()), publications, wait };
+        let sent = |Self { reply, publications, wait, scans }| pb::Answer {
+            reply: Some(reply.into()),
+            publications,
+            wait,
+            scans,
+        };
         answer.map(sent).unwrap_or_default()
     }
 
     /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
-    pub fn from_pb(pb::Answer { reply, publications, wait }: pb::Answer) -> Option<Self> {
-        Some(Self { reply: reply?.into(), publications, wait })
+    pub fn from_pb(pb::Answer { reply, publications, wait, scans }: pb::Answer) -> Option<Self> {
+        Some(Self { reply: reply?.into(), publications, wait, scans })
     }
 }
 
@@ -365,7 +372,8 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
     }
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
-    let answer = JobResponse { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
+    let wait = effects.wait.filter(|_| blocks());
+    let answer = JobResponse { reply, publications: effects.publications, wait, scans: effects.scans };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }
 

@@ -93,6 +93,11 @@ pub trait Rows {
 
     /// Returns up to `most` keys, possibly none, and the position to continue from unless the scan is complete.
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)>;
+
+    /// Returns how many stored keys all calls of [`Rows::keys`] have visited, including those outside their bounds.
+    fn examined_keys(&self) -> u64 {
+        0
+    }
 }
 
 /// A put or delete of one row.

@@ -102,7 +102,7 @@ pub(super) fn listing(request: &DeleteRangeRequest) -> ScanRequest {
 }
 
 /// Returns whether a key holds the state of a lease, a lock, a consumer group or replication, not a user's data.
-fn is_kept(key: &[u8]) -> bool {
+pub(crate) fn is_kept(key: &[u8]) -> bool {
     LeaseId::of_key(key).is_some()
         || key.starts_with(LOCK_PREFIX.as_bytes())
         || key.starts_with(CONSUMER_PREFIX.as_bytes())

@@ -63,6 +63,8 @@ pub struct Page {
     pub expires: Option<Timestamp>,
     /// The index of each entry that is a lease, and when it ends by the shard's session clock.
     pub leases: Vec<(usize, u64)>,
+    /// The number of stored keys that the scan visited.
+    pub examined: u32,
 }
 
 impl Job {
@@ -99,7 +101,13 @@ impl Job {
             }
             entries.push(key_value(key, versioned, clock));
         }
-        Ok(Page { entries, next: page.next, expires, leases })
+        Ok(Page {
+            entries,
+            next: page.next,
+            expires,
+            leases,
+            examined: u32::try_from(ranges.asked).unwrap_or(u32::MAX),
+        })
     }
 }
 
@@ -143,7 +151,7 @@ impl Ranges<'_> {
 #[must_use]
 pub fn response(entries: Vec<KeyValue>, next: Option<Bytes>, bounds: &Bounds, header: ResponseHeader) -> ScanResponse {
     let cursor = next.map(|next| cursor::encode(bounds.fingerprint(), &next)).unwrap_or_default();
-    ScanResponse { header: Some(header), entries, cursor, count: None, reverse: bounds.is_reverse() }
+    ScanResponse { header: Some(header), entries, cursor, reverse: bounds.is_reverse(), ..ScanResponse::default() }
 }
 
 /// Replaces the entries of a response with their number.

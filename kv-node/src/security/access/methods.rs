@@ -120,6 +120,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("GetActivity", Cluster(Observe)),
             ("ListClusterEvents", Cluster(Observe)),
             ("FetchHistory", Cluster(Observe)),
+            ("GetQueryStats", Cluster(Observe)),
         ],
     ),
     (

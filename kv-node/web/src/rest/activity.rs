@@ -6,6 +6,7 @@ use kv_proto::pb::access::v1::{QueryAuditRequest, VerifyAuditRequest};
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::access::AuditView;
 use kv_view::activity::{ActivityView, ClusterEventView, ExplanationView, RequestView};
+use kv_view::advise::AdviceReport;
 use kv_view::loads::ShardLoadView;
 use serde_json::{Value, json};
 
@@ -19,6 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/requests/{id}", explain, "Explain", "Explain a request's latency"),
         route("GET /v1/activity", get_activity, "GetActivity", "Show requests over time, and a heat map"),
         route("GET /v1/events", list_events, "ListClusterEvents", "List recent events of the cluster"),
+        route("GET /v1/advice", advise, "GetQueryStats", "Find costly queries and suggest remedies"),
         route("GET /v1/loads", list_loads, "ListLoads", "List the busiest shards with their hot keys"),
         route("GET /v1/audit", query_audit, "QueryAudit", "Search the audit log"),
         route("POST /v1/audit/verify", verify_audit, "VerifyAudit", "Verify the integrity of the audit logs"),
@@ -45,6 +47,11 @@ inputs! {
         /// The keyspace for which to return a heat map.
         #[serde(default)]
         keyspace: String,
+    }
+    struct AdviceWindow {
+        /// The time span to examine. Defaults to ten minutes if 0, which is also the maximum.
+        #[serde(default)]
+        window_seconds: u32,
     }
     struct Newest {
         /// The maximum number of events to return. Defaults to 20 if 0; at most 1,000.
@@ -104,6 +111,10 @@ async fn list_events(call: Arc<Call>, Newest { limit }: Newest) -> RestResult<Cl
         events: listed.events.iter().map(ClusterEventView::of).collect(),
         unreached_nodes: listed.unreached_node_ids,
     })
+}
+
+async fn advise(call: Arc<Call>, AdviceWindow { window_seconds }: AdviceWindow) -> RestResult<AdviceReport> {
+    Ok(AdviceReport::of(&call.ask(pb::GetQueryStatsRequest { window_seconds, only_own: false }).await?))
 }
 
 async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> RestResult<Loads> {

@@ -224,7 +224,7 @@ fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let Some(mut hash) = db.hash(key)? else { return Ok(scanning::reply(0, Vec::<Bytes>::new())) };
     let options = scanning::Options::parse(args, false)?;
     let (next, found) = hash.scan(cursor, options.count)?;
-    let found = options.pattern.select(found, |(field, _)| field)?.into_iter();
+    let found = options.pattern.select_entries(db, key, found)?.into_iter();
     Ok(if options.omits_values {
         scanning::reply(next, found.map(|(field, _)| field))
     } else {

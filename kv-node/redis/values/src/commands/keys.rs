@@ -119,14 +119,18 @@ fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 fn all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let pattern = Pattern::new(args.take()?);
+    let before = db.examined_keys();
     let (_, keys) = db.scan(0, &pattern.prefix(), usize::MAX)?;
-    Ok(Reply::array(pattern.select(keys, |key| key)?))
+    let found = pattern.select(keys, |key| key)?;
+    db.report_scan(pattern.cost(db.examined_keys() - before, found.len()));
+    Ok(Reply::array(found))
 }
 
 fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let cursor = scanning::cursor(args.take()?)?;
     let Options { pattern, count, kind, .. } = Options::parse(args, true)?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
+    let before = db.examined_keys();
     let (next, keys) = db.scan(cursor, &pattern.prefix(), kind.map_or(count, |_| count.min(TYPED_KEYS_MAX)))?;
     let mut found = Vec::new();
     for key in pattern.select(keys, |key| key)? {
@@ -134,6 +138,7 @@ fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
             found.push(key);
         }
     }
+    db.report_scan(pattern.cost(db.examined_keys() - before, found.len()));
     Ok(scanning::reply(next, found))
 }
 

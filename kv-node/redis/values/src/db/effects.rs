@@ -1,16 +1,20 @@
 //! The side effects of a Redis job other than writes: pub/sub messages, keyspace notifications, and a request to block.
 
 use bytes::Bytes;
-use kv_proto::pb::redis::v1::{Command, Publication, Rights, Wait};
+use kv_proto::pb::redis::v1::{Command, Publication, Rights, ScanCost, Wait};
 
 use super::{Db, ScriptClock};
 use crate::errors::{CommandError, Result};
+
+/// The number of scans whose cost a job reports. A script may run any number.
+const SCANS_MAX: usize = 64;
 
 /// The side effects of the running job.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
+    pub(crate) scans: Vec<ScanCost>,
     pub(crate) wrote: bool,
     /// The total size of the string ranges that the job has read.
     pub(super) scanned_bytes: u64,
@@ -60,6 +64,13 @@ impl Db {
     pub fn wait(&mut self, keys: &[Bytes], timeout_ms: u64, consumes: bool, retry: Option<Vec<Bytes>>) {
         let retry = retry.map(|words| Command { words });
         self.effects.wait = Some(Wait { keys: keys.to_vec(), timeout_ms, retry, consumes });
+    }
+
+    /// Reports the cost of a scan, for `kvctl advise`.
+    pub(crate) fn report_scan(&mut self, cost: ScanCost) {
+        if self.effects.scans.len() < SCANS_MAX {
+            self.effects.scans.push(cost);
+        }
     }
 
     /// Aborts the job, so that none of its writes are applied.

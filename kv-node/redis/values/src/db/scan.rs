@@ -76,6 +76,11 @@ impl Db {
         Ok((stop.map_or(0, |(next, _)| next), found))
     }
 
+    /// Returns how many stored keys the scans of this round have visited.
+    pub(crate) fn examined_keys(&self) -> u64 {
+        self.source.rows.examined_keys()
+    }
+
     /// Counts the keys that the caller may read, in constant memory. A large count is an estimate.
     pub(crate) fn count_keys(&self) -> Result<u64> {
         self.count_keys_exactly_to(COUNTED_KEYS_MIN)

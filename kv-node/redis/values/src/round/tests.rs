@@ -77,7 +77,7 @@ fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_lat
 #[test]
 fn a_job_that_touches_what_it_may_not_leaves_nothing_and_costs_others_nothing() {
     let own = vec![UserRange { start: "a".into(), end: "b".into() }];
-    let rights = Some(Rights { read: own.clone(), write: own });
+    let rights = Some(Rights { read: own.clone(), write: own, ..Rights::default() });
     let (memory, mut sent) = (Memory::default(), job_batch(&["INCR a"]));
     sent.jobs.push(Job { rights, ..job(&["INCR a", "MSET a 9 b 9"]) });
     assert_eq!(replies(&memory, &[sent.clone()]), numbers([Some(1), None]));
@@ -92,7 +92,7 @@ fn only_a_user_that_may_write_all_keys_deletes_a_lease() {
     let delete = |start: &'static str, end: &'static str, key: &str| {
         memory.run(&format!("SET {key} x"));
         let ranges = vec![UserRange { start: start.into(), end: end.into() }];
-        let rights = Some(Rights { read: ranges.clone(), write: ranges });
+        let rights = Some(Rights { read: ranges.clone(), write: ranges, ..Rights::default() });
         let jobs = vec![Job { rights, ..job(&[&format!("DEL {key}")]) }];
         replies(&memory, &[JobBatch { jobs, ..job_batch(&[]) }]) == numbers([Some(1)])
     };

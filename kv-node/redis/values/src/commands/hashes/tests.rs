@@ -87,7 +87,7 @@ fn no_read_shows_an_expired_field_even_on_a_standby() {
 #[test]
 fn a_read_only_user_expires_fields_but_cannot_write() {
     let memory = mixed();
-    let rights = Rights { read: vec![UserRange::default()], write: Vec::new() };
+    let rights = Rights { read: vec![UserRange::default()], write: Vec::new(), ..Rights::default() };
     let ask = |line| text(&memory.execute(Job { rights: Some(rights.clone()), ..job(&[line]) }, &time(2000)).reply);
     assert!(ask("HGETDEL h FIELDS 1 b").contains("NOPERM"));
     assert_eq!(ask("HKEYS h"), "b");

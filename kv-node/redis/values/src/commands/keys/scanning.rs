@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kv_proto::glob::Glob;
 use kv_proto::limits::PATTERN_BYTES_MAX;
+use kv_proto::pb::redis::v1::ScanCost;
 use kv_resp::Reply;
 
 use crate::args::Args;
@@ -18,11 +19,27 @@ const STEPS_MAX: usize = 1 << 28;
 pub(crate) struct Pattern {
     glob: Glob,
     bytes: usize,
+    /// The start of the pattern, for reports.
+    excerpt: Bytes,
 }
 
 impl Pattern {
     pub(crate) fn new(text: &[u8]) -> Self {
-        Self { glob: Glob::new(text), bytes: text.len() }
+        let excerpt = Bytes::copy_from_slice(text.get(..PATTERN_BYTES_MAX).unwrap_or(text));
+        Self { glob: Glob::new(text), bytes: text.len(), excerpt }
+    }
+
+    /// Describes the cost of a scan of the database with this pattern.
+    pub(crate) fn cost(&self, examined: u64, returned: usize) -> ScanCost {
+        ScanCost { key: Bytes::new(), pattern: self.excerpt.clone(), examined, returned: returned as u64 }
+    }
+
+    /// Returns the entries of the collection at `key` whose names match, and reports the cost.
+    pub(crate) fn select_entries(&self, db: &mut Db, key: &Bytes, entries: Vec<Entry>) -> Result<Vec<Entry>> {
+        let examined = entries.len() as u64;
+        let found = self.select(entries, |(name, _)| name)?;
+        db.report_scan(ScanCost { key: key.clone(), ..self.cost(examined, found.len()) });
+        Ok(found)
     }
 
     /// Returns the literal prefix that all matches share.
@@ -107,5 +124,5 @@ pub(crate) fn elements(
     let Some(collection) = db.collection(key, kind)? else { return Ok((0, Vec::new(), false)) };
     let options = Options::parse(args, false)?;
     let (next, entries) = read(collection, cursor, options.count)?;
-    Ok((next, options.pattern.select(entries, |(name, _)| name)?, options.omits_values))
+    Ok((next, options.pattern.select_entries(db, key, entries)?, options.omits_values))
 }

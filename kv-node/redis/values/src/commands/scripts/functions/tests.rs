@@ -44,7 +44,7 @@ fn a_limited_user_calls_with_its_own_permissions_and_cannot_change_code() {
     let body = "return redis.call('INCR', keys[1])";
     let memory = loaded(body);
     let own = vec![UserRange { start: "a".into(), end: "b".into() }];
-    let rights = Some(Rights { read: own.clone(), write: own });
+    let rights = Some(Rights { read: own.clone(), write: own, ..Rights::default() });
     let limited = |job: Job| execute(&memory, Job { rights: rights.clone(), ..job });
     for refused in
         [load("f", ""), load("g", ""), job(&["FUNCTION DELETE f"]), job(&["FUNCTION FLUSH"]), job(&["FCALL f 1 b"])]

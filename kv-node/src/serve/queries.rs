@@ -1,0 +1,75 @@
+//! Adds the completed requests of applications to the query statistics.
+//!
+//! Invariants: only the node that the client contacted counts a request; an ordinary request that is not sampled takes
+//! no lock here.
+//!
+//! Not here: what is noteworthy about a request (`requests::observations`); timing records (`record`).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::redis_rows::{database, is_internal};
+
+use super::{Served, Server};
+use crate::catalog::access::Principal;
+use crate::observe::activity::observation::LARGE_VALUE_BYTES;
+use crate::observe::activity::queries::describe_client;
+use crate::requests::{self, observations};
+use crate::security::access::caller::{Caller, CallerPermissions};
+
+/// The facts from a request's admission that the statistics need when it completes.
+pub(super) struct QueryOrigin {
+    user: Option<Arc<Principal>>,
+    is_node: bool,
+    is_large: bool,
+}
+
+impl QueryOrigin {
+    #[inline]
+    pub(super) fn new(caller: &Caller, permissions: CallerPermissions, request_bytes: u64) -> Self {
+        let user = if let CallerPermissions::Bound(principal) = permissions { Some(principal) } else { None };
+        Self { user, is_node: matches!(caller, Caller::Node), is_large: request_bytes >= LARGE_VALUE_BYTES as u64 }
+    }
+}
+
+impl Server {
+    /// Returns a handle whose requests are attributed to the client at `client_address`.
+    #[must_use]
+    pub fn for_client(&self, client_address: Option<IpAddr>) -> Self {
+        Self { client_address, ..self.clone() }
+    }
+
+    /// Records a successful request if it is noteworthy or sampled, and then hides a scan's cost from users.
+    #[inline]
+    pub(super) fn record_query(&self, origin: &QueryOrigin, request: &Request, served: &mut Served, is_sampled: bool) {
+        let Ok((response, _)) = served else { return };
+        if is_sampled || origin.is_large || observations::is_noteworthy(response) {
+            self.record_observations(origin, request, response, is_sampled);
+            if let (Response::Scan(page), Some(_)) = (response, &origin.user) {
+                page.examined = 0;
+            }
+        }
+    }
+
+    #[cold]
+    fn record_observations(&self, origin: &QueryOrigin, request: &Request, response: &Response, is_sampled: bool) {
+        let header = requests::header(request);
+        if origin.is_node || header.hops != 0 || header.link != 0 || header.maintenance {
+            return;
+        }
+        let view = self.shared.view.load();
+        let Ok(space) = self.shared.routing(&view).space(header) else { return };
+        let is_redis = || view.keyspace_by_id(space.id).is_some_and(|keyspace| database(&keyspace.name).is_some());
+        let user = origin.user.as_ref().map(|principal| principal.user.name.as_str());
+        let observed = observations::observe(request, response, is_sampled);
+        let mut queries = self.shared.activity.queries.lock();
+        if is_sampled {
+            queries.count_sample(space.id);
+        }
+        for seen in observed.filter(|seen| !(is_internal(seen.key) && is_redis())) {
+            queries.record(space.id, &seen, &|| describe_client(user, self.client_address));
+        }
+    }
+}
