@@ -29,6 +29,7 @@ pub mod admin;
 pub mod kvctl;
 pub mod python;
 pub mod postgres;
+pub mod dev_node;
 pub mod node;
 pub mod released;
 pub mod raw;

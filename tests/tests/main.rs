@@ -53,6 +53,7 @@ mod logins;
 mod lost_quorum;
 mod manual;
 mod membership;
+mod memory_node;
 mod metrics_page;
 mod mirror;
 mod mirror_connections;

@@ -179,7 +179,8 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     Ok(Memory { empty_mib: empty, million_mib: million, million_peak_mib: peak })
 }
 
-fn plan() -> Plan {
+/// Puts of a million keys by one client.
+pub(crate) fn plan() -> Plan {
     Plan {
         mix: Mix::of(Workload::Put, 0),
         chooser: Chooser::new(Distribution::Uniform, MILLION),

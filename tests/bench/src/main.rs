@@ -30,6 +30,7 @@ mod backups;
 mod compression;
 mod watched;
 mod large;
+mod memory_node;
 mod footprint;
 mod awake;
 mod etcd;

@@ -21,6 +21,7 @@ use crate::goals::goals;
 use crate::large;
 use crate::limits;
 use crate::machine::Machine;
+use crate::memory_node;
 use crate::on_disk;
 use crate::ours::{Guard, KvCluster};
 use crate::page;
@@ -37,7 +38,7 @@ use crate::watched;
 use crate::watched::Extent;
 
 /// Names and descriptions of the benchmarks other than the workloads in [`SHAPES`].
-const PARTS: [(&str, &str); 15] = [
+const PARTS: [(&str, &str); 16] = [
     (LIMITS, "machine limits: fsync, RocksDB and gRPC on their own"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "single-shard, cross-shard and contended transactions, and snapshots"),
@@ -54,6 +55,7 @@ const PARTS: [(&str, &str); 15] = [
     (LIGHT, "1,000 gets per second on one shard and on 300 shards"),
     (ON_DISK, "ten times more data than memory: gets, scans, puts, write amplification and replacing a node"),
     (IDLE, "1,000 idle shards on each of three nodes, without and with a watch"),
+    (DEV, "kv-node --dev: the time to its first writes, and its memory under overwrites; printed, not saved"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; slow and needs 50 GiB of disk, so it runs only with --all or --only"),
 ];
@@ -70,6 +72,7 @@ const NODES: &str = "nodes";
 const LIGHT: &str = "light";
 const ON_DISK: &str = "on-disk";
 const IDLE: &str = "idle";
+const DEV: &str = "dev";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
 
@@ -271,6 +274,10 @@ async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Res
     if arguments.measures(IDLE) {
         eprintln!("{IDLE}");
         record.idle = Some(footprint::idle(lines).await?);
+    }
+    if arguments.measures(DEV) {
+        eprintln!("{DEV}");
+        memory_node::measure().await?;
     }
     if arguments.measures(MEMORY) {
         eprintln!("{MEMORY}");

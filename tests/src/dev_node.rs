@@ -1,0 +1,55 @@
+//! A `kv-node --dev` process on ports that the system chooses, started as an application's test would start it.
+//!
+//! Not here: nodes with a data directory (`node`).
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result};
+use kv_client::Client;
+use kv_tier::HANG_TIMEOUT;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+
+use crate::node::binary;
+
+/// A running memory node, which is killed when it is dropped.
+pub struct DevNode {
+    /// The node's process.
+    pub process: Child,
+    /// The gRPC address.
+    pub grpc: String,
+    /// The HTTP address.
+    pub http: String,
+    /// The Redis address.
+    pub redis: String,
+    /// The line that the node printed after its addresses.
+    pub ready_line: String,
+}
+
+impl DevNode {
+    /// Returns the command that starts a node. Its settings are variables, so that the caller's flags override them.
+    pub fn command() -> Result<Command> {
+        let mut command = Command::new(binary("kv-node")?);
+        command.envs(["KV_LISTEN", "KV_HTTP_LISTEN", "KV_REDIS_LISTEN"].map(|name| (name, "127.0.0.1:0")));
+        command.arg("--dev").env("KV_MEMORY_BUDGET", "512MiB").stdin(Stdio::null()).kill_on_drop(true);
+        Ok(command)
+    }
+
+    /// Runs a [`DevNode::command`], and waits until the node has printed its addresses.
+    pub async fn start(command: &mut Command) -> Result<Self> {
+        let mut process = command.stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(process.stdout.take().context("no standard output")?).lines();
+        let mut values = Vec::new();
+        for label in ["gRPC: ", "HTTP: ", "Redis: ", ""] {
+            let line = tokio::time::timeout(HANG_TIMEOUT, lines.next_line()).await??.context("the node has exited")?;
+            values.push(line.strip_prefix(label).with_context(|| format!("{line:?} lacks {label:?}"))?.to_owned());
+        }
+        let [grpc, http, redis, ready_line] = <[String; 4]>::try_from(values).expect("there are four labels");
+        Ok(Self { process, grpc, http, redis, ready_line })
+    }
+
+    /// Connects a client.
+    pub async fn client(&self) -> Result<Client> {
+        Ok(Client::builder().endpoints(vec![self.grpc.clone()]).timeout(HANG_TIMEOUT).connect().await?)
+    }
+}
