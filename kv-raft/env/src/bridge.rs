@@ -3,7 +3,7 @@
 //!
 //! Not here: the safe interface (`environment`).
 
-#![allow(unsafe_code, unreachable_pub, reason = "cxx generates both")]
+#![allow(unsafe_code, unreachable_pub, clippy::panic, reason = "in the code that cxx generates")]
 
 use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes};
 use crate::keys::StorageKeys;
@@ -16,7 +16,7 @@ pub(crate) mod ffi {
 
         fn cipher_for_new_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
         fn cipher_of_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
-        fn header_bytes(path: &[u8]) -> Result<usize>;
+        fn header_bytes(keys: &StorageKeys, path: &[u8]) -> Result<usize>;
         fn header(self: &FileCipher) -> Vec<u8>;
         fn apply(self: &FileCipher, offset: u64, data: &mut [u8]) -> Result<()>;
     }

@@ -55,18 +55,24 @@ impl Header {
     }
 
     /// Returns `None` for a plaintext file.
-    fn read(path: &Path) -> io::Result<Option<Self>> {
+    fn read(keys: &StorageKeys, path: &Path) -> io::Result<Option<Self>> {
         let damaged = || io::Error::other("its encryption header is damaged, or was written by a newer build");
-        header_block(path)?.map(|block| Self::decode(&block).ok_or_else(damaged)).transpose()
+        header_block(keys, path)?.map(|block| Self::decode(&block).ok_or_else(damaged)).transpose()
     }
 }
 
 /// Returns the header of an encrypted file, which a crash may have left incomplete, or `None` for a plaintext file.
-fn header_block(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    let mut block = Vec::with_capacity(HEADER_BYTES);
-    if holds_user_data(path) {
-        File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut block)?;
+fn header_block(keys: &StorageKeys, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    // A node without keys saves this read for each SST file that it opens. The manifest still reveals a missing key.
+    let is_table = path.extension().is_some_and(|extension| extension == "sst");
+    if !holds_user_data(path) || (is_table && keys.is_empty()) {
+        return Ok(None);
     }
+    let file = File::open(path)?;
+    // Only a hint against reading ahead, so a failure does not matter.
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+    let mut block = Vec::with_capacity(HEADER_BYTES);
+    file.take(HEADER_BYTES as u64).read_to_end(&mut block)?;
     Ok(block.starts_with(MAGIC).then_some(block))
 }
 
@@ -77,13 +83,13 @@ pub(crate) fn holds_user_data(path: &Path) -> bool {
 }
 
 /// Returns the storage key that encrypts a file, or `None` for a plaintext file.
-pub(crate) fn key_of(path: &Path) -> io::Result<Option<KeyId>> {
-    Ok(Header::read(path)?.map(|header| header.key_id))
+pub(crate) fn key_of(keys: &StorageKeys, path: &Path) -> io::Result<Option<KeyId>> {
+    Ok(Header::read(keys, path)?.map(|header| header.key_id))
 }
 
 /// Returns how many bytes precede the content of a file.
-pub(crate) fn header_bytes(path: &[u8]) -> io::Result<usize> {
-    Ok(header_block(as_path(path))?.map_or(0, |block| block.len()))
+pub(crate) fn header_bytes(keys: &StorageKeys, path: &[u8]) -> io::Result<usize> {
+    Ok(header_block(keys, as_path(path))?.map_or(0, |block| block.len()))
 }
 
 fn as_path(path: &[u8]) -> &Path {
@@ -104,7 +110,7 @@ pub(crate) fn cipher_for_new_file(keys: &StorageKeys, path: &[u8]) -> io::Result
 
 /// Returns the cipher of an existing file.
 pub(crate) fn cipher_of_file(keys: &StorageKeys, path: &[u8]) -> io::Result<Box<FileCipher>> {
-    let Some(header) = Header::read(as_path(path))? else { return Ok(Box::default()) };
+    let Some(header) = Header::read(keys, as_path(path))? else { return Ok(Box::default()) };
     if header.check != derive(keys, header.key_id, CHECK_LABEL, &header.salt)? {
         let id = header.key_id;
         return Err(io::Error::other(format!("it is encrypted with storage key {id} of another data directory")));

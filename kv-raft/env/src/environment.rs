@@ -101,10 +101,8 @@ impl Environment {
     }
 
     fn key_of(&self, path: &Path) -> io::Result<Option<KeyId>> {
-        if self.keys.is_none() {
-            return Ok(None);
-        }
-        cipher::key_of(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+        let Some(keys) = &self.keys else { return Ok(None) };
+        cipher::key_of(keys, path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
     /// Turns an error into `None` if `path` does not exist, since RocksDB deletes files at any time.

@@ -130,7 +130,7 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
   IOStatus ReopenWritableFile(const std::string& path, const FileOptions& options,
                               std::unique_ptr<rocksdb::FSWritableFile>* file, IODebugContext* debug) override {
     return guarded(path, [&] {
-      if (header_bytes(bytes(path)) > 0) return IOStatus::NotSupported(path, "an encrypted file cannot be changed");
+      if (header_bytes(*keys_, bytes(path)) > 0) return IOStatus::NotSupported(path, "encrypted files cannot change");
       return target()->ReopenWritableFile(path, options, file, debug);
     });
   }
@@ -144,7 +144,7 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
                        IODebugContext* debug) override {
     return guarded(path, [&] {
       IOStatus status = target()->GetFileSize(path, options, size, debug);
-      if (status.ok()) *size -= std::min<uint64_t>(*size, header_bytes(bytes(path)));
+      if (status.ok()) *size -= std::min<uint64_t>(*size, header_bytes(*keys_, bytes(path)));
       return status;
     });
   }
@@ -176,12 +176,14 @@ void Files::wait_for_new_files() const { const std::lock_guard lock(*creating); 
 
 std::unique_ptr<Writer> Files::create(Bytes path) const {
   auto writer = std::make_unique<Writer>();
+  writer->system = system;
   check(system->NewWritableFile(text(path), {}, &writer->file, nullptr));
   return writer;
 }
 
 std::unique_ptr<Reader> Files::open(Bytes path) const {
   auto reader = std::make_unique<Reader>();
+  reader->system = system;
   check(system->NewRandomAccessFile(text(path), {}, &reader->file, nullptr));
   return reader;
 }

@@ -20,9 +20,11 @@ namespace kv {
 struct StorageKeys;
 using Bytes = rust::Slice<const uint8_t>;
 
+// An open file keeps its file system alive, because a file in memory refers to it.
 struct Reader {
   size_t read_at(uint64_t offset, rust::Slice<uint8_t> buffer) const;
 
+  std::shared_ptr<rocksdb::FileSystem> system;
   std::unique_ptr<rocksdb::FSRandomAccessFile> file;
 };
 
@@ -30,6 +32,7 @@ struct Writer {
   void append(Bytes data);
   void close();
 
+  std::shared_ptr<rocksdb::FileSystem> system;
   std::unique_ptr<rocksdb::FSWritableFile> file;
 };
 

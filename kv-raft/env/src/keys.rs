@@ -45,6 +45,10 @@ impl StorageKeys {
         self.0.load().active
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.load().keys.is_empty()
+    }
+
     /// Derives the key of one file: the HMAC-SHA-256 of its salt.
     pub fn derive(&self, id: KeyId, salt: &[u8]) -> Result<Key, MissingKey> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.load().keys.get(&id).ok_or(MissingKey(id))?);

@@ -76,9 +76,10 @@ impl Store {
         &self,
         table: Table,
         path: &Path,
+        is_zstd: bool,
         fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), DataError>,
     ) -> Result<bool, DataError> {
-        let mut options = snapshot_file(table);
+        let mut options = snapshot_file(table, is_zstd);
         options.set_env(self.environment().rocksdb());
         let mut writer = TableWriter { file: SstFileWriter::create(&options), path, is_open: false };
         fill(&mut writer)?;

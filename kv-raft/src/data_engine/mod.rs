@@ -454,6 +454,8 @@ impl DataEngine {
         self.0.writing_out.close();
         let engine = self.clone();
         let stopped = crate::blocking::spawn_blocking(move || {
+            // A cancelled flush would count as a failure of the disk.
+            drop(engine.0.flushing.lock());
             engine.0.store.db().cancel_all_background_work(true);
             drop(engine.0.compacting.lock());
         });

@@ -186,11 +186,16 @@ pub(crate) fn tables(options: &DataOptions, safepoints: &Arc<Safepoints>) -> Vec
     all
 }
 
-/// Returns the options for the SST files of a snapshot.
-pub(crate) fn snapshot_file(table: Table) -> Options {
+/// Returns the options for the SST files of a snapshot, which use LZ4 or the fastest regular level of zstd.
+pub(crate) fn snapshot_file(table: Table, is_zstd: bool) -> Options {
     let mut out = Options::default();
     out.set_block_based_table_factory(&blocks(table));
     out.set_compression_type(DBCompressionType::Lz4);
+    if is_zstd {
+        out.set_compression_type(DBCompressionType::Zstd);
+        // Level 1. The other arguments are RocksDB's defaults.
+        out.set_compression_options(-14, 1, 0, 0);
+    }
     out
 }
 

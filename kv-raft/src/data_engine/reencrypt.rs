@@ -9,8 +9,10 @@ use std::io;
 
 use kv_env::keys::BytesByKey;
 use kv_env::rewrite;
+use rocksdb::LiveFile;
 
 use super::layout::migrate::put_format;
+use super::options::{FIRST_LEVEL_FILES, Table};
 use super::{Batch, DataEngine};
 
 impl DataEngine {
@@ -45,6 +47,10 @@ impl DataEngine {
         if !store.environment().is_stale(&manifest)? {
             return Ok(false);
         }
+        let _guard = self.0.flushing.lock();
+        if self.0.writing_out.is_closed() {
+            return Ok(false);
+        }
         rewrite::manifest(store.db(), || {
             // Any row will do: an empty flush does not touch the manifest.
             let mut batch = Batch::default();
@@ -58,6 +64,10 @@ impl DataEngine {
     fn rewrite_table_file(&self) -> io::Result<bool> {
         let store = self.store();
         let mut files = store.db().live_files().map_err(io::Error::other)?;
+        // A rewrite takes the place of an automatic compaction, and writes would stall if those fell behind.
+        if Table::ALL.into_iter().any(|table| is_compaction_due(&files, table)) {
+            return Ok(false);
+        }
         // Oldest first, so that the search usually ends at the first file.
         files.sort_by_cached_key(|file| (file.name.len(), file.name.clone()));
         for file in files {
@@ -68,4 +78,9 @@ impl DataEngine {
         }
         Ok(false)
     }
+}
+
+fn is_compaction_due(files: &[LiveFile], table: Table) -> bool {
+    let first_level = files.iter().filter(|file| file.level == 0 && file.column_family_name == table.name());
+    first_level.count() >= FIRST_LEVEL_FILES.unsigned_abs() as usize
 }

@@ -68,6 +68,7 @@ struct Cursor {
     left: Vec<RowRange>,
     /// See [`SNAPSHOT_FIELDS`].
     has_fields: bool,
+    is_zstd: bool,
 }
 
 /// A contiguous range of rows of one kind.
@@ -92,8 +93,13 @@ impl SnapshotSource {
         };
         let left = RowKind::ALL.into_iter().rev().flat_map(stretches).collect();
         let has_fields = view.store().level() >= SNAPSHOT_FIELDS;
-        let cursor = Arc::new(Mutex::new(Cursor { view, extent, folder, made: 0, left, has_fields }));
+        let cursor = Arc::new(Mutex::new(Cursor { view, extent, folder, made: 0, left, has_fields, is_zstd: false }));
         Ok(Self { extent, cursor })
+    }
+
+    /// Compresses the files with zstd instead of LZ4: smaller, and slower to build. Every build reads both.
+    pub fn use_zstd(&self) {
+        self.cursor.lock().is_zstd = true;
     }
 
     /// Returns the extent that prefixes the keys in the files.
@@ -137,7 +143,7 @@ impl Cursor {
     fn write_file(&self, stretch: &RowRange, path: &Path) -> Result<(bool, Option<Vec<u8>>), DataError> {
         let part = stretch.part;
         let mut rows = self.view.pinned.scan(part.table(), &stretch.start, &stretch.end);
-        let has_rows = self.view.store().write_table(part.table(), path, |writer| {
+        let has_rows = self.view.store().write_table(part.table(), path, self.is_zstd, |writer| {
             if part == RowKind::Sessions && stretch.begins {
                 // The summary's key sorts before the session keys.
                 let (key, row) = self.summary();
