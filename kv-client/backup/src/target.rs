@@ -29,6 +29,9 @@ const CONCURRENT_DELETES: usize = 16;
 /// A file that no target has. Reading it shows whether the store responds.
 const PROBE: &str = "backups/probe";
 
+const INVALID_URL: &str = "the URL has an invalid bucket name or path: use s3://BUCKET/PREFIX, with any credentials in \
+                           AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+
 /// An open directory or bucket that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Target {
@@ -55,10 +58,15 @@ enum Address<'a> {
 }
 
 impl<'a> Address<'a> {
+    /// Parses an address. The error quotes no part of a URL that may contain credentials.
     fn parse(text: &'a str) -> Result<Self> {
+        let invalid = |quoting: String| {
+            let may_hold_credentials = text.split_once(":/").is_some_and(|(_, rest)| rest.contains('@'));
+            BackupError::Target(if may_hold_credentials { INVALID_URL.to_owned() } else { quoting })
+        };
         if let Some(address) = text.strip_prefix("s3://") {
-            let invalid = |why| BackupError::Target(format!("{} {why}", text.escape_debug()));
-            let (bucket, prefix) = parse_address(address).map_err(invalid)?;
+            let (bucket, prefix) =
+                parse_address(address).map_err(|why| invalid(format!("{} {why}", text.escape_debug())))?;
             return Ok(Self::Bucket(bucket, prefix));
         }
         let scheme = text.split_once(":/").map(|(scheme, _)| scheme).filter(|_| !text.starts_with("file://"));
@@ -72,7 +80,7 @@ impl<'a> Address<'a> {
             return Err(BackupError::Target("the target is empty: use a directory, or s3://BUCKET/PREFIX".to_owned()));
         }
         if directory.contains(|c: char| c.is_ascii_control()) {
-            return Err(BackupError::Target(format!("{text:?} contains a control character: remove it")));
+            return Err(invalid(format!("{text:?} contains a control character: remove it")));
         }
         Ok(Self::Directory(std::path::Path::new(directory)))
     }
@@ -380,6 +388,23 @@ mod tests {
             assert_eq!(target.read_footer("part").await.unwrap(), None);
         }
         assert_eq!(target.read_footer("none").await.unwrap(), None);
+    }
+
+    #[test]
+    fn errors_do_not_quote_the_credentials_of_a_url() {
+        let urls = [
+            "s3://id:hunter@b",
+            "s3://id:\"hunter@b",
+            "s3://id:a/b//hunter@b",
+            "\ts3://id:hunter@b",
+            "ftp://id:hunter@b",
+        ];
+        for url in urls {
+            for result in [Target::check_address(url), Target::check(url), Target::open(url, false).map(drop)] {
+                let error = result.unwrap_err().to_string();
+                assert!(!error.contains("hunter"), "{error}");
+            }
+        }
     }
 
     #[test]

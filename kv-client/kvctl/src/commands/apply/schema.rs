@@ -176,9 +176,7 @@ impl FieldType {
             TimeOfDay => Value::TimeOfDay(schedule::time_of_day(word()?)?.as_secs() / 60),
             Self::Target => {
                 let address = word()?;
-                // An invalid URL may contain credentials.
-                let hide = |why: String| if address.contains('@') { why.replace(address, "the URL") } else { why };
-                Target::check_address(address).map_err(|error| hide(error.to_string()))?;
+                Target::check_address(address).map_err(|error| error.to_string())?;
                 Value::Text(address.to_owned())
             }
             Names => Value::Names(items(node)?.into_iter().collect()),
