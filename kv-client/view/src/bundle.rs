@@ -75,7 +75,7 @@ pub struct Bundle {
 #[must_use]
 pub fn build(sources: Sources) -> Bundle {
     let Sources { catalog, mut facts, events, activity, slow_requests, reports } = sources;
-    // The details after the colon describe the controller's next step, which can name a split key.
+    // The controller of an older build can name a split key after the colon.
     if let Some(balance) = &mut facts.balance
         && let Some(colon) = balance.waiting.find(':')
     {

@@ -133,7 +133,7 @@ impl goldenscript::Runner for World {
                 self.live();
                 let observed = self.observe();
                 let steps = plan(&self.records, &observed);
-                let lines = steps.iter().map(|step| format!("{step}\n")).collect();
+                let lines = steps.iter().map(|step| format!("{step:#}\n")).collect();
                 self.kept = Some((self.records.clone(), steps));
                 Ok(lines)
             }

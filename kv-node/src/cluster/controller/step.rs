@@ -166,17 +166,35 @@ impl fmt::Display for Step {
     }
 }
 
+/// Only the alternate form (`{:#}`) names a split key, which is user data and must stay out of logs and reports.
 impl fmt::Display for GroupStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shard, epoch, leader_node, kind } = self;
         write!(f, "shard {shard} epoch {epoch} at node {leader_node}: ")?;
+        let names_key = f.alternate();
+        let at = |key: &[u8]| if names_key { format!(" at {}", key.escape_ascii()) } else { String::new() };
         match kind {
             GroupStepKind::AddLearner { replica, node } => write!(f, "add learner {replica} on node {node}"),
             GroupStepKind::ChangeVoters { voters } => write!(f, "change voters to {voters:?}"),
             GroupStepKind::RemoveLearner { replica } => write!(f, "remove learner {replica}"),
             GroupStepKind::TransferLeader { replica } => write!(f, "transfer leadership to replica {replica}"),
-            GroupStepKind::Split { key, child, .. } => write!(f, "split off shard {child} at {}", key.escape_ascii()),
-            GroupStepKind::GiveUpSplit { key, .. } => write!(f, "abort the split at {}", key.escape_ascii()),
+            GroupStepKind::Split { key, child, .. } => write!(f, "split off shard {child}{}", at(key)),
+            GroupStepKind::GiveUpSplit { key, .. } => write!(f, "abort the split{}", at(key)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_names_its_split_key_only_on_request() {
+        let split = GroupStepKind::Split { key: "private".into(), child: 3, range_epoch: 0 };
+        for kind in [split, GroupStepKind::GiveUpSplit { key: "private".into(), range_epoch: 0 }] {
+            let step = Step::Group(GroupStep { shard: 2, epoch: 1, leader_node: 1, kind });
+            assert!(!step.to_string().contains("private"), "{step}");
+            assert!(format!("{step:#}").ends_with(" at private"), "{step:#}");
         }
     }
 }

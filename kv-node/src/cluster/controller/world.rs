@@ -199,8 +199,8 @@ impl World {
                 Step::Merge(step) => self.merge(base, step),
             };
             let _ = match result {
-                Ok(()) => writeln!(lines, "{step}"),
-                Err(why) => writeln!(lines, "{step} => {why}"),
+                Ok(()) => writeln!(lines, "{step:#}"),
+                Err(why) => writeln!(lines, "{step:#} => {why}"),
             };
         }
         self.live();
