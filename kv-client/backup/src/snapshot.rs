@@ -80,11 +80,10 @@ pub(crate) async fn keep_pinned(client: &Client, target: Option<&Target>, mut pl
         let left = Duration::from_millis(plan.until_ms.saturating_sub(now_ms()));
         sleep((left.min(keep) / RENEWALS_PER_PIN).max(RENEWAL_INTERVAL_MIN)).await;
         let until_ms = now_ms() + PIN_MS_MAX;
-        let prolong = plan.keyspaces.iter().map(|planned| {
-            let keyspace = client.keyspace(&planned.name);
-            let at = keyspace.as_of(plan.at());
-            async move { keyspace.snapshot().keep(keep).prolonging(&at).await }
-        });
+        let prolong = plan
+            .keyspaces
+            .iter()
+            .map(|planned| client.keyspace(&planned.name).as_of(plan.at()).renew(keep).into_future());
         // A failed renewal is retried. If the snapshot expires nevertheless, the copy's reads report it.
         if join_all(prolong).await.iter().all(|kept| kept.is_ok() || is_gone(kept.as_ref().err())) {
             plan.until_ms = until_ms;

@@ -95,6 +95,12 @@ impl Snapshot {
         self.at
     }
 
+    /// Keeps this snapshot readable for `keep` from now, unless it has expired. The request returns a snapshot of the
+    /// present; see [`TakeSnapshot::prolonging`].
+    pub fn renew(&self, keep: Duration) -> TakeSnapshot {
+        TakeSnapshot::new(&self.scope).keep(keep).prolonging(self)
+    }
+
     fn consistency(&self) -> Consistency {
         Consistency::Snapshot { at: self.at }
     }

@@ -14,7 +14,6 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A snapshot and the schedule of its renewals.
 pub(super) struct SnapshotPin {
-    keyspace: Keyspace,
     snapshot: Snapshot,
     renewed_at: Timestamp,
     next_renewal: Instant,
@@ -24,7 +23,7 @@ impl SnapshotPin {
     pub(super) async fn take(keyspace: Keyspace) -> kv_client::Result<Self> {
         let next_renewal = Instant::now() + RENEWAL_INTERVAL;
         let snapshot = keyspace.snapshot().keep(PIN_DURATION).await?;
-        Ok(Self { keyspace, renewed_at: snapshot.timestamp(), snapshot, next_renewal })
+        Ok(Self { renewed_at: snapshot.timestamp(), snapshot, next_renewal })
     }
 
     pub(super) fn snapshot(&self) -> &Snapshot {
@@ -42,7 +41,7 @@ impl SnapshotPin {
 
     /// Extends the pin. A failure is ignored: if the snapshot expires, its readers report that.
     pub(super) async fn renew(&mut self) {
-        if let Ok(renewal) = self.keyspace.snapshot().keep(PIN_DURATION).prolonging(&self.snapshot).await {
+        if let Ok(renewal) = self.snapshot.renew(PIN_DURATION).await {
             self.renewed_at = renewal.timestamp();
         }
         self.next_renewal = Instant::now() + RENEWAL_INTERVAL;
