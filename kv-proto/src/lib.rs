@@ -6,6 +6,7 @@
 
 pub mod errors;
 
+pub mod reserved_keys;
 pub mod bookmark;
 pub mod redis_copy;
 pub mod redis_rows;

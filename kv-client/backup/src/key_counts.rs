@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX, LeaseId};
 use kv_proto::redis_rows::{is_internal, user_key};
+use kv_proto::reserved_keys::ReservedKey;
 use serde::{Deserialize, Serialize};
 
 use crate::bookmark::is_bookmark;
@@ -75,26 +75,26 @@ impl KeyCounts {
 /// of a consumer or of replication.
 pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
     let key = &entry.key;
-    let is_lock = key.starts_with(LOCK_PREFIX.as_bytes()) && key.ends_with(b"}");
-    let is_consumer = key.starts_with(CONSUMER_PREFIX.as_bytes());
-    // In a Redis database, both forms are an application's keys with a hash tag.
-    let is_reserved = if is_database { user_key(key).is_none() } else { is_lock || is_consumer };
-    !(is_reserved
-        || is_internal(key)
-        || LeaseId::of_key(key).is_some()
-        || is_claim_key(key)
-        || is_bookmark(key, &entry.value))
+    let is_state = ReservedKey::of(key).is_some_and(|feature| match feature {
+        ReservedKey::Lease => true,
+        // In a Redis database, all other forms are an application's keys with a hash tag.
+        ReservedKey::Lock => is_claim_key(key) || !is_database && key.ends_with(b"}"),
+        ReservedKey::Consumer => is_claim_key(key) || !is_database,
+        ReservedKey::Replication => is_bookmark(key, &entry.value),
+    });
+    !(is_state || is_internal(key) || is_database && user_key(key).is_none())
 }
 
 /// Whether a key has the form of a claim of a lock or of a consumer's member (docs/clients.md).
 pub(crate) fn is_claim_key(key: &[u8]) -> bool {
     let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
-    [LOCK_PREFIX, CONSUMER_PREFIX].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    matches!(ReservedKey::of(key), Some(ReservedKey::Lock | ReservedKey::Consumer))
         && key.rsplit(|byte| *byte == b':').next().is_some_and(is_id)
 }
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::ids::LeaseId;
     use kv_proto::redis_rows::{Sort, head_key};
     use kv_proto::slot::Slot;
 

@@ -12,9 +12,7 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use kv_proto::bookmark;
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX, LeaseId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::{DELETE_RANGE_BYTES_MAX, DELETE_RANGE_KEYS_MAX, KEY_BYTES_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::condition::Expected;
@@ -23,6 +21,7 @@ use kv_proto::pb::v1::{
     BatchWriteRequest, Condition, DeleteOperation, DeleteRangeRequest, RequestHeader, ScanRequest, ScanResponse,
     WriteOperation, WrongNode,
 };
+use kv_proto::reserved_keys::ReservedKey;
 use prost::Message;
 
 use crate::requests::scan::cursor::{self, Fingerprint};
@@ -103,10 +102,7 @@ pub(super) fn listing(request: &DeleteRangeRequest) -> ScanRequest {
 
 /// Returns whether a key holds the state of a lease, a lock, a consumer group or replication, not a user's data.
 pub(crate) fn is_kept(key: &[u8]) -> bool {
-    LeaseId::of_key(key).is_some()
-        || key.starts_with(LOCK_PREFIX.as_bytes())
-        || key.starts_with(CONSUMER_PREFIX.as_bytes())
-        || bookmark::is_reserved(key)
+    ReservedKey::of(key).is_some()
 }
 
 /// A range deletion during one of its steps.
@@ -308,7 +304,7 @@ impl<'r> Deletion<'r> {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::ids::KeyspaceId;
+    use kv_proto::ids::{KeyspaceId, LeaseId};
     use kv_proto::keys::Layout;
     use kv_proto::pb::v1::KeyValue;
 

@@ -9,9 +9,8 @@ use std::io::IsTerminal as _;
 
 use bytes::Bytes;
 use kv_client::{DeleteRangeError, Error, Outcome, RangeDeleted, Redis, RedisError, Reply, Scan, ServiceError};
-use kv_proto::bookmark;
-use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
 use kv_proto::redis_rows::database;
+use kv_proto::reserved_keys::is_reserved_prefix;
 use kv_view::entries::redis_key_range;
 use kv_view::human;
 use kv_view::redis_commands::{self, DELETE_KEYS_MAX};
@@ -52,14 +51,6 @@ struct RangeBounds {
     end: Bytes,
 }
 
-impl RangeBounds {
-    /// Returns whether the prefix names keys that a range deletion keeps.
-    fn names_kept_keys(&self) -> bool {
-        let names = |kept: &str| self.prefix.starts_with(kept.as_bytes()) || self.prefix == kept.trim_end_matches('{');
-        [LEASE_PREFIX, LOCK_PREFIX, CONSUMER_PREFIX].into_iter().any(names) || bookmark::is_reserved(&self.prefix)
-    }
-}
-
 impl Context {
     /// Runs `del` for a range.
     pub(super) async fn del_range(&self, args: &RangeArgs) -> Result<Exit, Failure> {
@@ -89,7 +80,7 @@ impl Context {
         let verb = if args.dry_run { "would be deleted" } else { "deleted" };
         let caveat = if result.atomic || result.deleted == 0 { "" } else { ", not atomically" };
         self.output.show(json, |_| format!("{} {verb}{caveat}", key_count(result.deleted)))?;
-        if bounds.names_kept_keys() && database(&self.global.keyspace).is_none() {
+        if is_reserved_prefix(&bounds.prefix) && database(&self.global.keyspace).is_none() {
             self.output.note(
                 "the keys of leases, locks, consumer groups and replication are kept: see `kvctl lease revoke` and \
                  `kvctl consumer delete`",
