@@ -73,8 +73,6 @@ struct Progress {
     conflicts: u32,
     #[prost(bool, tag = "8")]
     is_atomic: bool,
-    #[prost(bool, tag = "9")]
-    has_range_condition: bool,
     /// Reserves the range after a conflict, as a retrying transaction does.
     #[prost(fixed64, tag = "10")]
     reservation: u64,
@@ -111,6 +109,8 @@ pub struct Deletion<'r> {
     space: Space,
     /// The user keys to delete.
     range: KeyRange,
+    /// Whether the keys are stored contiguously, so that one condition can exclude new keys.
+    has_range_condition: bool,
     scan_fingerprint: Fingerprint,
     progress: Progress,
 }
@@ -134,8 +134,9 @@ impl<'r> Deletion<'r> {
             request,
             space,
             range: KeyRange::new(start, end).ok_or_else(|| ServiceError::invalid("end", "must come after start"))?,
+            has_range_condition,
             scan_fingerprint: Bounds::new(space.id, space.layout, &scan).fingerprint(),
-            progress: Progress { is_atomic, has_range_condition, reservation, ..Progress::default() },
+            progress: Progress { is_atomic, reservation, ..Progress::default() },
         };
         if !request.cursor.is_empty() {
             deletion.progress = deletion.decode_cursor().ok_or(ServiceError::CursorMismatch)?;
@@ -179,7 +180,7 @@ impl<'r> Deletion<'r> {
 
     fn header(&self) -> RequestHeader {
         let progress = &self.progress;
-        let reserves = progress.is_atomic && progress.has_range_condition && progress.conflicts > 0;
+        let reserves = progress.is_atomic && self.has_range_condition && progress.conflicts > 0;
         RequestHeader {
             epoch: 0,
             wrong_node: WrongNode::Forward.into(),
@@ -201,7 +202,7 @@ impl<'r> Deletion<'r> {
         let progress = &mut self.progress;
         let mut bytes: usize = progress.keys.iter().map(|listed| listed.key.len()).sum();
         // A range condition must name the kept keys too.
-        let lists_all = progress.is_atomic && progress.has_range_condition;
+        let lists_all = progress.is_atomic && self.has_range_condition;
         for entry in page.entries.into_iter().filter(|entry| lists_all || !is_kept(&entry.key)) {
             bytes += entry.key.len();
             progress.shards = progress.shards.saturating_add((shard != progress.last_shard).into());
@@ -228,7 +229,7 @@ impl<'r> Deletion<'r> {
         if !self.is_atomic() || self.request.dry_run {
             return self.begin_batch();
         }
-        if self.progress.has_range_condition {
+        if self.has_range_condition {
             // Even an empty listing needs its batch: a key that is renamed between shards can evade every page.
             return self.progress.set_phase(Phase::Delete);
         }
@@ -275,7 +276,7 @@ impl<'r> Deletion<'r> {
         let keys = self.progress.keys.iter();
         if !self.is_atomic() {
             Vec::new()
-        } else if self.progress.has_range_condition {
+        } else if self.has_range_condition {
             let no_others = condition(self.range.start(), Expected::NoOthersBefore(self.range.end().clone()));
             keys.map(|listed| condition(&listed.key, Expected::Exists(true))).chain([no_others]).collect()
         } else {
