@@ -36,6 +36,12 @@ use crate::root_cause::FailureHistory;
 /// The request header that makes a node validate a change and report its plan without applying it.
 const DRY_RUN: &str = "kv-dry-run";
 
+/// How long a node waits for the shards of a new keyspace before it responds. The default timeout is just as long.
+const KEYSPACE_READY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Replaces the default timeout when a keyspace is created, to leave a margin after the node's wait.
+const CREATE_KEYSPACE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The messages of `kv.admin.v1`, frozen as first released. Later fields are in [`crate::latest`].
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 pub mod pb {
@@ -81,12 +87,12 @@ enum Effect {
     InSession,
 }
 
-/// Generates the calls once for each set of message types.
+/// Generates the calls once for each set of message types. A row may end with a method that adjusts the client.
 macro_rules! calls {
     ($($kind:ident: $messages:ident, $service:ty);+ => $calls:tt) => {
         $(calls!(@$kind $messages $service, $calls);)+
     };
-    (@$kind:ident $messages:ident $service:ty, {$($(#[$doc:meta])* $effect:ident $name:ident($request:ident) -> $response:ident;)+}) => {
+    (@$kind:ident $messages:ident $service:ty, {$($(#[$doc:meta])* $effect:ident $name:ident($request:ident) -> $response:ident $(, $adjust:ident)?;)+}) => {
         impl Admin<$kind> {
             $($(#[$doc])*
             ///
@@ -98,7 +104,7 @@ macro_rules! calls {
                     let client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
                     client.max_encoding_message_size(MESSAGE_BYTES_MAX).$name(request).await
                 };
-                self.call(Effect::$effect, request, send).await
+                self$(.$adjust())?.call(Effect::$effect, request, send).await
             })+
         }
     };
@@ -119,8 +125,8 @@ calls! {
     Changes undrain_node(UndrainNodeRequest) -> UndrainNodeResponse;
     /// Removes a drained node, or a dead one whose replicas have been replaced.
     Changes remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-    /// Creates a keyspace.
-    Changes create_keyspace(CreateKeyspaceRequest) -> CreateKeyspaceResponse;
+    /// Creates a keyspace. The default timeout of 5 s is extended to 15 s, because the node waits for the new shards.
+    Changes create_keyspace(CreateKeyspaceRequest) -> CreateKeyspaceResponse, with_time_for_new_shards;
     /// Lists all keyspaces.
     Reads list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse;
     /// Deletes a keyspace with all its data.
@@ -303,6 +309,12 @@ impl<M> Admin<M> {
     #[must_use]
     pub fn addresses(&self) -> Vec<Arc<str>> {
         self.only.clone().map_or_else(|| self.core.addresses(None), |only| vec![only])
+    }
+
+    /// Extends the default timeout for creating a keyspace. Any other timeout is the caller's choice.
+    fn with_time_for_new_shards(&self) -> Self {
+        let is_default = self.timeout == KEYSPACE_READY_TIMEOUT;
+        self.clone().timeout(if is_default { CREATE_KEYSPACE_TIMEOUT } else { self.timeout })
     }
 
     /// Returns the timeout of one attempt of a retryable call.

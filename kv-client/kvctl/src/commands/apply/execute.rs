@@ -1,7 +1,5 @@
 //! Sends the requests of one planned change, and waits until later changes can rely on it.
 
-use std::time::Duration;
-
 use kv_client::latest::access::{DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest};
 use kv_proto::pb::admin::v1::{
     CreateBackupScheduleRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, KeyspaceListing,
@@ -14,10 +12,6 @@ use super::requests;
 use super::schema::Kind;
 use crate::context::Context;
 use crate::io::exit::Failure;
-
-/// Minimum timeout for creating a keyspace. The node delays its response by up to five seconds until the shards are
-/// ready, which leaves no margin within the default timeout.
-const CREATE_KEYSPACE_TIMEOUT: Duration = Duration::from_secs(15);
 
 const MISSING_SCHEDULE_HINT: &str =
     "the schedule may be missing now, and then takes no backups: fix the cause and apply the file again";
@@ -46,7 +40,6 @@ impl Context {
             }
             Kind::Keyspace => {
                 if change.action == Action::Create {
-                    let admin = self.admin().timeout(self.global.timeout.max(CREATE_KEYSPACE_TIMEOUT));
                     let created = self.write(doing, admin.create_keyspace(requests::create_keyspace(change))).await?;
                     self.await_ready(KeyspaceListing { keyspace: created.keyspace, shards: 0 }).await?;
                 }
