@@ -3,3 +3,4 @@
 pub mod activity;
 pub mod readiness;
 pub mod metrics;
+pub mod named_locks;

@@ -256,6 +256,9 @@ impl Server {
 
     fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
         self.record_end(request, arrived, &served);
+        if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (request, &served) {
+            self.metrics.named_locks.scanned(scan, page);
+        }
         served
     }
 

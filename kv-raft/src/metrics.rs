@@ -72,6 +72,29 @@ impl BodyHooks for CompressionMetrics {
     }
 }
 
+/// The kind of request that waits for a transaction's locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockWaiter {
+    /// A read or a watch.
+    Read,
+    /// A write, or the prepare step of another transaction.
+    Write,
+}
+
+/// Records a wait when it is dropped, so that a wait that times out counts too.
+#[derive(Debug)]
+#[must_use = "the wait ends when the timer is dropped"]
+pub struct WaitTimer<'m> {
+    histogram: &'m Histogram,
+    since: Instant,
+}
+
+impl Drop for WaitTimer<'_> {
+    fn drop(&mut self) {
+        self.histogram.observe(self.since.elapsed().as_secs_f64());
+    }
+}
+
 /// The crate's metric handles, registered once per process.
 #[derive(Debug)]
 pub struct RaftMetrics {
@@ -82,6 +105,8 @@ pub struct RaftMetrics {
     commit: Histogram,
     apply: Histogram,
     read: Histogram,
+    read_lock_waits: Histogram,
+    write_lock_waits: Histogram,
     /// Recent individual events, for explaining slow requests.
     pub timeline: Timeline,
     /// Entries proposed to Raft.
@@ -132,11 +157,14 @@ impl RaftMetrics {
     /// Registers all families.
     #[must_use]
     pub fn new(registry: &mut Registry) -> Self {
-        let stages = Family::<StageLabel, Histogram>::new_with_constructor(|| {
-            Histogram::new(exponential_buckets(50e-6, 2.0, STAGE_BUCKETS))
-        });
+        let histogram = || Histogram::new(exponential_buckets(50e-6, 2.0, STAGE_BUCKETS));
+        let stages = Family::<StageLabel, Histogram>::new_with_constructor(histogram);
         registry.register_with_unit("kv_stage", "Time spent in each stage of a request", Unit::Seconds, stages.clone());
         let stage = |name| stages.get_or_create(&[("stage", name)]).clone();
+        let lock_waits = Family::<StageLabel, Histogram>::new_with_constructor(histogram);
+        let help = "Time that a blocked request waited for the locks of cross-shard transactions";
+        registry.register_with_unit("kv_transaction_lock_wait", help, Unit::Seconds, lock_waits.clone());
+        let lock_wait = |waiter| lock_waits.get_or_create(&[("waiter", waiter)]).clone();
         let log_bytes_held = Gauge::default();
         let help = "Raft log bytes retained beyond the normal limit for replicas that are catching up";
         registry.register_with_unit("kv_log_held", help, Unit::Bytes, log_bytes_held.clone());
@@ -154,6 +182,8 @@ impl RaftMetrics {
             commit: stage("commit"),
             apply: stage("apply"),
             read: stage("read"),
+            read_lock_waits: lock_wait("read"),
+            write_lock_waits: lock_wait("write"),
             timeline: Timeline::default(),
             proposals: counter("kv_proposals", "Log entries proposed to Raft"),
             commands: counter("kv_commands", "Commands in proposed entries"),
@@ -194,6 +224,14 @@ impl RaftMetrics {
     /// Records the duration of a stage.
     pub fn observe_duration(&self, stage: Stage, taken: Duration) {
         self.stage(stage).observe(taken.as_secs_f64());
+    }
+
+    pub(crate) fn time_lock_wait(&self, waiter: LockWaiter) -> WaitTimer<'_> {
+        let histogram = match waiter {
+            LockWaiter::Read => &self.read_lock_waits,
+            LockWaiter::Write => &self.write_lock_waits,
+        };
+        WaitTimer { histogram, since: Instant::now() }
     }
 
     fn stage(&self, stage: Stage) -> &Histogram {

@@ -54,6 +54,7 @@ mod lost_quorum;
 mod manual;
 mod membership;
 mod memory_node;
+mod metric_values;
 mod metrics_page;
 mod mirror;
 mod mirror_connections;

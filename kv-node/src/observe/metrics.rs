@@ -16,6 +16,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::named_locks::NamedLockWaits;
 use crate::version::VERSION;
 
 /// Latency buckets from 50 µs to 13 s, like those of kv-raft's stages.
@@ -58,6 +59,8 @@ pub struct EdgeMetrics {
     pub stream_replies: Counter,
     /// Bytes of the gRPC and REST responses for which the client asked for compression.
     pub compression: CompressionMetrics,
+    /// Waits of clients for named locks.
+    pub named_locks: NamedLockWaits,
     /// Metrics of Redis command execution.
     pub redis: RedisMetrics,
 }
@@ -125,6 +128,7 @@ impl EdgeMetrics {
             stream_messages: Counter::default(),
             stream_replies: Counter::default(),
             compression: CompressionMetrics::new(registry, "kv_response", "responses that clients asked to compress"),
+            named_locks: NamedLockWaits::new(registry),
             redis: RedisMetrics::new(registry),
         };
         let help = "Cross-shard transactions coordinated by this node, by outcome";

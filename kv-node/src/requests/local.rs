@@ -15,6 +15,7 @@ use kv_proto::pb::v1::{Consistency, KeyValue, ReadOptions, RequestHeader, Respon
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
 use kv_raft::data_engine::{DataError, ReadKeys, ReadView, WaiterGuard};
+use kv_raft::metrics::LockWaiter;
 use kv_raft::replica::{ProposeResult, ProposeResults, ReadMode, Replica};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
@@ -182,6 +183,7 @@ impl Call<'_> {
     /// returned guard lives.
     pub async fn released(&self, transactions: &[TransactionId]) -> Result<WaiterGuard<'_>, ServiceError> {
         let first = self.replica.read_first();
+        let _timer = self.replica.time_lock_wait(LockWaiter::Read);
         let released = timeout_at(self.deadline, self.replica.released(transactions)).await;
         released.map(|()| first).map_err(|_| errors::locked(self.shard.id()))
     }

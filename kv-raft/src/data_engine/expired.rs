@@ -29,6 +29,8 @@ pub(crate) struct NextExpiry {
     came: AtomicU64,
     /// The first index entry, apart from those added since the last scan.
     first: Mutex<(Timestamp, Bytes)>,
+    /// The earliest expiry that the leader's last scan found overdue.
+    pub(crate) overdue_since: Mutex<Option<Timestamp>>,
 }
 
 impl NextExpiry {
@@ -98,6 +100,7 @@ impl ReadView {
             }
             self.store().checked(marks.status())?;
         }
+        *expiries.overdue_since.lock() = first.as_ref().map(|(expires, _)| *expires).filter(|expires| *expires <= now);
         if let Some((expires, key)) = first {
             expiries.found(expires, key);
         }

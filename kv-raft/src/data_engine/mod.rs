@@ -11,6 +11,7 @@
 //!
 //! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
+mod cache_stats;
 mod changes;
 pub(crate) mod checksum;
 mod error;
@@ -57,6 +58,7 @@ use self::session_clock::SessionClock;
 use crate::storage::Storage;
 use crate::{background, failpoint};
 
+pub use self::cache_stats::{CacheLookups, CacheStats};
 pub(crate) use self::changes::buffer::ChunkChanges;
 pub use self::changes::buffer::{Change, ChangeSubscription, Changes, Gap};
 pub(crate) use self::changes::idle_periods::IdlePeriods;

@@ -16,6 +16,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBPinnableSlice, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
+use super::cache_stats::thread_block_lookups;
 use super::error::DataError;
 use super::keys;
 use super::layout::areas::Areas;
@@ -134,6 +135,7 @@ impl ReadView {
             return row.map(to_shared).transpose().map(Some);
         }
         if let Some(row) = self.store.rows().get(&key) {
+            self.store.rows().counters.hit();
             return Ok(Some(Some(row)));
         }
         // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
@@ -141,10 +143,13 @@ impl ReadView {
         let ticket = self.replica_state.gate.ticket().filter(|_| self.is_current());
         let mut options = ReadOptions::default();
         options.set_read_tier(tier);
+        let blocks_before = thread_block_lookups();
         let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, &options) {
+            // The caller repeats the read, and only the repeat is counted.
             Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
             row => self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?,
         };
+        self.store.rows().counters.miss(blocks_before);
         if let Some(row) = &row {
             self.store.rows().remember(&self.replica_state.gate, ticket, &key, row);
         }

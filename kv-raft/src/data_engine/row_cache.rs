@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
+use super::cache_stats::CacheCounters;
 use crate::command::Versioned;
 
 /// The bytes per row besides its key and value: its cache slot, and the slot of a recently evicted row.
@@ -46,7 +47,11 @@ impl Weighter<TableKey, Versioned> for Weight {
 }
 
 /// The row cache that all replicas of a node share.
-pub(crate) struct RowCache(Cache<TableKey, Versioned, Weight, RandomState>);
+pub(crate) struct RowCache {
+    rows: Cache<TableKey, Versioned, Weight, RandomState>,
+    /// Updated by the read path, which may look up a row twice for one read.
+    pub(super) counters: CacheCounters,
+}
 
 /// Keeps a replica's reads from filling the cache while they overlap a write.
 #[derive(Debug, Default)]
@@ -94,12 +99,13 @@ impl RowCache {
             .shards(PARTS_MIN.max(bytes.div_ceil(PART_BYTES_MAX)))
             .build()
             .expect("all required options are set");
-        Self(Cache::with_options(options, Weight, RandomState::default(), DefaultLifecycle::default()))
+        let rows = Cache::with_options(options, Weight, RandomState::default(), DefaultLifecycle::default());
+        Self { rows, counters: CacheCounters::default() }
     }
 
     /// Returns the cached row for a key of the `latest` table.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Versioned> {
-        self.0.get(key)
+        self.rows.get(key)
     }
 
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
@@ -111,7 +117,7 @@ impl RowCache {
         let writes = gate.0.read();
         if ticket.is_some_and(|CacheTicket(sequence)| sequence == writes.sequence) {
             writes.remembers.store(true, Ordering::Relaxed);
-            self.0.insert(key.into(), row.clone());
+            self.rows.insert(key.into(), row.clone());
         }
     }
 
@@ -129,7 +135,7 @@ impl CacheWriteGuard<'_> {
     /// Invalidates a row. Call it for each changed row before the write.
     pub(crate) fn forget(&self, key: &[u8]) {
         if self.forgets {
-            self.cache.0.remove(key);
+            self.cache.rows.remove(key);
         }
     }
 }
@@ -202,7 +208,7 @@ mod tests {
         for number in 0..20_000_u32 {
             cache.remember(&gate, gate.ticket(), &number.to_be_bytes(), &row(1, 100));
         }
-        let weight = cache.0.weight();
+        let weight = cache.rows.weight();
         assert!((1 << 19..=1 << 20).contains(&weight), "{weight}");
         cache.remember(&gate, gate.ticket(), b"large", &row(1, ROW_BYTES_MAX));
         assert_eq!(commit(&cache, b"large"), None);

@@ -40,12 +40,23 @@ const KEYS_FOUND: usize = 4096;
 impl Replica {
     /// Begins to remove keys that have expired, if this replica leads and there may be any.
     pub(super) fn consider_expired(&self, now: Timestamp) {
-        if !self.expiries.is_due(now) || !self.is_leader() || self.removes_expired.swap(true, Ordering::AcqRel) {
+        if !self.expiries.is_due(now) {
             return;
         }
-        if let Some(replica) = self.arc() {
+        if !self.is_leader() {
+            *self.expiries.overdue_since.lock() = None;
+        } else if !self.removes_expired.swap(true, Ordering::AcqRel)
+            && let Some(replica) = self.arc()
+        {
             self.tasks.spawn(replica.remove_expired());
         }
+    }
+
+    /// Returns the time since the oldest key expired that this leader has yet to delete, according to its last scan.
+    #[must_use]
+    pub fn expiry_backlog(&self) -> Option<Duration> {
+        let since = (*self.expiries.overdue_since.lock())?;
+        Some(Duration::from_millis(self.context.clock.millis()?.saturating_sub(since.millis())))
     }
 
     async fn remove_expired(self: Arc<Self>) {

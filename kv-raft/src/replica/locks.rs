@@ -11,6 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use super::{ReadError, Replica};
 use crate::command::Command;
 use crate::data_engine::{ReadKeys, ReadView, WaiterGuard, accesses, ranges};
+use crate::metrics::{LockWaiter, WaitTimer};
 use crate::transaction::{TransactionId, UnresolvedTransaction};
 
 impl Replica {
@@ -30,6 +31,7 @@ impl Replica {
     pub async fn settled(&self, among: ReadKeys<'_>, at: Option<Timestamp>) -> Result<ReadView, ReadError> {
         let writers = self.locks.writers(among, at);
         if !writers.is_empty() {
+            let _timer = self.time_lock_wait(LockWaiter::Read);
             self.released(&writers).await;
         }
         // Take a new view even without waiting, because a snapshot may have replaced the data of the old one.
@@ -76,6 +78,11 @@ impl Replica {
     #[must_use]
     pub fn read_first(&self) -> WaiterGuard<'_> {
         self.locks.read_first()
+    }
+
+    /// Starts to time a request's wait for locks.
+    pub fn time_lock_wait(&self, waiter: LockWaiter) -> WaitTimer<'_> {
+        self.context.metrics.time_lock_wait(waiter)
     }
 
     /// Waits until these transactions hold no locks on this replica.

@@ -9,8 +9,9 @@ use std::sync::atomic::AtomicU64;
 use kv_proto::pb::admin::v1::BackupSchedule;
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use crate::node::NodeShared;
@@ -38,6 +39,8 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
     if let Some(node) = node {
         let mut now = Registry::default();
         of_node(&mut now, node);
+        of_caches(&mut now, node);
+        of_expiry(&mut now, node);
         let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
@@ -72,6 +75,27 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
         gauge(now, "kv_disk_free_bytes", "Free space on the file system of the data directory", space.free);
         gauge(now, "kv_disk_total_bytes", "Size of the file system of the data directory", space.total);
     }
+}
+
+fn of_caches(now: &mut Registry, node: &NodeShared) {
+    let [hits, misses] = [(); 2].map(|()| Family::<[(&'static str, &'static str); 1], Counter>::default());
+    now.register("kv_cache_hits", "Lookups of point reads that the row cache or the block cache served", hits.clone());
+    now.register(
+        "kv_cache_misses",
+        "Lookups of point reads that missed the row cache or the block cache",
+        misses.clone(),
+    );
+    let stats = node.host.context().data().cache_stats();
+    for (cache, lookups) in [("row", stats.rows), ("block", stats.blocks)] {
+        hits.get_or_create(&[("cache", cache)]).inc_by(lookups.hits);
+        misses.get_or_create(&[("cache", cache)]).inc_by(lookups.misses);
+    }
+}
+
+fn of_expiry(now: &mut Registry, node: &NodeShared) {
+    let backlog = node.host.replicas().iter().filter_map(|replica| replica.expiry_backlog()).max().unwrap_or_default();
+    let help = "Time since the oldest key expired that a leader on this node has yet to delete; 0 if there is none";
+    now.register("kv_expiry_backlog_seconds", help, ConstGauge::new(backlog.as_secs_f64()));
 }
 
 fn of_replicas(now: &mut Registry, states: &[ReplicaState]) {

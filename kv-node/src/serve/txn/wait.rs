@@ -19,6 +19,7 @@ use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Command;
+use kv_raft::metrics::LockWaiter;
 use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -175,6 +176,8 @@ impl Server {
         // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
         // keys.
         let mut ahead: Option<(TransactionAge, Instant)> = None;
+        let start_timer = || target.replica.time_lock_wait(LockWaiter::Write);
+        let mut timer = None;
         loop {
             if is_blocked_snapshot {
                 *ticket = None;
@@ -187,6 +190,7 @@ impl Server {
             let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
             if ids.is_empty() {
                 let Some((left, (older, wait))) = left.zip(self.older(target, request, keys)) else { return Ok(()) };
+                timer.get_or_insert_with(start_timer);
                 let known = ahead.filter(|(known, _)| *known == older);
                 let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
                 if timeout_at(deadline.min(until), left).await.is_err() {
@@ -195,6 +199,7 @@ impl Server {
                 since = Instant::now();
                 continue;
             }
+            timer.get_or_insert_with(start_timer);
             is_blocked_snapshot = is_snapshot(request)
                 && (holders.iter().any(|holder| holder.is_staged)
                     || !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied())));
