@@ -20,6 +20,7 @@ mod reclaim;
 mod redundancy;
 mod settings;
 pub mod status;
+mod resources;
 pub mod tenants;
 pub mod shared;
 

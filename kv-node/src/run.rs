@@ -195,6 +195,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         raft_metrics: Arc::clone(&telemetry.raft),
         log_metrics,
         admission,
+        connections: telemetry.edge.connections.clone(),
         keyring: Arc::clone(&keyring),
         early: Some(port(early_listener)),
         cancel: cancel.clone(),

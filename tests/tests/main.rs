@@ -10,6 +10,7 @@ mod bad_days;
 mod bad_disks;
 mod bad_input;
 mod balance;
+mod capacity;
 mod catch_up;
 mod clock_steps;
 mod clocks;

@@ -25,6 +25,7 @@ PAGES = [
     "audit",
     "overview?by=node",
     "map",
+    "capacity",
     "nodes",
     "shards",
     "keys?prefix=",

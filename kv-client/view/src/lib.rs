@@ -6,6 +6,7 @@
 //! Not here: terminal output (kvctl); HTTP and HTML (kv-web).
 
 pub mod bundle;
+pub mod capacity;
 pub mod doctor;
 pub mod advise;
 pub mod actions;

@@ -5,10 +5,12 @@
 //!
 //! Invariants: a missing or malformed file sets no limit, and is never an error.
 //!
-//! Not here: choosing the budget (`memory`); CPU quotas, which `std::thread::available_parallelism` applies.
+//! Not here: choosing the budget (`memory`); CPU quotas (`cpu_quota`).
 
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+
+use super::cgroups::{self, Cgroup, text_of};
 
 /// cgroup v1 reports "no limit" as a number just below 2^63, which depends on the page size.
 const UNLIMITED_BYTES: u64 = 1 << 62;
@@ -33,9 +35,7 @@ impl MemoryLimit {
     fn below(root: &Path) -> Option<Self> {
         let machine = Self::read(root.join("proc/meminfo"), "MemTotal:");
         let machine = machine.map(|total| Self { bytes: total.bytes.saturating_mul(1024), ..total });
-        let memberships = text_of(&root.join("proc/self/cgroup"));
-        let mounts = text_of(&root.join("proc/self/mountinfo"));
-        let cgroups = mounts.lines().filter_map(CgroupMount::parse).flat_map(|mount| mount.limits(root, &memberships));
+        let cgroups = cgroups::of_process(root, "memory").into_iter().flat_map(limits);
         machine.into_iter().chain(cgroups).min_by_key(|limit| limit.bytes)
     }
 
@@ -48,69 +48,16 @@ impl MemoryLimit {
     }
 }
 
-/// A mounted cgroup hierarchy that can limit memory.
-struct CgroupMount {
-    is_v2: bool,
-    /// The cgroup at the mount point. A container often sees only its own subtree.
-    cgroup: PathBuf,
-    /// The mount point, relative to the root directory.
-    directory: PathBuf,
-}
-
-impl CgroupMount {
-    /// Parses a line of `mountinfo`: `ID PARENT DEVICE ROOT MOUNT-POINT ... - TYPE SOURCE OPTIONS`.
-    fn parse(line: &str) -> Option<Self> {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut file_system = file_system.split(' ');
-        let is_v2 = match (file_system.next()?, file_system.nth(1)?) {
-            ("cgroup2", _) => true,
-            ("cgroup", options) if lists_memory(options) => false,
-            _ => return None,
-        };
-        let mut paths = mount.split(' ').skip(3);
-        let cgroup = unescape(paths.next()?);
-        let directory = unescape(paths.next()?.trim_start_matches('/'));
-        Some(Self { is_v2, cgroup, directory })
-    }
-
-    /// Returns the process's cgroup relative to the mount point, or `None` if it is outside the mounted subtree.
-    /// `memberships` has lines of the form `ID:CONTROLLERS:PATH`.
-    fn own_cgroup<'a>(&self, memberships: &'a str) -> Option<&'a Path> {
-        let mut hierarchies = memberships.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-        let (_, path) =
-            hierarchies.find(|(names, _)| if self.is_v2 { names.is_empty() } else { lists_memory(names) })?;
-        let path = Path::new(path).strip_prefix(&self.cgroup).ok()?;
-        path.components().all(|part| part != Component::ParentDir).then_some(path)
-    }
-
-    /// Returns the limits that this hierarchy sets for the process.
-    fn limits(&self, root: &Path, memberships: &str) -> Vec<MemoryLimit> {
-        let Some(own) = self.own_cgroup(memberships) else { return Vec::new() };
-        let mounted = root.join(&self.directory);
-        let read = |cgroup: &Path, file: &str, label: &str| MemoryLimit::read(mounted.join(cgroup).join(file), label);
-        if self.is_v2 {
-            let of_cgroup = |cgroup: &Path| [read(cgroup, "memory.max", ""), read(cgroup, "memory.high", "")];
-            own.ancestors().flat_map(of_cgroup).flatten().collect()
-        } else {
-            // The kernel includes all ancestors here, even those outside the mounted subtree.
-            let inherited = read(own, "memory.stat", "hierarchical_memory_limit ");
-            read(own, "memory.limit_in_bytes", "").into_iter().chain(inherited).collect()
-        }
-    }
-}
-
-fn lists_memory(controllers: &str) -> bool {
-    controllers.split(',').any(|controller| controller == "memory")
-}
-
-/// Decodes the octal escapes of a path in `mountinfo`.
-fn unescape(path: &str) -> PathBuf {
-    path.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\").into()
-}
-
-/// Reads a file lossily, because the path of an unrelated mount need not be UTF-8.
-fn text_of(file: &Path) -> String {
-    String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned()
+/// Returns the limits that one hierarchy sets for the process.
+fn limits(cgroup: Cgroup) -> Vec<MemoryLimit> {
+    let (files, levels) = if cgroup.is_v2 {
+        ([("memory.max", ""), ("memory.high", "")], usize::MAX)
+    } else {
+        // The hierarchical limit includes all ancestors, even those outside the mounted subtree.
+        ([("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")], 1)
+    };
+    let read = |directory: &PathBuf| files.map(|(file, label)| MemoryLimit::read(directory.join(file), label));
+    cgroup.directories.iter().take(levels).flat_map(read).flatten().collect()
 }
 
 #[cfg(test)]

@@ -18,11 +18,14 @@ pub mod live;
 pub(crate) mod log_filter;
 mod memory;
 mod memory_limit;
+mod cpu_quota;
+mod cgroups;
 mod settings;
 mod units;
 
 use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
+pub(crate) use cpu_quota::CpuQuota;
 pub use layers::{ConfigErrors, RECOVER, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
 pub use memory_limit::MemoryLimit;

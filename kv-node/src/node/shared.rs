@@ -14,6 +14,7 @@ use kv_proto::pb::admin::v1::DiskForecast;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
@@ -74,6 +75,8 @@ pub struct NodeShared {
     pub pool: NodePool,
     /// Admission control for requests.
     pub admission: Arc<Admission>,
+    /// The number of open gRPC and Redis connections.
+    pub connections: Gauge,
     /// The queue of transactions that retry after a conflict.
     pub retry_queue: RetryQueue,
     /// Keys reserved for retrying transactions.

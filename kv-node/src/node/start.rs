@@ -24,6 +24,7 @@ use kv_raft::metrics::RaftMetrics;
 use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -125,6 +126,8 @@ pub struct StartParts {
     pub log_metrics: Arc<LogMetrics>,
     /// Admission control for requests.
     pub admission: Arc<Admission>,
+    /// The number of open gRPC and Redis connections.
+    pub connections: Gauge,
     /// The cluster secret and TLS credentials.
     pub keyring: Arc<Keyring>,
     /// The port to serve while the node waits to join. Without it, the node serves nothing until it is a member.
@@ -159,7 +162,8 @@ impl Node {
     /// the first time waits for the cluster.
     pub async fn start(parts: StartParts) -> Result<Self, StartError> {
         let started = Instant::now();
-        let StartParts { config, readiness, raft_metrics, log_metrics, admission, keyring, early, cancel } = parts;
+        let StartParts { config, readiness, raft_metrics, log_metrics, admission, connections, keyring, early, cancel } =
+            parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
         starting("opening its data directory");
         let directory = DataDirectory::open(DataPath::root(&config))?;
@@ -249,6 +253,7 @@ impl Node {
             host,
             pool,
             admission,
+            connections,
             retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),

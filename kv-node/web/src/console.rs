@@ -10,6 +10,7 @@ mod overview;
 mod map;
 mod shards;
 mod nodes;
+mod capacity;
 mod events;
 mod coordination;
 mod keys;
@@ -96,6 +97,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "map" => map::page(context),
         "shards" => shards::page(context),
         "nodes" => nodes::page(context).await,
+        "capacity" => capacity::page(context).await,
         "events" => events::page(context).await,
         "locks" => Ok(coordination::locks(context).await),
         "leases" => Ok(coordination::leases(context).await),

@@ -9,9 +9,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{
-    GetBalanceRequest, GetCatalogRequest, GetCatalogResponse, ListKeyspacesRequest, ListNodesRequest,
+    GetBalanceRequest, GetCatalogRequest, GetCatalogResponse, ListKeyspacesRequest, ListLoadsRequest, ListNodesRequest,
     ListShardsRequest, NodeListing, NodeState, ShardListing,
 };
+use kv_view::capacity::{CapacityView, LoadFactor, Observations, plan};
 use kv_view::doctor::{Facts, Finding, diagnose};
 use kv_view::human::now_ms;
 use kv_view::shards::{Kinds, kinds};
@@ -73,6 +74,13 @@ impl Summary {
         let since_ms = findings.iter().map(since).collect();
         let kinds = kinds(&facts.keyspaces);
         Ok(Self { cluster_id: catalog.cluster_id, facts, kinds, findings, since_ms, taken: Instant::now(), changes })
+    }
+
+    /// Computes the capacity report, for which it also asks for the busiest shards.
+    pub(crate) async fn capacity(&self, call: &Call, times: LoadFactor) -> Result<CapacityView, Problem> {
+        let loads = call.ask(ListLoadsRequest::default()).await?.shards;
+        let Facts { nodes, shards, keyspaces, .. } = &self.facts;
+        Ok(plan(Observations { nodes, shards, keyspaces, loads: &loads }, times))
     }
 
     /// Returns the time since which every poll has reported this finding.

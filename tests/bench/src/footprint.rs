@@ -215,7 +215,7 @@ pub(crate) fn pids(cluster: &Cluster) -> Vec<u32> {
     cluster.nodes().filter_map(NodeProcess::pid).collect()
 }
 
-fn usages(cluster: &Cluster) -> Result<Vec<Usage>> {
+pub(crate) fn usages(cluster: &Cluster) -> Result<Vec<Usage>> {
     pids(cluster).iter().map(|pid| Ok(usage(&pid.to_string())?)).collect()
 }
 

@@ -11,6 +11,7 @@ mod table;
 mod page;
 mod scale_tables;
 mod sizing;
+mod capacity;
 mod markdown;
 mod plot;
 mod goals;

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
+use crate::capacity;
 use crate::goals::goals;
 use crate::limits::LIMITS;
 use crate::markdown::{line, tenth};
@@ -34,6 +35,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, String, String)> {
     let mut blocks = vec![
         ("performance.md", BEGIN.to_owned(), figures(record)),
         ("profiling.md", BEGIN.to_owned(), goal_table(record)),
+        ("capacity.md", BEGIN.to_owned(), capacity::table(record.capacity.as_deref().unwrap_or_default())),
     ];
     for (name, table) in [
         ("shards", record.shards.as_ref().map(scale_tables::scaling)),

@@ -27,6 +27,7 @@ pub(crate) struct Record {
     pub(crate) failover: Vec<Gap>,
     pub(crate) transactions: Vec<Transactions>,
     pub(crate) expiring: Option<Expiring>,
+    pub(crate) capacity: Option<Vec<Prediction>>,
     pub(crate) splitting: Option<Splitting>,
     pub(crate) backups: Option<Backups>,
     pub(crate) watched: Option<Watched>,
@@ -118,6 +119,18 @@ pub(crate) struct Expiring {
     pub(crate) before_p99_us: f64,
     pub(crate) during_p50_us: f64,
     pub(crate) during_p99_us: f64,
+}
+
+/// The CPU use of the busiest node, as `kvctl capacity` predicted it and as it was then measured.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Prediction {
+    pub(crate) load: String,
+    pub(crate) scenario: String,
+    pub(crate) per_second: f64,
+    pub(crate) expected_cores: f64,
+    pub(crate) max_cores: f64,
+    pub(crate) measured_cores: f64,
 }
 
 /// Results of the split benchmark. Percentiles are over the slowest write during each split.
@@ -344,6 +357,7 @@ impl Record {
             self.transactions = measured.transactions;
         }
         self.expiring = measured.expiring.or(self.expiring.take());
+        self.capacity = measured.capacity.or(self.capacity.take());
         self.splitting = measured.splitting.or(self.splitting.take());
         self.backups = measured.backups.or(self.backups.take());
         self.watched = measured.watched.or(self.watched.take());

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::against::Builds;
 use crate::awake::Awake;
 use crate::backups;
+use crate::capacity;
 use crate::compression;
 use crate::etcd::{Etcd, Spread};
 use crate::expiring;
@@ -38,12 +39,13 @@ use crate::watched;
 use crate::watched::Extent;
 
 /// Names and descriptions of the benchmarks other than the workloads in [`SHAPES`].
-const PARTS: [(&str, &str); 16] = [
+const PARTS: [(&str, &str); 17] = [
     (LIMITS, "machine limits: fsync, RocksDB and gRPC on their own"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "single-shard, cross-shard and contended transactions, and snapshots"),
     (EXPIRY, "a million keys that expire within a minute"),
     (BACKUPS, "backup and restore speed, and put latency during backups and archiving"),
+    (CAPACITY, "the predictions of kvctl capacity, compared with four times the load and with a node lost"),
     (SPLITS, "100 shard splits under load"),
     (WATCHES, "puts with 10,000 open watches, some of them stalled"),
     (
@@ -63,6 +65,7 @@ const LIMITS: &str = "limits";
 const FAILOVER: &str = "failover";
 const TRANSACTIONS: &str = "transactions";
 const EXPIRY: &str = "expiry";
+const CAPACITY: &str = "capacity";
 const SPLITS: &str = "splits";
 const BACKUPS: &str = "backups";
 const WATCHES: &str = "watches";
@@ -236,6 +239,10 @@ async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Res
     if arguments.measures(EXPIRY) {
         eprintln!("{EXPIRY}");
         record.expiring = Some(expiring::measure(lines).await?);
+    }
+    if arguments.measures(CAPACITY) {
+        eprintln!("{CAPACITY}");
+        record.capacity = Some(capacity::measure(lines, arguments.rounds().duration).await?);
     }
     if arguments.measures(SPLITS) {
         eprintln!("{SPLITS}");

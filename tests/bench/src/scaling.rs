@@ -166,6 +166,6 @@ impl System<'_> {
     }
 }
 
-fn shape(name: &str) -> Result<Shape> {
+pub(crate) fn shape(name: &str) -> Result<Shape> {
     SHAPES.into_iter().find(|shape| shape.name == name).with_context(|| format!("unknown workload {name}"))
 }

@@ -130,6 +130,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         raft_metrics: Arc::clone(&telemetry.raft),
         log_metrics,
         admission,
+        connections: telemetry.edge.connections.clone(),
         keyring: Arc::default(),
         early: None,
         cancel: CancellationToken::new(),

@@ -16,7 +16,7 @@ use clap_complete::Shell;
 use crate::cli::help;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
-use crate::commands::diagnose::{advise, bench, debug, doctor, slow, status};
+use crate::commands::diagnose::{advise, bench, capacity, debug, doctor, slow, status};
 use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
 use crate::commands::transfer::{export, import, mirror, replicate};
 use crate::commands::{apply, backup};
@@ -232,6 +232,8 @@ pub(crate) enum Command {
     Health,
     /// Diagnose problems and suggest fixes (exit code 0 or 5)
     Doctor(doctor::DoctorArgs),
+    /// Show the headroom, and the nodes needed for more load
+    Capacity(capacity::CapacityArgs),
     /// Collect a support bundle
     #[command(subcommand)]
     Debug(debug::DebugCommand),

@@ -92,6 +92,7 @@ impl Context {
             Command::Status(args) => self.status(args).await,
             Command::Health => self.health().await,
             Command::Doctor(args) => self.doctor(args).await,
+            Command::Capacity(args) => self.capacity(args).await,
             Command::Debug(command) => self.debug(command).await,
             Command::Slow(args) => self.slow(args).await,
             Command::Explain(args) => self.explain(args).await,

@@ -21,7 +21,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "SECURITY",
         &["login", "logout", "whoami", "user", "role", "api-key", "security", "tenant", "audit", "cluster-secret"],
     ),
-    ("DIAGNOSTICS", &["status", "health", "doctor", "debug", "slow", "explain", "advise", "bench"]),
+    ("DIAGNOSTICS", &["status", "health", "doctor", "capacity", "debug", "slow", "explain", "advise", "bench"]),
     ("SHELL", &["shell", "completions", "man"]),
 ];
 

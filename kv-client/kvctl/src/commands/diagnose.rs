@@ -1,5 +1,6 @@
 //! Commands that report the health and performance of the cluster.
 
+pub(crate) mod capacity;
 pub(crate) mod debug;
 pub(crate) mod doctor;
 pub(crate) mod health;

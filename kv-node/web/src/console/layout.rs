@@ -21,6 +21,7 @@ const PAGES: [(&str, &[(&str, &str)]); 4] = [
             ("map", "Map"),
             ("nodes", "Nodes"),
             ("shards", "Shards"),
+            ("capacity", "Capacity"),
         ],
     ),
     ("Data", &[("keys", "Keys"), ("keyspaces", "Keyspaces"), ("slow", "Slow requests"), ("backups", "Backups")]),

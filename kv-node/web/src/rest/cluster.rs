@@ -1,4 +1,4 @@
-//! REST routes for the whole cluster: health, settings, balancing, backup schedules and upgrades.
+//! REST routes for the whole cluster: health, capacity, settings, balancing, backup schedules and upgrades.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use kv_proto::levels::of_catalog;
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::access::mode_name;
+use kv_view::capacity::{CapacityView, LoadFactor};
 use kv_view::doctor::DiagnosisView;
 use kv_view::loads::BalanceView;
 use kv_view::schedules::ScheduleView;
@@ -13,12 +14,19 @@ use kv_view::settings::{SettingChangeView, SettingView};
 
 use super::route::{Kind, Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
+use crate::problem::invalid;
 use crate::summary::Summary;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/cluster", get_cluster, "GetCatalog", "Show the cluster's id and feature level"),
         route("GET /v1/doctor", diagnose, "ListNodes ListShards", "Diagnose problems and suggest fixes"),
+        route(
+            "GET /v1/capacity",
+            get_capacity,
+            "ListNodes ListShards ListLoads",
+            "Show the headroom, and the nodes needed for more load",
+        ),
         route("GET /v1/settings", list_settings, "ListSettings", "List this node's settings"),
         route("PATCH /v1/settings", update_settings, "UpdateSettings", "Change settings on all nodes")
             .is(Kind::Previewed),
@@ -47,6 +55,10 @@ inputs! {
         /// Settings to reset. Each node reverts to the value that it was started with.
         #[serde(default)]
         reset: Vec<String>,
+    }
+    struct Growth {
+        /// Plan for this many times the present requests, data and connections: 1 to 1000. Defaults to 2.
+        times: Option<f64>,
     }
     struct Pause { paused: bool }
     struct Schedule {
@@ -106,6 +118,11 @@ async fn get_cluster(call: Arc<Call>, _: NoInput) -> RestResult<Cluster> {
 
 async fn diagnose(call: Arc<Call>, _: NoInput) -> RestResult<DiagnosisView> {
     Ok(DiagnosisView::of(&Summary::take(&call, None).await?.findings))
+}
+
+async fn get_capacity(call: Arc<Call>, Growth { times }: Growth) -> RestResult<CapacityView> {
+    let times = times.map(LoadFactor::try_from).transpose().map_err(|why| invalid("times", why))?;
+    Summary::take(&call, None).await?.capacity(&call, times.unwrap_or_default()).await
 }
 
 async fn list_settings(call: Arc<Call>, _: NoInput) -> RestResult<Settings> {

@@ -1,0 +1,118 @@
+//! Checks the CPU predictions of `kvctl capacity`: predicts from a paced load, then runs the multiplied load, and then
+//! the first load without the node that the report names.
+//!
+//! Not here: the model (kv-view); the sizing tables of docs/performance.md (`sizing`).
+
+use std::slice;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use kv_client::Consistency;
+use kv_load::{Chooser, ClusterTarget, Distribution, Plan};
+use kv_tests::cluster::Cluster;
+use kv_tests::http;
+use kv_tests::settings::Settings;
+use serde_json::Value;
+
+use crate::footprint::usages;
+use crate::markdown::{header, line};
+use crate::record::{Prediction, whole};
+use crate::scaling::{GET, PUT, shape};
+
+/// The name, workload and rate of each load from which a prediction is made.
+const LOADS: [(&str, &str, f64); 3] = [("puts", PUT, 200.0), ("puts", PUT, 2000.0), ("gets", GET, 600.0)];
+const TIMES: f64 = 4.0;
+/// Each of the three nodes leads two shards.
+const SHARDS: u32 = 6;
+/// Few keys, so that loading them hardly shows in the nodes' averages.
+const KEYS: u64 = 1000;
+/// The load before the prediction lasts this many rounds, to fill the nodes' one-minute averages.
+const BASIS_ROUNDS: u32 = 12;
+/// Long enough for the elections after a kill.
+const WARM_UP: Duration = Duration::from_secs(3);
+
+/// Runs the benchmark.
+pub(crate) async fn measure(lines: &[String], round: Duration) -> Result<Vec<Prediction>> {
+    let mut predictions = Vec::new();
+    for (name, workload, rate) in LOADS {
+        let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
+        let mut cluster = Cluster::start(settings).await?;
+        let target = ClusterTarget::new(cluster.client().await?.keyspace("default"), Consistency::Linearizable);
+        let shape = shape(workload)?;
+        let paced = |rate, duration| Plan {
+            rate: Some(rate),
+            keys: KEYS,
+            chooser: Chooser::new(Distribution::Uniform, KEYS),
+            ..shape.plan(Duration::ZERO, duration, 0)
+        };
+        kv_load::load_keys(&paced(rate, round), &target, KEYS, |_| ()).await?;
+        let basis = run(&cluster, &target, paced(rate, round * BASIS_ROUNDS)).await?;
+        let report = get(&cluster.node(1).http_address(), &format!("/v1/capacity?times={TIMES}")).await?;
+        let grown = run(&cluster, &target, paced(rate * TIMES, round * 2)).await?;
+        kill(&mut cluster, cpu_figure(&report, "node_lost")?).await?;
+        run(&cluster, &target, paced(rate, WARM_UP)).await?;
+        let degraded = run(&cluster, &target, paced(rate, round * 2)).await?;
+        cluster.discard().await?;
+        for (scenario, title, (per_second, measured_cores)) in [
+            ("now", "now".to_owned(), basis),
+            ("grown", format!("{TIMES} times the load"), grown),
+            ("node_lost", "node lost".to_owned(), degraded),
+        ] {
+            let nodes = cpu_figure(&report, scenario)?.get("nodes").and_then(Value::as_array).context("no nodes")?;
+            let busiest = |field: &str| nodes.iter().filter_map(|node| node.get(field)?.as_f64()).fold(0.0, f64::max);
+            predictions.push(Prediction {
+                load: format!("{} {name}/s", whole(rate)),
+                scenario: title,
+                per_second,
+                expected_cores: busiest("used"),
+                max_cores: busiest("used_max"),
+                measured_cores,
+            });
+        }
+    }
+    eprintln!("{}", table(&predictions));
+    Ok(predictions)
+}
+
+/// Returns the achieved rate, and the cores that the busiest node used according to the kernel.
+async fn run(cluster: &Cluster, target: &ClusterTarget, plan: Plan) -> Result<(f64, f64)> {
+    let before = usages(cluster)?;
+    let began = Instant::now();
+    let report = kv_load::run(plan, slice::from_ref(target), &[], |_, _| ()).await?;
+    let used = usages(cluster)?.into_iter().zip(before).map(|(after, before)| after.processor - before.processor);
+    Ok((report.per_second(report.all().done), used.max().unwrap_or_default().div_duration_f64(began.elapsed())))
+}
+
+async fn get(address: &str, path: &str) -> Result<Value> {
+    let (status, body) = http::get(address, path).await?;
+    ensure!(status == 200, "{path} failed: {body}");
+    Ok(serde_json::from_str(&body)?)
+}
+
+fn cpu_figure<'a>(report: &'a Value, scenario: &str) -> Result<&'a Value> {
+    let mut figures = report.pointer(&format!("/{scenario}/figures")).and_then(Value::as_array).into_iter().flatten();
+    let cpu = figures.find(|figure| figure.get("resource").is_some_and(|resource| resource == "cpu"));
+    cpu.with_context(|| format!("no CPU figure for {scenario}: use longer rounds"))
+}
+
+/// Kills the node whose loss the figure describes.
+async fn kill(cluster: &mut Cluster, figure: &Value) -> Result<()> {
+    let id = figure.get("lost").and_then(|lost| lost.as_str()?.strip_prefix("node ")).context("no node is named")?;
+    let record = get(&cluster.node(1).http_address(), &format!("/v1/nodes/{id}")).await?;
+    let address = record.get("address").and_then(Value::as_str).context("the node has no address")?;
+    let number = cluster.nodes().find(|node| node.advertised() == address).context("the node is unknown")?.number();
+    cluster.node_mut(number).kill().await
+}
+
+/// Formats the results for docs/capacity.md.
+pub(crate) fn table(predictions: &[Prediction]) -> String {
+    let titles = ["load", "scenario", "requests/s served", "expected cores", "up to", "measured cores", "error"];
+    let mut text = header(2, &titles);
+    for one in predictions {
+        let [expected, most, measured] =
+            [one.expected_cores, one.max_cores, one.measured_cores].map(|cores| format!("{cores:.2}"));
+        let error = format!("{:+.0} %", 100.0 * (one.expected_cores / one.measured_cores - 1.0));
+        line(&mut text, &[&one.load, &one.scenario, &whole(one.per_second), &expected, &most, &measured, &error]);
+    }
+    text
+}
