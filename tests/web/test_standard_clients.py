@@ -113,7 +113,9 @@ class StandardClients(unittest.TestCase):
         for path in (f"{KEYS}/encoded/json", f"{KEYS}/encoded/json?raw=true"):
             plain, packed = (ask(self.node, f"GET {path}", None, headers) for headers in ({}, accepts))
             self.assertEqual((packed.headers["Content-Encoding"], packed.headers["Vary"]), ("gzip", "Accept-Encoding"))
-            self.assertEqual((gzip.decompress(packed.body), packed.headers["ETag"]), (plain.body, plain.headers["ETag"]))
+            self.assertEqual(
+                (gzip.decompress(packed.body), packed.headers["ETag"]), (plain.body, plain.headers["ETag"])
+            )
             self.assertLess(len(packed.body), len(plain.body) / 2)
         for path in (f"{KEYS}/encoded/small", f"{KEYS}/encoded/random?raw=true", "/v1/shards", "/v1/settings"):
             answer = ask(self.node, f"GET {path}", None, accepts)
