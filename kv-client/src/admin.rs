@@ -235,6 +235,8 @@ calls! {
         Reads list_settings(ListSettingsRequest) -> ListSettingsResponse;
         /// Changes settings on all nodes without a restart.
         Changes update_settings(UpdateSettingsRequest) -> UpdateSettingsResponse;
+        /// Makes every node re-encrypt its files with a new storage key.
+        Changes rotate_storage_keys(RotateStorageKeysRequest) -> RotateStorageKeysResponse;
     }
 }
 

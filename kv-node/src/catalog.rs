@@ -13,6 +13,7 @@ pub mod placement;
 pub mod zones;
 pub mod change;
 pub mod current;
+pub mod cache_file;
 mod difference;
 pub mod view;
 pub mod split_children;

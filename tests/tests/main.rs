@@ -27,6 +27,7 @@ mod dead_nodes;
 mod disk_full;
 mod distance;
 mod doctor;
+mod encryption_at_rest;
 mod endpoints;
 mod expiry;
 mod explain;

@@ -17,19 +17,17 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kv_client::latest::changefeed::{ChangeFeed, Resolved, barrier_timestamp};
 use kv_client::{Admin, Keyspace, Timestamp, WatchPosition};
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
-use crate::cipher::DataKey;
 use crate::copy::stored_entry;
-use crate::encryption::data_key_for_keyspace;
+use crate::encryption::{WriteKeys, find_encrypting_tenant};
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
-use crate::plan::from_text;
+use crate::plan::position;
 use crate::record::{ARCHIVE, Record};
 use crate::rounds::Rounds;
 use crate::target::Target;
@@ -112,7 +110,8 @@ impl Archive {
         Self { target: target.clone(), keyspace, ids, record, directory, writer: rand::random() }
     }
 
-    /// Writes segments until it fails or is dropped, and reports its progress.
+    /// Writes segments and reports its progress. Returns `Ok` if it must be called again with new keys: the segment
+    /// in progress is then abandoned, so that no change after `encrypt_at_rest` was turned on is stored in plaintext.
     ///
     /// # Errors
     /// If the cluster or the target fails. Another call resumes at the same position, unless the cluster has compacted
@@ -123,26 +122,31 @@ impl Archive {
         backups: &NewestBackups,
         report: impl Fn(SegmentEvent),
     ) -> Result<()> {
-        let key = data_key_for_keyspace(&Admin::of(&self.keyspace).latest(), self.keyspace.name(), self.ids.1).await?;
+        let admin = Admin::of(&self.keyspace).latest();
+        let tenant = find_encrypting_tenant(&admin, self.keyspace.name(), self.ids.1).await?;
+        let keys = WriteKeys::create(&admin, tenant.as_deref()).await?;
         let newest = backups.read(&self.target, (&self.ids.0, self.ids.1)).await?;
         let continuous_since = self.continuous_since().await?;
-        let last = self.last().await?;
+        let last = self.last(&keys).await?;
         // The previous archiver may have stopped before the backup that it asked for was made.
         if let Some(last) = &last
             && newest.at.is_none_or(|at| at.0 < continuous_since)
         {
             report(SegmentEvent::Gap(last.reached));
         }
-        let backed_up = newest.position.and_then(|(reached, position)| {
-            Some(ResumePoint { reached, position: WatchPosition::from_bytes(from_text(&position)?)? })
-        });
+        let backed_up = match newest.position {
+            Some((reached, text)) => {
+                position(Some(&text), &keys.key_names)?.map(|position| ResumePoint { reached, position })
+            }
+            None => None,
+        };
         let mut known = [last, backed_up].into_iter().flatten();
         loop {
             let from = match known.next() {
                 Some(last) => last,
-                None => self.begin(key.as_ref(), &report).await?,
+                None => self.begin(&keys, &report).await?,
             };
-            match self.copy((from, key.as_ref()), rounds, &report).await {
+            match self.copy((from, &keys), rounds, &report).await {
                 // The position is compacted, so the next segment will not connect to the previous one.
                 Err(BackupError::Cluster { error, .. }) if error.is_position_collected() => {}
                 ended => return ended,
@@ -152,10 +156,12 @@ impl Archive {
 
     async fn copy(
         &self,
-        (from, key): (ResumePoint, Option<&DataKey>),
+        (from, keys): (ResumePoint, &WriteKeys),
         rounds: &RefCell<Rounds>,
         report: &impl Fn(SegmentEvent),
     ) -> Result<()> {
+        let admin = Admin::of(&self.keyspace).latest();
+        let key = keys.data_key.as_ref();
         let mut feed = ChangeFeed::open(self.keyspace.clone(), from.position).await.doing(|| self.doing())?;
         let mut after = from.reached;
         // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
@@ -179,9 +185,12 @@ impl Archive {
                 });
                 polled.await.doing(|| self.doing())?;
                 if writer.is_full() {
+                    if !keys.are_current(&admin).await? {
+                        return Ok(());
+                    }
                     let next = PartWriter::named(&self.name((after, number + 1)), key);
                     let full = std::mem::replace(&mut writer, next);
-                    self.close(full, (after, number), Timestamp(0), &WatchPosition::default()).await?;
+                    self.close(keys, full, (after, number), Timestamp(0), &WatchPosition::default()).await?;
                     number += 1;
                 }
                 let is_idle = writer.is_empty() && number == 1;
@@ -199,12 +208,15 @@ impl Archive {
                     continue;
                 };
                 let at = if common > floor { common } else { own };
+                if !keys.are_current(&admin).await? {
+                    return Ok(());
+                }
                 if is_idle {
                     // An idle keyspace overwrites one empty file with a later timestamp each time.
                     let writer = PartWriter::named(&self.name((after, 0)), key);
-                    self.close(writer, (after, 0), at, &feed.position()).await?;
+                    self.close(keys, writer, (after, 0), at, &feed.position()).await?;
                 } else {
-                    self.close(writer, (after, number), at, &feed.position()).await?;
+                    self.close(keys, writer, (after, number), at, &feed.position()).await?;
                     after = at;
                 }
                 feed.clear_barrier();
@@ -234,14 +246,14 @@ impl Archive {
     }
 
     /// Starts archiving at the current time, and records and reports the gap before it.
-    async fn begin(&self, key: Option<&DataKey>, report: &impl Fn(SegmentEvent)) -> Result<ResumePoint> {
+    async fn begin(&self, keys: &WriteKeys, report: &impl Fn(SegmentEvent)) -> Result<ResumePoint> {
         let position = self.keyspace.watch().keys_only().await.doing(|| self.doing())?.position();
         self.check_not_recreated().await.doing(|| self.doing())?;
         let reached = self.now().await?;
         let record = Record { continuous_since: reached.0, ..self.record.clone() };
         record.write(&self.target, (&self.ids.0, self.ids.1)).await?;
-        let writer = PartWriter::named(&self.name((reached, 0)), key);
-        self.close(writer, (reached, 0), reached, &position).await?;
+        let writer = PartWriter::named(&self.name((reached, 0)), keys.data_key.as_ref());
+        self.close(keys, writer, (reached, 0), reached, &position).await?;
         report(SegmentEvent::Gap(reached));
         Ok(ResumePoint { reached, position })
     }
@@ -256,10 +268,10 @@ impl Archive {
     }
 
     /// Returns the end of the last complete segment.
-    async fn last(&self) -> Result<Option<ResumePoint>> {
+    async fn last(&self, keys: &WriteKeys) -> Result<Option<ResumePoint>> {
         for file in self.target.files(&self.directory).await?.iter().rev() {
             let Some(end) = self.target.read_footer(&file.name).await?.filter(|end| end.reached > 0) else { continue };
-            if let Some(position) = WatchPosition::from_bytes(end.next) {
+            if let Some(position) = WatchPosition::from_bytes(keys.key_names.decrypt(&end.next)?) {
                 return Ok(Some(ResumePoint { reached: Timestamp(end.reached), position }));
             }
         }
@@ -273,12 +285,13 @@ impl Archive {
     /// Finishes and stores a file. The writer must have been created with the same file name.
     async fn close(
         &self,
+        keys: &WriteKeys,
         writer: PartWriter,
         at: (Timestamp, usize),
         reached: Timestamp,
         position: &WatchPosition,
     ) -> Result<()> {
-        let (bytes, _) = writer.finish_at(Bytes::from(position.to_bytes()), reached);
+        let (bytes, _) = writer.finish_at(keys.key_names.encrypt(&position.to_bytes()), reached);
         self.target.write(&self.name(at), bytes).await
     }
 }

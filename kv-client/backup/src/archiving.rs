@@ -277,7 +277,8 @@ impl Archiver<'_> {
                     (self.report)(ArchiveEvent::Trouble(&error));
                     sleep(REFUSED_BACKOFF).await;
                 }
-                ended => return ended,
+                Err(error) => return Err(error),
+                Ok(()) => {}
             }
         }
     }

@@ -15,7 +15,7 @@ use kv_proto::redis_rows::database;
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
-use crate::cipher::DataKey;
+use crate::encryption::WriteKeys;
 use crate::error::{BackupError, Result};
 use crate::key_counts::is_user_key;
 use crate::listing::file;
@@ -37,8 +37,7 @@ pub(crate) struct KeyspaceCopier<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) planned: &'a PlannedKeyspace,
     pub(crate) keyspace: Keyspace,
-    /// The data key, if the files are encrypted.
-    pub(crate) key: Option<DataKey>,
+    pub(crate) keys: &'a WriteKeys,
     pub(crate) progress: &'a Progress,
     /// The users' keys that were copied. None after a resume, because files record only their number of rows.
     pub(crate) user_keys: Cell<Option<u64>>,
@@ -51,11 +50,8 @@ impl KeyspaceCopier<'_> {
     /// Copies all keys as of the backup's timestamp.
     pub(crate) async fn all(&self) -> Result<Vec<CopiedPart>> {
         let ranges = stream::iter(self.planned.ranges.iter().enumerate());
-        let copies = ranges.map(|(number, range)| async move {
-            let range =
-                range.restore().ok_or_else(|| BackupError::damaged("the backup plan has an invalid key range"))?;
-            self.range(number, range).await
-        });
+        let copies =
+            ranges.map(|(number, range)| async move { self.range(number, range.restore(&self.keys.key_names)?).await });
         let copied: Vec<_> = copies.buffered(CONCURRENT_RANGES).try_collect().await?;
         Ok(copied.into_iter().flatten().collect())
     }
@@ -107,7 +103,7 @@ impl KeyspaceCopier<'_> {
 
     /// Creates the writer for a file of this backup.
     pub(crate) fn writer(&self, name: &str) -> PartWriter {
-        PartWriter::named(&file(&self.plan.id, name), self.key.as_ref())
+        PartWriter::named(&file(&self.plan.id, name), self.keys.data_key.as_ref())
     }
 
     /// Adds an entry to a file, and counts it if it is a user's key.
@@ -120,7 +116,7 @@ impl KeyspaceCopier<'_> {
 
     async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, Footer)> {
         let mut writer = self.writer(name);
-        let mut cursor = cursor.map(Cursor::from_bytes);
+        let mut cursor = cursor.map(|stored| self.keys.key_names.decrypt(&stored)).transpose()?.map(Cursor::from_bytes);
         loop {
             let begun = Instant::now();
             let page =
@@ -138,7 +134,7 @@ impl KeyspaceCopier<'_> {
             match next {
                 Some(next) if !writer.is_full() => cursor = Some(next),
                 next => {
-                    let next = next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(next.as_bytes()));
+                    let next = next.map_or_else(Bytes::new, |next| self.keys.key_names.encrypt(next.as_bytes()));
                     return Ok(writer.finish(next));
                 }
             }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
+use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
-use kv_client::{Client, WatchPosition};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -16,13 +16,13 @@ use kv_proto::timestamp::now_ms;
 
 use crate::copy::{CopiedPart, KeyspaceCopier};
 use crate::digest::Digest;
-use crate::encryption::{create_data_key, encrypting_tenant};
+use crate::encryption::{WriteKeys, encrypting_tenant};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::key_counts::KeyCounts;
 use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
 use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
-use crate::plan::{Plan, PlannedKeyspace, Range, from_text, id, to_text};
+use crate::plan::{Plan, PlannedKeyspace, Range, id, position, to_text};
 use crate::progress::Progress;
 use crate::snapshot::{keep_pinned, pin_snapshot};
 use crate::target::Target;
@@ -60,12 +60,13 @@ pub fn create<'a>(
 async fn run(client: &Client, target: &Target, options: &Options, progress: &Progress) -> Result<Manifest> {
     // Users are read first, so that a missing permission fails the backup before anything is copied.
     let users = if options.users { Some(Users::collect(client).await?) } else { None };
+    let keys = WriteKeys::create(&client.admin().latest(), None).await?;
     let plan = if options.resume {
-        resumed(client, target).await?
+        resumed(client, target, &keys).await?
     } else {
-        begin(client, target, options, progress.bytes_per_second()).await?
+        begin(client, target, options, &keys, progress.bytes_per_second()).await?
     };
-    let made = make(client, target, &plan, users, progress).await;
+    let made = make(client, target, &plan, &keys, users, progress).await;
     // A write of the manifest that reported an error may have finished the backup all the same.
     if made.is_err()
         && options.whole_or_nothing
@@ -81,6 +82,7 @@ async fn make(
     client: &Client,
     target: &Target,
     plan: &Plan,
+    keys: &WriteKeys,
     mut users: Option<Users>,
     progress: &Progress,
 ) -> Result<Manifest> {
@@ -88,7 +90,7 @@ async fn make(
         users = Some(Users::collect(client).await?);
     }
     let (keyspaces, counts) = tokio::select! {
-        copied = copy(client, target, plan, progress) => copied?,
+        copied = copy(client, target, plan, keys, progress) => copied?,
         never = keep_pinned(client, Some(target), plan.clone()) => match never {},
     };
     let base = plan.base.clone().filter(|_| keyspaces.values().any(|keyspace| keyspace.is_incremental));
@@ -119,6 +121,7 @@ async fn copy(
     client: &Client,
     target: &Target,
     plan: &Plan,
+    cluster_keys: &WriteKeys,
     progress: &Progress,
 ) -> Result<(BTreeMap<String, KeyspaceBackup>, KeyCounts)> {
     progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).sum());
@@ -126,12 +129,12 @@ async fn copy(
     let mut counts = KeyCounts::default();
     for planned in &plan.keyspaces {
         let keyspace = client.keyspace(&planned.name);
-        let key = match &planned.sealed_for {
-            Some(tenant) => Some(create_data_key(&client.admin().latest(), tenant).await?),
-            None => None,
+        let keys = match &planned.sealed_for {
+            Some(tenant) => &WriteKeys::create(&client.admin().latest(), Some(tenant)).await?,
+            None => cluster_keys,
         };
-        let copier = KeyspaceCopier { target, plan, planned, keyspace, key, progress, user_keys: Cell::new(Some(0)) };
-        let since = planned.since.as_deref().and_then(from_text).and_then(WatchPosition::from_bytes);
+        let copier = KeyspaceCopier { target, plan, planned, keyspace, keys, progress, user_keys: Cell::new(Some(0)) };
+        let since = position(planned.since.as_deref(), &keys.key_names)?;
         let changes = match since {
             Some(since) => copier.changes(since).await?,
             None => None,
@@ -141,15 +144,21 @@ async fn copy(
             Some(changes) => changes,
             None => copier.all().await?,
         };
-        keyspaces.insert(planned.name.clone(), listed(planned, is_incremental, copied)?);
+        keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, copied)?);
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
     Ok((keyspaces, counts))
 }
 
-fn listed(planned: &PlannedKeyspace, is_incremental: bool, copied: Vec<CopiedPart>) -> Result<KeyspaceBackup> {
+fn listed(
+    plan: &Plan,
+    planned: &PlannedKeyspace,
+    is_incremental: bool,
+    copied: Vec<CopiedPart>,
+) -> Result<KeyspaceBackup> {
+    let is_plaintext = planned.sealed_for.is_none() && plan.backup_key_id.is_none();
     let mut digest = Digest::default();
-    for (_, end) in copied.iter().filter(|_| planned.sealed_for.is_none()) {
+    for (_, end) in copied.iter().filter(|_| is_plaintext) {
         let part = Digest::from_hex(&end.digest);
         digest = digest.with(part.ok_or_else(|| BackupError::damaged("a backup file has an invalid digest"))?);
     }
@@ -157,17 +166,18 @@ fn listed(planned: &PlannedKeyspace, is_incremental: bool, copied: Vec<CopiedPar
         keyspace_id: planned.keyspace_id,
         settings: planned.settings.clone(),
         sealed_for: planned.sealed_for.clone(),
+        backup_key_id: plan.backup_key_id,
         is_incremental,
         entries: copied.iter().map(|(_, end)| end.entries).sum(),
         bytes: copied.iter().map(|(_, end)| end.bytes).sum(),
-        digest: if planned.sealed_for.is_none() { digest.to_hex() } else { String::new() },
+        digest: if is_plaintext { digest.to_hex() } else { String::new() },
         position: planned.position.clone(),
         parts: copied.into_iter().map(|(part, _)| part).collect(),
     })
 }
 
 /// Returns the plan of the last backup, if that is unfinished and can still be resumed.
-async fn resumed(client: &Client, target: &Target) -> Result<Plan> {
+async fn resumed(client: &Client, target: &Target, keys: &WriteKeys) -> Result<Plan> {
     let last = listing::list(target).await?.pop();
     let Some(Listed::Unfinished { id }) = last else {
         let why = if last.is_some() { "the last backup was finished" } else { "there is no backup to resume" };
@@ -183,6 +193,10 @@ async fn resumed(client: &Client, target: &Target) -> Result<Plan> {
             format!("backup {id} belongs to another cluster"),
             "omit --resume to create a new backup",
         ));
+    }
+    if plan.backup_key_id != keys.backup_key_id {
+        let why = format!("encrypt_at_rest or the cluster secret has changed since backup {id} began");
+        return Err(BackupError::refused(why, "omit --resume to create a new backup"));
     }
     if plan.until_ms <= now_ms() {
         let why = format!("backup {id} is too old to resume: its snapshot has expired");
@@ -201,20 +215,28 @@ async fn latest(target: &Target, cluster_id: &str) -> Result<Option<Manifest>> {
     Ok(None)
 }
 
-async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_second: Option<u64>) -> Result<Plan> {
-    let mut keyspaces = choose(client, options).await?;
+async fn begin(
+    client: &Client,
+    target: &Target,
+    options: &Options,
+    keys: &WriteKeys,
+    bytes_per_second: Option<u64>,
+) -> Result<Plan> {
+    let mut keyspaces = choose(client, options, keys).await?;
     let cluster_id = client.cluster_id().unwrap_or_default().to_owned();
     // Without a base this becomes a full backup, on which later incremental backups can build.
     let base = if options.is_incremental { latest(target, &cluster_id).await? } else { None };
     for planned in &mut keyspaces {
         let known = base.as_ref().and_then(|base| base.keyspaces.get(&planned.name));
         let known = known.filter(|known| known.keyspace_id == planned.keyspace_id);
+        // A chain has one backup key, so that the latest backup depends neither on plaintext nor on a retired secret.
+        let known = known.filter(|known| known.backup_key_id == keys.backup_key_id);
         planned.since = known.and_then(|known| known.position.clone());
         if planned.settings.retention_seconds > 0 {
             // The position is taken before the snapshot, so that the next backup finds every later change.
             let watch = client.keyspace(&planned.name).watch().keys_only().await;
             let watch = watch.doing(|| format!("watch keyspace {}", planned.name))?;
-            planned.position = Some(to_text(&watch.position().to_bytes()));
+            planned.position = Some(to_text(&keys.key_names.encrypt(&watch.position().to_bytes())));
         }
     }
     let (at, until_ms) = pin_snapshot(client, &keyspaces, bytes_per_second).await?;
@@ -227,6 +249,7 @@ async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_se
         base: base.map(|base| base.id),
         has_all: options.keyspaces.is_empty(),
         has_users: options.users,
+        backup_key_id: keys.backup_key_id,
         keyspaces,
     };
     // The write may wait for the store for longer than the snapshot is kept at first.
@@ -241,7 +264,7 @@ async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_se
     Ok(plan)
 }
 
-async fn choose(client: &Client, options: &Options) -> Result<Vec<PlannedKeyspace>> {
+async fn choose(client: &Client, options: &Options, keys: &WriteKeys) -> Result<Vec<PlannedKeyspace>> {
     let admin = client.admin().latest();
     let mut keyspaces = keyspaces::serving(client).await?;
     keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
@@ -266,7 +289,10 @@ async fn choose(client: &Client, options: &Options) -> Result<Vec<PlannedKeyspac
             sealed_for: encrypting_tenant(&keyspace, &tenants)?,
             position: None,
             since: None,
-            ranges: ranges(&keyspace_range(routes.keyspace()), starts).iter().map(Range::new).collect(),
+            ranges: ranges(&keyspace_range(routes.keyspace()), starts)
+                .iter()
+                .map(|range| Range::new(range, &keys.key_names))
+                .collect(),
             bytes: size.sum(),
             name: keyspace.name,
         });

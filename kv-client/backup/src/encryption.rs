@@ -1,5 +1,5 @@
-//! Key management for backups of encrypted tenants. Their files are encrypted with data keys that the cluster issues,
-//! and unwraps on request until the tenant is erased.
+//! Key management for encrypted backups. Files are encrypted with data keys that the cluster issues and unwraps. It wraps
+//! them with the key of an encrypted tenant or else, while `encrypt_at_rest` is on, with its backup key.
 //!
 //! Not here: encrypting a file (`cipher`, `part`).
 
@@ -8,12 +8,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kv_client::Admin;
 use kv_client::latest::access::{CreateDataKeyRequest, OpenDataKeyRequest, Tenant};
-use kv_client::latest::admin::{GetCatalogRequest, Keyspace};
+use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
 use kv_client::latest::{Latest, ServiceError};
+use kv_proto::levels::ENCRYPTION_AT_REST;
 use parking_lot::Mutex;
 
 use crate::cipher::DataKey;
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
+use crate::key_names::KeyNameCipher;
 use crate::part::Part;
 use crate::target::Target;
 
@@ -31,35 +33,79 @@ pub(crate) fn encrypting_tenant(keyspace: &Keyspace, tenants: &[Tenant]) -> Resu
     own.ok_or_else(behind).map(|tenant| tenant.is_sealed.then(|| tenant.name.clone()))
 }
 
-/// Creates a data key if the keyspace is encrypted. Fails with `KEYSPACE_NOT_FOUND` if the node does not know the
-/// keyspace, which may be new or just deleted.
-pub(crate) async fn data_key_for_keyspace(
+/// Looks up the keyspace's tenant if that tenant is encrypted. Fails with `KEYSPACE_NOT_FOUND` if the node does not know
+/// the keyspace, which may be new or just deleted.
+pub(crate) async fn find_encrypting_tenant(
     admin: &Admin<Latest>,
     name: &str,
     keyspace_id: u32,
-) -> Result<Option<DataKey>> {
-    let catalog = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?.catalog;
-    let catalog = catalog.unwrap_or_default();
+) -> Result<Option<String>> {
+    let catalog = catalog(admin).await?;
     let own = catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id);
     let gone = || BackupError::cluster("read the catalog", keyspace_not_found(name));
-    match encrypting_tenant(own.ok_or_else(gone)?, &catalog.tenants)? {
-        Some(tenant) => create_data_key(admin, &tenant).await.map(Some),
-        None => Ok(None),
+    encrypting_tenant(own.ok_or_else(gone)?, &catalog.tenants)
+}
+
+async fn catalog(admin: &Admin<Latest>) -> Result<Catalog> {
+    let response = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?;
+    Ok(response.catalog.unwrap_or_default())
+}
+
+/// The keys with which new files are written.
+#[derive(Default)]
+pub(crate) struct WriteKeys {
+    /// `None` if entries are stored in plaintext.
+    pub(crate) data_key: Option<DataKey>,
+    /// The cluster's backup key; `None` while `encrypt_at_rest` is off.
+    pub(crate) backup_key_id: Option<u32>,
+    pub(crate) key_names: KeyNameCipher,
+    /// Whether the cluster is known to support `encrypt_at_rest`.
+    is_supported: bool,
+}
+
+impl WriteKeys {
+    /// Creates the keys for an encrypted tenant's keyspaces, or for all others.
+    pub(crate) async fn create(admin: &Admin<Latest>, tenant: Option<&str>) -> Result<Self> {
+        if tenant.is_none() && catalog(admin).await?.feature_level < ENCRYPTION_AT_REST {
+            return Ok(Self::default());
+        }
+        Self::request(admin, tenant).await
+    }
+
+    async fn request(admin: &Admin<Latest>, tenant: Option<&str>) -> Result<Self> {
+        let doing = || format!("create a data key for {}", owner(tenant));
+        let invalid = || BackupError::damaged(format!("{}: the key is invalid", doing()));
+        let request = CreateDataKeyRequest { tenant: tenant.unwrap_or_default().to_owned() };
+        let response = admin.create_data_key(request).await.doing(doing)?;
+        let is_enabled = response.backup_key_id.is_some();
+        let data_key = DataKey::new(&response.key, response.sealed_key);
+        if data_key.is_none() && (is_enabled || tenant.is_some()) {
+            return Err(invalid());
+        }
+        Ok(Self {
+            data_key,
+            backup_key_id: response.backup_key_id,
+            key_names: KeyNameCipher::new(&response.metadata_keys, is_enabled).ok_or_else(invalid)?,
+            is_supported: is_enabled || tenant.is_none(),
+        })
+    }
+
+    /// Returns false if `encrypt_at_rest` was switched or the backup key has changed.
+    pub(crate) async fn are_current(&self, admin: &Admin<Latest>) -> Result<bool> {
+        let now = if self.is_supported { Self::request(admin, None).await? } else { Self::create(admin, None).await? };
+        Ok(now.backup_key_id == self.backup_key_id)
     }
 }
 
-/// Creates a data key for a tenant's files.
-pub(crate) async fn create_data_key(admin: &Admin<Latest>, tenant: &str) -> Result<DataKey> {
-    let doing = || format!("create a data key for tenant {tenant}");
-    let response = admin.create_data_key(CreateDataKeyRequest { tenant: tenant.to_owned() }).await.doing(doing)?;
-    DataKey::new(&response.key, response.sealed_key)
-        .ok_or_else(|| BackupError::damaged(format!("{}: the key is invalid", doing())))
+fn owner(tenant: Option<&str>) -> String {
+    tenant.map_or("the backup".to_owned(), |tenant| format!("tenant {tenant}"))
 }
 
-/// Unwraps and caches the data keys of one tenant's files.
+/// Unwraps and caches the data keys of one keyspace's files.
 pub(crate) struct Decryptor {
     admin: Admin<Latest>,
-    tenant: String,
+    /// `None` for the cluster's backup keys.
+    tenant: Option<String>,
     /// Data keys by their wrapped form.
     keys: Mutex<BTreeMap<Bytes, DataKey>>,
 }
@@ -68,7 +114,7 @@ pub(crate) struct Decryptor {
 #[derive(Clone, Copy)]
 pub(crate) struct KeyspaceFiles<'a> {
     pub(crate) target: &'a Target,
-    /// Set if the files are encrypted.
+    /// Needed for encrypted files.
     pub(crate) decryptor: Option<&'a Decryptor>,
 }
 
@@ -82,21 +128,22 @@ impl KeyspaceFiles<'_> {
 }
 
 impl Decryptor {
-    pub(crate) fn new(admin: Admin<Latest>, tenant: &str) -> Self {
-        Self { admin, tenant: tenant.to_owned(), keys: Mutex::default() }
+    pub(crate) fn new(admin: Admin<Latest>, tenant: Option<&str>) -> Self {
+        Self { admin, tenant: tenant.map(str::to_owned), keys: Mutex::default() }
     }
 
     /// Returns whether this decryptor belongs to the given tenant.
     pub(crate) fn is_of(&self, tenant: Option<&str>) -> bool {
-        tenant == Some(&self.tenant)
+        tenant == self.tenant.as_deref()
     }
 
     async fn key(&self, sealed_key: &Bytes) -> Result<DataKey> {
         if let Some(known) = self.keys.lock().get(sealed_key) {
             return Ok(known.clone());
         }
-        let request = OpenDataKeyRequest { tenant: self.tenant.clone(), sealed_key: sealed_key.clone() };
-        let doing = || format!("decrypt the files of tenant {}", self.tenant);
+        let request =
+            OpenDataKeyRequest { tenant: self.tenant.clone().unwrap_or_default(), sealed_key: sealed_key.clone() };
+        let doing = || format!("decrypt the files of {}", owner(self.tenant.as_deref()));
         let response = self.admin.open_data_key(request).await.map_err(|error| match error.service() {
             // A refusal is not a cluster failure, and its message has the reason.
             Some(refusal) if matches!(refusal.latest().error, ServiceError::Refused { .. }) => {
@@ -111,11 +158,12 @@ impl Decryptor {
     }
 }
 
-/// Decrypts a file if its keyspace is encrypted. Fails if only one of the two is encrypted.
+/// Decrypts a file if it is encrypted. All files of an encrypted tenant must be, while the archive of another keyspace
+/// follows the switches of `encrypt_at_rest`.
 pub(crate) async fn decrypted(decryptor: Option<&Decryptor>, name: &str, part: Part) -> Result<Part> {
     let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
     match (decryptor, part.key_header().map(|header| header.wrapped_key.clone())) {
-        (None, None) => Ok(part),
+        (None | Some(Decryptor { tenant: None, .. }), None) => Ok(part),
         (Some(decryptor), Some(sealed_key)) => {
             let key = decryptor.key(&sealed_key).await?;
             part.decrypt(name, &key).map_err(damaged)

@@ -46,6 +46,7 @@ mod s3;
 mod s3_settings;
 pub mod part;
 mod cipher;
+mod key_names;
 mod digest;
 pub mod keyspaces;
 pub mod progress;

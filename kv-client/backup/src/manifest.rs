@@ -55,6 +55,9 @@ pub struct KeyspaceBackup {
     /// The tenant whose keys encrypt the files, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed_for: Option<String>,
+    /// The cluster's backup key if `encrypt_at_rest` was on. It encrypts the files unless a tenant's keys do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_key_id: Option<u32>,
     /// Whether the files hold only the changes since the base backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incremental: bool,
@@ -69,6 +72,14 @@ pub struct KeyspaceBackup {
     pub position: Option<String>,
     /// The data files.
     pub parts: Vec<PartListing>,
+}
+
+impl KeyspaceBackup {
+    /// Returns whether the files are encrypted.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.sealed_for.is_some() || self.backup_key_id.is_some()
+    }
 }
 
 /// A file of a backup.

@@ -7,11 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kv_client::Timestamp;
+use kv_client::{Timestamp, WatchPosition};
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::EXPIRES_MS_MAX;
 use serde::{Deserialize, Serialize};
 
+use crate::error::{BackupError, Result};
+use crate::key_names::KeyNameCipher;
 use crate::manifest::Settings;
 
 /// The content of `plan.json`.
@@ -29,6 +31,9 @@ pub(crate) struct Plan {
     /// Whether the backup includes users, roles and tenants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_users: bool,
+    /// The cluster's backup key if `encrypt_at_rest` was on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) backup_key_id: Option<u32>,
     pub(crate) keyspaces: Vec<PlannedKeyspace>,
 }
 
@@ -56,12 +61,14 @@ pub(crate) struct PlannedKeyspace {
 pub(crate) struct Range(String, String);
 
 impl Range {
-    pub(crate) fn new(range: &KeyRange) -> Self {
-        Self(to_text(range.start()), to_text(range.end()))
+    pub(crate) fn new(range: &KeyRange, key_names: &KeyNameCipher) -> Self {
+        Self(to_text(&key_names.encrypt(range.start())), to_text(&key_names.encrypt(range.end())))
     }
 
-    pub(crate) fn restore(&self) -> Option<KeyRange> {
-        KeyRange::new(from_text(&self.0)?, from_text(&self.1)?)
+    pub(crate) fn restore(&self, key_names: &KeyNameCipher) -> Result<KeyRange> {
+        let invalid = || BackupError::damaged("the backup plan has an invalid key range");
+        let key = |text: &str| key_names.decrypt(&from_text(text).ok_or_else(invalid)?);
+        KeyRange::new(key(&self.0)?, key(&self.1)?).ok_or_else(invalid)
     }
 }
 
@@ -75,8 +82,14 @@ pub(crate) fn to_text(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-pub(crate) fn from_text(text: &str) -> Option<Vec<u8>> {
+fn from_text(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
+}
+
+/// Decodes a stored watch position; `None` if there is no valid one.
+pub(crate) fn position(text: Option<&str>, key_names: &KeyNameCipher) -> Result<Option<WatchPosition>> {
+    let Some(stored) = text.and_then(from_text) else { return Ok(None) };
+    Ok(WatchPosition::from_bytes(key_names.decrypt(&stored)?))
 }
 
 /// Formats the millisecond of a timestamp as `--at` reads it.

@@ -150,9 +150,9 @@ pub async fn restore_with_report(
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
     let existing = check_names(client, &manifest, &chosen, options.overwrite).await?;
-    let encrypted = chosen.keys().filter_map(|from| Some((from, manifest.keyspaces.get(from)?.sealed_for.as_deref()?)));
+    let tenant = |from: &str| manifest.keyspaces.get(from)?.sealed_for.as_deref();
     let decryptors: BTreeMap<String, Decryptor> =
-        encrypted.map(|(from, tenant)| (from.clone(), Decryptor::new(client.admin().latest(), tenant))).collect();
+        chosen.keys().map(|from| (from.clone(), Decryptor::new(client.admin().latest(), tenant(from)))).collect();
     let decryptor = |from: &str, backup: &KeyspaceBackup| {
         decryptors.get(from).filter(|decryptor| decryptor.is_of(backup.sealed_for.as_deref()))
     };

@@ -39,7 +39,7 @@ pub(crate) async fn verify_decrypting<'o>(
     let mut parts = Vec::new();
     for manifest in chain {
         for (name, keyspace) in manifest.keyspaces.iter().filter(|(name, _)| wants(name)) {
-            let is_encrypted = keyspace.sealed_for.is_some();
+            let is_encrypted = keyspace.is_encrypted();
             let decryptor = decryptor(name, keyspace);
             let expected = |listed| ExpectedFile {
                 name: file(&manifest.id, &PartListing::clone(listed).file),

@@ -6,6 +6,7 @@
 //! Not here: fetching newer catalogs (`node::follow`), finding nodes whose address changed
 //! (`cluster::membership::members`).
 
+use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -15,12 +16,13 @@ use kv_proto::pb::raft::v1::{CatalogDifference, FetchCatalogRequest, FetchCatalo
 use prost::Message as _;
 use tokio::sync::watch;
 
+use super::cache_file::{CacheFile, CatalogCipher};
 use super::difference::{self, ChangeHistory, EncodedCatalog};
 use super::records::RecordKey;
 use super::split_children::SplitChild;
 use super::view::{CatalogView, ViewError};
 use crate::data_path::DataPath;
-use crate::identity::{IdentityError, read_if_there, write_atomically};
+use crate::identity::IdentityError;
 use kv_raft::failpoint;
 
 /// Length of the checksum before the records.
@@ -30,7 +32,7 @@ const CHECKSUM_BYTES: usize = 4;
 pub struct CurrentCatalog {
     view: Arc<ArcSwap<CatalogView>>,
     version: watch::Sender<u64>,
-    file: DataPath,
+    file: CacheFile,
     /// Serializes the publication of new versions.
     publishing: tokio::sync::Mutex<()>,
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
@@ -61,12 +63,12 @@ struct SavedCatalog {
 
 impl CurrentCatalog {
     /// Loads the cache file if it exists. A corrupt file is ignored, since the catalog itself is stored in shard 1.
-    pub fn open(file: impl Into<DataPath>, is_secured: bool) -> Result<Self, IdentityError> {
-        let file: DataPath = file.into();
-        let (view, checksum) = match read_if_there(&file)?.map(|bytes| decode(&bytes)) {
+    pub fn open_with(file: DataPath, is_secured: bool, cipher: Arc<dyn CatalogCipher>) -> Result<Self, IdentityError> {
+        let file = CacheFile { path: file, cipher };
+        let (view, checksum) = match file.read()?.map(|bytes| decode(&bytes)) {
             Some(Ok(known)) => known,
             Some(Err(why)) => {
-                tracing::warn!(%file, why, "the cached catalog is not readable; it will be fetched again");
+                tracing::warn!(file = %file.path, why, "the cached catalog is not readable; it will be fetched again");
                 (CatalogView::unknown(is_secured), 0)
             }
             None => (CatalogView::unknown(is_secured), 0),
@@ -75,6 +77,19 @@ impl CurrentCatalog {
         let history = parking_lot::Mutex::new(ChangeHistory::none(view.version(), checksum));
         let view = Arc::new(ArcSwap::from_pointee(view));
         Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), history })
+    }
+
+    /// Opens a cache file that is never encrypted.
+    #[cfg(test)]
+    pub fn open(file: impl Into<DataPath>, is_secured: bool) -> Result<Self, IdentityError> {
+        Self::open_with(file.into(), is_secured, Arc::new(super::cache_file::Plaintext))
+    }
+
+    /// Rewrites the cache file with the active storage key.
+    pub async fn reencrypt(&self) -> io::Result<()> {
+        let _alone = self.publishing.lock().await;
+        let file = self.file.clone();
+        kv_raft::blocking::spawn_blocking(move || file.reencrypt()).await?.map_err(io::Error::other)
     }
 
     /// Returns the shared pointer to the newest view.
@@ -179,12 +194,12 @@ impl CurrentCatalog {
 }
 
 /// Writes a newer catalog to the file. Blocking.
-fn save(file: &DataPath, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
+fn save(file: &CacheFile, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
     let EncodedCatalog { catalog, bytes, checksum } = newer;
     let changed = difference::compare(known, &catalog);
     let view = CatalogView::new(catalog)?;
     failpoint!("catalog.write");
-    write_atomically(file, &[&checksum.to_le_bytes(), bytes.as_slice()].concat())?;
+    file.write(view.catalog(), [&checksum.to_le_bytes(), bytes.as_slice()].concat())?;
     failpoint!("catalog.written");
     Ok(SavedCatalog { view, changed, checksum })
 }

@@ -75,6 +75,7 @@ impl ChangeHistory {
             next_feature_level: newest.next_feature_level,
             security: newest.security,
             settings: newest.settings.clone(),
+            storage_key_generation: newest.storage_key_generation,
             users: take(&mut keys, &newest.users),
             roles: take(&mut keys, &newest.roles),
             tenants: take(&mut keys, &newest.tenants),
@@ -182,6 +183,7 @@ mod tests {
         Catalog {
             settings: vec![Default::default()],
             format: counters,
+            storage_key_generation: counters.into(),
             cluster_id: counters.to_string(),
             version: 0,
             nodes: records(nodes, |id, address| Node { node_id: id.into(), address, ..Default::default() }),

@@ -262,6 +262,7 @@ impl Records {
             next_feature_level: cluster.next_feature_level,
             security: cluster.security,
             settings: cluster.settings,
+            storage_key_generation: cluster.storage_key_generation,
             users: self.users.into_values().collect(),
             roles: self.roles.into_values().collect(),
             tenants: self.tenants.into_values().collect(),

@@ -94,6 +94,12 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
         if named(&config.tls_cert) { "tls_key" } else { "tls_cert" },
         "is required too: a certificate and its private key must be set together".to_owned(),
     );
+    need(
+        !config.encrypt_at_rest || named(&config.cluster_secret_file) || named(&config.join_token_file),
+        "cluster_secret_file",
+        "is required with encrypt_at_rest: the cluster secret protects the storage keys (kvctl cluster-secret)"
+            .to_owned(),
+    );
     for (key, value) in [("jwt_issuer", &config.jwt_issuer), ("jwt_audience", &config.jwt_audience)] {
         let is_said = !named(&config.jwks_file) || !value.is_empty();
         need(

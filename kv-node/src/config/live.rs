@@ -18,6 +18,15 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// Minimum rate limit in bytes per second. Below it, the wait for one chunk would outlast correcting the setting.
 const RATE_MIN: u64 = 1 << 20;
 
+/// The name of the setting that turns encryption at rest on.
+pub const ENCRYPT_AT_REST: &str = "encrypt_at_rest";
+
+/// Returns the cluster setting that turns encryption at rest on, in its canonical form.
+#[must_use]
+pub fn encryption_enabled() -> Setting {
+    Setting { name: ENCRYPT_AT_REST.to_owned(), value: true.to_string() }
+}
+
 fn find(name: &str) -> Result<&'static settings::Setting, String> {
     let key = name.trim().replace('-', "_");
     match SETTINGS.iter().find(|setting| setting.key == key) {

@@ -145,6 +145,8 @@ settings! {
         "File with the cluster secret, from `kvctl cluster-secret`; enables TLS and authentication between nodes";
     join_token_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
         "File with a join token, from `kvctl node token`; a new node uses it to join and obtain the cluster secret";
+    encrypt_at_rest: bool = false, plain "BOOL", Live,
+        "Encrypt the keys and values of all keyspaces on disk and in backups; requires a cluster secret";
     tls_names: Vec<String> = Vec::new(), list "NAMES", OnRestart,
         "Additional host names and IP addresses in the certificate that this node issues itself, such as a load \
          balancer's, comma-separated";

@@ -29,12 +29,14 @@ use crate::connections::port::Port;
 use crate::identity::{DataDirectory, Identity, random_id};
 use crate::observe::readiness::{Check, Readiness};
 use crate::security::keyring::Keyring;
+use crate::security::storage_encryption::StorageEncryption;
 
 /// The parts of a starting node that are needed to join or rejoin a cluster.
 #[derive(Clone, Copy)]
 pub(super) struct JoinContext<'a> {
     pub(super) config: &'a Config,
     pub(super) keyring: &'a Keyring,
+    pub(super) encryption: &'a StorageEncryption,
     pub(super) peers: &'a Peers,
     pub(super) current: &'a CurrentCatalog,
     pub(super) readiness: &'a Readiness,
@@ -148,6 +150,10 @@ impl JoinContext<'_> {
         if !answer.cluster_secret.is_empty() {
             // Store the secret before the identity: after a crash in between, the node joins again with the same token.
             keyring.adopt(config, &answer.cluster_secret)?;
+        }
+        if let Some(catalog) = &answer.catalog {
+            // Also before the identity: a member that restarts without a catalog encrypts only if it has a storage key.
+            self.encryption.follow(catalog)?;
         }
         let identity = identity.into_member(answer.cluster_id, NodeId(answer.node_id));
         directory.write_identity(&identity)?;

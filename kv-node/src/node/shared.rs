@@ -38,6 +38,7 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
 use crate::security::audit::Audit;
 use crate::security::keyring::Keyring;
+use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::key_store::TenantKeyStore;
 use crate::security::tenants::quotas::Quotas;
@@ -97,7 +98,9 @@ pub struct NodeShared {
     pub forecast: Mutex<Option<DiskForecast>>,
     /// This node's audit log.
     pub audit: Audit,
-    /// The keys of encrypted tenants.
+    /// The keys of this node's files.
+    pub encryption: Arc<StorageEncryption>,
+    /// The keys of encrypted tenants, and the backup keys.
     pub key_store: TenantKeyStore,
     /// Tenants' usage and rate limits.
     pub quotas: Quotas,

@@ -22,6 +22,7 @@ use kv_raft::failpoint;
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpenError};
 use kv_raft::metrics::RaftMetrics;
 use kv_raft::replica::{ContextParts, RaftContext};
+use kv_raft::storage::Storage;
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
 use prometheus_client::metrics::gauge::Gauge;
@@ -35,7 +36,7 @@ use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
 use super::shared::{DISK_READS_MAX, NodeShared};
 use super::{Node, TaskGroup};
-use super::{reclaim, settings, tenants};
+use super::{key_upkeep, reclaim, reencryption, settings, tenants};
 use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{Leaders, ShardInfo};
@@ -62,6 +63,7 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
 use crate::security::keyring::{Keyring, KeyringError};
+use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
 use crate::security::tenants::key_store::{KeyStoreError, TenantKeyStore};
 use crate::security::tenants::quotas::Quotas;
 use crate::time::now_ms;
@@ -94,6 +96,9 @@ pub enum StartError {
     /// Opening the tenant key store failed.
     #[error(transparent)]
     TenantKeyStore(#[from] KeyStoreError),
+    /// The storage keys cannot be used.
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
     /// The cluster secret could not be stored or loaded.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
@@ -168,7 +173,9 @@ impl Node {
         starting("opening its data directory");
         let directory = DataDirectory::open(DataPath::root(&config))?;
         let mut identity = identity(&directory, &config)?;
-        let current = Arc::new(CurrentCatalog::open(directory.catalog_file(), !keyring.secrets().is_empty())?);
+        let encryption = Arc::new(StorageEncryption::open(directory.path(), &config, &keyring)?);
+        let is_secured = !keyring.secrets().is_empty();
+        let current = Arc::new(CurrentCatalog::open_with(directory.catalog_file(), is_secured, encryption.clone())?);
         check_catalog(&directory, &identity, &current)?;
         keyring.follow_mode(&current.load());
         check_engines(&directory, &identity, &current)?;
@@ -180,6 +187,7 @@ impl Node {
         let entry = JoinContext {
             config: &config,
             keyring: &keyring,
+            encryption: &encryption,
             peers: &peers,
             current: &current,
             readiness: &readiness,
@@ -196,7 +204,8 @@ impl Node {
             directory.claim(&engine, &identity)?;
         }
         failpoint!("start.claimed");
-        let engines = open_engines(&directory, &config, log_metrics).await?;
+        encryption.follow(current.load().catalog())?;
+        let engines = open_engines(&directory, &config, encryption.storage(), log_metrics).await?;
         let past = starts::begin(directory.starts_file(), engines.log.position())?;
         let leaders = Arc::new(Leaders::default());
         let clock = Clock::new(config.clock_offset_max);
@@ -262,6 +271,7 @@ impl Node {
             editor,
             clock,
             audit,
+            encryption,
             key_store: TenantKeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             quotas: Quotas::default(),
             keyring,
@@ -304,6 +314,8 @@ impl Node {
         let current = Arc::clone(&shared.current);
         self.background.spawn(|cancel| async move { host.follow_splits(&current, &cancel).await });
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
+        self.background.supervise("key upkeep", Arc::clone(shared), key_upkeep::run);
+        self.background.supervise("re-encryption", Arc::clone(shared), reencryption::run);
         self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
@@ -400,6 +412,7 @@ fn check_engines(directory: &DataDirectory, identity: &Identity, current: &Curre
 pub async fn open_engines(
     directory: &DataDirectory,
     config: &Config,
+    storage: Storage,
     metrics: Arc<LogMetrics>,
 ) -> Result<Engines, StartError> {
     let log_dir = directory.log_dir();
@@ -418,8 +431,8 @@ pub async fn open_engines(
     let opened = kv_raft::blocking::spawn_blocking(move || -> Result<Engines, StartError> {
         // Check the data engine first: it records whether this build supports everything in the log. Modify it only
         // after the log has opened too.
-        let data = DataEngine::check(data_dir.name(), &data_options)?;
-        let log = LogEngine::open(log_dir.name(), log_options)?;
+        let data = DataEngine::check_on(&storage, data_dir.name(), &data_options)?;
+        let log = LogEngine::open_on(&storage, log_dir.name(), log_options)?;
         let data = data.open()?;
         Ok(Engines { log, data })
     });

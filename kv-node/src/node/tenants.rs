@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use crate::catalog::CatalogView;
+use crate::security::backup_keys;
 
 /// Interval between passes. A new catalog version triggers one sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,6 +53,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
 /// Destroys the keys of deleted tenants, including those deleted while this node was down.
 fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
     let mut tenants = shared.key_store.tenants();
+    tenants.remove(&backup_keys::OWNER);
     tenants.retain(|tenant| view.version() > 0 && view.policies().tenant(*tenant).is_none());
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {

@@ -14,6 +14,7 @@
 //! Not here: rewriting the Raft log (`kv_raft::recovery`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::future::LocalBoxFuture;
 use kv_proto::ids::{NodeId, ShardId};
@@ -27,6 +28,8 @@ use crate::config::Config;
 use crate::data_path::DataPath;
 use crate::identity::{DataDirectory, IdentityError, Stage, starts};
 use crate::node::start::{StartError, open_engines};
+use crate::security::keyring::Keyring;
+use crate::security::storage_encryption::{KEY_FILE, StorageEncryption};
 
 /// Why a shard recovery failed.
 #[derive(Debug, thiserror::Error)]
@@ -100,13 +103,14 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
     let directory = DataDirectory::open_existing(DataPath::root(config))?.ok_or_else(no_member)?;
     let identity =
         directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
-    let engines = open_engines(&directory, config, LogMetrics::unregistered()).await?;
+    let encryption = Arc::new(open_encryption(&directory, config)?);
+    let view = CurrentCatalog::open_with(directory.catalog_file(), false, encryption.clone())?.load();
+    let engines = open_engines(&directory, config, encryption.storage(), LogMetrics::unregistered()).await?;
     let report = force_sole_voter(&engines.log, &engines.data, identity.node(), shard).await;
     engines.data.close().await;
     engines.log.close().await;
     let report = report?;
     // Combine the log's last membership with the catalog, which may be stale or lost.
-    let view = CurrentCatalog::open(directory.catalog_file(), false)?.load();
     let placed = view.shard(shard).into_iter().flat_map(|shard| &shard.descriptor.replicas);
     let members = report.former.iter().flat_map(|former| former.nodes().map(|(_, member)| NodeId(member.node)));
     let holders: BTreeSet<NodeId> = placed.map(|replica| NodeId(replica.node_id)).chain(members).collect();
@@ -114,6 +118,13 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
     let given_up: Vec<NodeId> = holders.into_iter().filter(is_gone).collect();
     starts::give_up(&directory.starts_file(), &given_up, kept).map_err(RecoverError::NotFenced)?;
     Ok(Recovered { report, given_up })
+}
+
+/// Loads the storage keys. A directory without any is recovered without reading the secret and the certificates.
+fn open_encryption(directory: &DataDirectory, config: &Config) -> Result<StorageEncryption, StartError> {
+    let has_keys = directory.path().join(KEY_FILE).exists().unwrap_or(true);
+    let keyring = if has_keys { Keyring::open(config)? } else { Keyring::default() };
+    Ok(StorageEncryption::open(directory.path(), &Arc::new(config.clone()), &Arc::new(keyring))?)
 }
 
 /// Formats the result of a recovery for the operator.

@@ -7,6 +7,7 @@
 
 mod tenants;
 mod keys;
+mod backup_keys;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -103,6 +103,11 @@ impl PeerApi {
             let why = format!("{} is a memory node, which always runs alone", self.shared.config.advertise);
             return Err(ServiceError::Refused { why, force: String::new() });
         }
+        let is_new = request.cluster_id.is_empty() && request.hops == 0;
+        if is_new && !sends_secret && self.shared.encryption.is_enabled() && check_secured(asked).is_err() {
+            let why = "encrypt_at_rest is on, so a new node needs cluster_secret_file or join_token_file".to_owned();
+            return Err(ServiceError::Refused { why, force: String::new() });
+        }
         self.check_address(request).await?;
         let decide = |records: &Records| {
             let (change, node) = nodes::join(records, request, &token_number, now_ms())?;

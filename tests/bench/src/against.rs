@@ -1,4 +1,5 @@
-//! A/B comparison of two kv builds: two clusters on one machine, measured in short alternating rounds.
+//! A/B comparison of two kv builds, or of encryption at rest on and off: two clusters on one machine, measured in
+//! short alternating rounds.
 //!
 //! Invariants: both builds get the same load from the same program; only one is under load at a time.
 //!
@@ -41,6 +42,15 @@ impl Builds {
         Ok(Self {
             this: KvCluster::start(settings, guard).await?,
             other: KvCluster::start(other, Guard::Insecure).await?,
+        })
+    }
+
+    /// Starts two secure clusters of this build. Only "this" one has `encrypt_at_rest`.
+    pub(crate) async fn with_and_without_encryption(lines: &[String]) -> Result<Self> {
+        let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
+        Ok(Self {
+            this: KvCluster::start(settings.clone().line("encrypt_at_rest = true"), Guard::Secure).await?,
+            other: KvCluster::start(settings, Guard::Secure).await?,
         })
     }
 

@@ -110,6 +110,9 @@ pub(crate) struct Arguments {
     /// Measure only compression on the wire: bytes and CPU time in each mode (two minutes)
     #[arg(long, exclusive = true)]
     compression: bool,
+    /// Compare a secure cluster with encrypt_at_rest ("this") with one without it ("other"), as --against does
+    #[arg(long, conflicts_with_all = ["quick", "all", "publish", "render", "against"])]
+    encrypt_at_rest: bool,
     /// The etcd binary to compare with; "none" skips etcd
     #[arg(long, default_value = "etcd")]
     etcd: String,
@@ -187,7 +190,10 @@ async fn measure(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     if let Some(directory) = &arguments.against {
-        return against(arguments, directory).await;
+        return against(arguments, Builds::start(&arguments.lines, directory, arguments.guard).await?).await;
+    }
+    if arguments.encrypt_at_rest {
+        return against(arguments, Builds::with_and_without_encryption(&arguments.lines).await?).await;
     }
     let mut record = Record::default();
     if !arguments.render {
@@ -204,13 +210,12 @@ async fn measure(arguments: &Arguments) -> Result<()> {
     arguments.publish.as_ref().map_or(Ok(()), |docs| publish(arguments, record, docs))
 }
 
-/// Compares this build with another build.
-async fn against(arguments: &Arguments, directory: &Path) -> Result<()> {
+/// Compares two clusters.
+async fn against(arguments: &Arguments, builds: Builds) -> Result<()> {
     let asked = |name: &str, usual| if arguments.only.is_empty() { usual } else { arguments.measures(name) };
     let shapes: Vec<_> = SHAPES.into_iter().filter(|shape| asked(shape.name, shape.against)).collect();
     let duration = Duration::from_secs_f64(arguments.seconds.unwrap_or(2.0));
     let rounds = Rounds { count: arguments.rounds.unwrap_or(6), warm_up: duration / 4, duration };
-    let builds = Builds::start(&arguments.lines, directory, arguments.guard).await?;
     println!("\n{}", builds.compare(&shapes, rounds, asked(IDLE, true)).await?);
     Ok(())
 }

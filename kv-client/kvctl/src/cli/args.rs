@@ -17,7 +17,9 @@ use crate::cli::help;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
 use crate::commands::diagnose::{advise, bench, capacity, debug, doctor, slow, status};
-use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
+use crate::commands::security::{
+    api_key, audit, authentication, cluster_secret, encryption, login, role, tenant, user,
+};
 use crate::commands::transfer::{export, import, mirror, replicate};
 use crate::commands::{apply, backup};
 use crate::context::options::{GlobalOptions, deepest, secret_use_by_flags};
@@ -213,6 +215,9 @@ pub(crate) enum Command {
     /// Manage tenants, quotas and encryption
     #[command(subcommand, visible_alias = "tenants")]
     Tenant(tenant::TenantCommand),
+    /// Show encryption at rest, and manage its keys
+    #[command(subcommand)]
+    Encryption(encryption::EncryptionCommand),
     /// Query or verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
@@ -447,6 +452,7 @@ mod tests {
             user update ann --add-role r --remove-role s|user delete ann|role list|role create r --grant read,write:orders:app/
             role grant r read:orders|role revoke r read|role delete r|key list|key create app --note n --expires 90d|key delete 0a
             tenant list|tenant create acme --ops 100 --bytes 1GiB --sealed|tenant update acme --ops 0|tenant rotate acme
+            encryption status --wait|encryption rotate|encryption export-keys f|encryption import-keys f
             tenant erase acme --confirm acme|tenant delete acme|keyspace create k --tenant acme --audit writes --max-age 30d
             keyspace update k --audit all|keyspace update k --retention 1h|keyspace update k --split off|keyspace update k --split auto --split-size 2GiB --leader-zones a,b
             shard split 4|shard split 4 --at m --epoch 3 --no-wait|shard split 4 --dry-run|shard top|shard top users --limit 5

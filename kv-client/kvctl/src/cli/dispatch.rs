@@ -85,6 +85,7 @@ impl Context {
             Command::ApiKey(command) => self.api_key(command).await,
             Command::Security(command) => self.security(command).await,
             Command::Tenant(command) => self.tenant(command).await,
+            Command::Encryption(command) => self.encryption(command).await,
             Command::Audit(command) => self.audit(command).await,
             Command::ClusterSecret(args) => self.cluster_secret(args),
             Command::Apply(args) => self.apply_file(args).await,

@@ -24,6 +24,7 @@ use kv_backup::users::{RestoredUsers, Users};
 use kv_backup::verify::verify;
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
+use kv_view::encryption::backup_key;
 use kv_view::human;
 use serde_json::{Value, json};
 
@@ -270,6 +271,9 @@ impl Context {
             let size = human::size(manifest.bytes());
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
+        if let Some(id) = manifest.keyspaces.values().find_map(|keyspace| keyspace.backup_key_id) {
+            self.output.note(&format!("encrypted: keep the cluster secret {} as long as this backup", backup_key(id)));
+        }
         Ok(Exit::Ok)
     }
 
@@ -414,7 +418,8 @@ fn manifest_json(manifest: &Manifest, counts: &KeyCounts) -> Value {
             "entries": keyspace.entries,
             "bytes": keyspace.bytes,
             "digest": Some(&keyspace.digest).filter(|digest| !digest.is_empty()),
-            "sealed": keyspace.sealed_for.is_some(),
+            "sealed": keyspace.is_encrypted(),
+            "backup_key": keyspace.backup_key_id.map(backup_key),
             "incremental": keyspace.is_incremental,
         })
     });

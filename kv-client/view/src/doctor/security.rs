@@ -1,4 +1,5 @@
-//! Doctor rules for security: nodes that require no authentication, and TLS certificates that expire soon.
+//! Doctor rules for security: nodes that require no authentication, TLS certificates that expire soon, and gaps in
+//! encryption at rest.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(20 * 24 * 3600);
 const EXPIRY_CRITICAL_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
-    let mut findings = Vec::new();
+    let mut findings = encryption_findings(cluster);
     let statuses = || cluster.nodes.iter().filter_map(|(id, (_, status))| Some((*id, (*status)?)));
     let open: Vec<u64> = statuses().filter(|(_, status)| status.is_open).map(|(id, _)| id).collect();
     if !open.is_empty() {
@@ -39,6 +40,32 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
                 .of_nodes(&[id])
                 .help("replace the tls_cert and tls_key files; the node reloads them automatically", "kvctl doctor"),
         );
+    }
+    findings
+}
+
+fn encryption_findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let statuses = cluster.nodes.iter().filter_map(|(id, (_, status))| Some((*id, (*status)?)));
+    let nodes: Vec<_> = statuses.map(|(id, status)| (id, status.encryption.clone().unwrap_or_default())).collect();
+    let is_enabled = nodes.iter().any(|(_, encryption)| encryption.is_enabled);
+    let mut findings = Vec::new();
+    for (id, encryption) in nodes {
+        let warning = |problem, what: &str| {
+            finding(Severity::Warning, problem, String::new(), format!("{} {what}", cluster.name(id))).of_nodes(&[id])
+        };
+        if encryption.is_enabled && encryption.has_secret_in_data_dir {
+            let what = "stores the cluster secret in its data directory, so a copy of the directory can be decrypted";
+            let remedy = "move the secret to another disk, and restart with cluster_secret_file";
+            findings.push(warning("secret-beside-data", what).help(remedy, "kvctl encryption status"));
+        }
+        if is_enabled && !encryption.is_enabled {
+            let found = warning("encryption-partial", "does not encrypt its files, but other nodes do");
+            findings.push(found.help("turn encryption on for all nodes", "kvctl settings set encrypt_at_rest=true"));
+        }
+        if !encryption.problem.is_empty() {
+            let found = warning("encryption-stalled", &format!("cannot re-encrypt its files: {}", encryption.problem));
+            findings.push(found.help("remove the cause; the node retries by itself", "kvctl encryption status"));
+        }
     }
     findings
 }

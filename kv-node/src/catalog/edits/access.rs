@@ -285,7 +285,7 @@ mod tests {
 
     fn records(level: u32) -> Records {
         let node = Node { node_id: 1, ..Node::default() };
-        let first = first_records("c", node, (1, 1), level, SecurityMode::Required);
+        let first = first_records("c", node, (1, 1), level, SecurityMode::Required, Vec::new());
         let mut records = first.applied_to(&Records::default(), Timestamp(1));
         records.insert(
             Record::Keyspace(Keyspace { keyspace_id: 9, name: "orders".into(), ..Keyspace::default() }),

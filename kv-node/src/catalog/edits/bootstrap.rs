@@ -3,7 +3,9 @@
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
 use kv_proto::pb::access::v1::SecurityMode;
-use kv_proto::pb::admin::v1::{Cluster, Keyspace, KeyspaceKind, KeyspaceState, Node, Replica, ReplicaRole, Shard};
+use kv_proto::pb::admin::v1::{
+    Cluster, Keyspace, KeyspaceKind, KeyspaceState, Node, Replica, ReplicaRole, Setting, Shard,
+};
 
 use crate::catalog::change::Change;
 use crate::catalog::records::{FORMAT, Record};
@@ -28,6 +30,7 @@ pub fn first_records(
     (bootstrap_nodes, default_shards): (u32, u32),
     feature_level: u32,
     security: SecurityMode,
+    settings: Vec<Setting>,
 ) -> Change {
     let range = keys::keyspace_range(SYSTEM_KEYSPACE);
     let voter = Replica { replica_id: 1, node_id: node.node_id, role: ReplicaRole::Voter.into() };
@@ -46,7 +49,8 @@ pub fn first_records(
         security: security.into(),
         next_access_id: 1,
         balance_paused: false,
-        settings: Vec::new(),
+        settings,
+        storage_key_generation: 0,
         next_backup_schedule_id: 1,
     }));
     change.put(Record::Keyspace(Keyspace {

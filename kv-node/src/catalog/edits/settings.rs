@@ -3,10 +3,10 @@
 //! Not here: which settings can be changed, and their validation (`config::live`).
 
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::SETTINGS;
-use kv_proto::pb::admin::v1::{Cluster, UpdateSettingsRequest, UpdateSettingsResponse};
+use kv_proto::levels::{ENCRYPTION_AT_REST, SETTINGS};
+use kv_proto::pb::admin::v1::{Cluster, RotateStorageKeysResponse, UpdateSettingsRequest, UpdateSettingsResponse};
 
-use super::require_level;
+use super::{refused, require_level};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::config::{Config, live};
@@ -19,6 +19,9 @@ pub fn update(
 ) -> Result<(Change, UpdateSettingsResponse), ServiceError> {
     let cluster = require_level(records, SETTINGS, "cluster settings")?;
     let (settings, changes) = live::update(own, &cluster.settings, request)?;
+    if settings.iter().any(|setting| setting.name == live::ENCRYPT_AT_REST) {
+        require_level(records, ENCRYPTION_AT_REST, "encrypted files")?;
+    }
     for warning in live::warnings(request) {
         tracing::warn!("{warning}");
     }
@@ -27,4 +30,20 @@ pub fn update(
         change.put(Record::Cluster(Cluster { settings, ..cluster }));
     }
     Ok((change, UpdateSettingsResponse { changes }))
+}
+
+/// Begins a new generation of storage keys.
+pub fn rotate_storage_keys(
+    records: &Records,
+    own: &Config,
+) -> Result<(Change, RotateStorageKeysResponse), ServiceError> {
+    let cluster = require_level(records, ENCRYPTION_AT_REST, "storage keys")?;
+    if !live::apply(own, &cluster.settings).encrypt_at_rest {
+        let why = "there are no storage keys to rotate: run `kvctl settings set encrypt_at_rest=true` first";
+        return Err(refused(why, ""));
+    }
+    let key_generation = cluster.storage_key_generation + 1;
+    let mut change = Change::default();
+    change.put(Record::Cluster(Cluster { storage_key_generation: key_generation, ..cluster }));
+    Ok((change, RotateStorageKeysResponse { key_generation }))
 }

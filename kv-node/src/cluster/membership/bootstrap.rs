@@ -25,7 +25,7 @@ use crate::catalog::edits::keyspaces::create_default;
 use crate::catalog::records::{Record, Records};
 use crate::catalog::store::{self, StoreError};
 use crate::cluster::host::Host;
-use crate::config::Config;
+use crate::config::{Config, live};
 use crate::identity::Identity;
 use crate::time::now_ms;
 use crate::version::VERSION;
@@ -129,7 +129,9 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
     // A first node with a cluster secret creates a secure cluster.
     let has_secret = !config.cluster_secret_file.as_os_str().is_empty();
     let mode = if has_secret { SecurityMode::Required } else { SecurityMode::Open };
-    let mut change = first_records(&identity.cluster_id, node, sizes, config.known_feature_level, mode);
+    // As a cluster setting, encryption also applies to nodes that join without the flag.
+    let settings = config.encrypt_at_rest.then(live::encryption_enabled).into_iter().collect();
+    let mut change = first_records(&identity.cluster_id, node, sizes, config.known_feature_level, mode, settings);
     if config.is_in_memory() {
         complete_for_one_node(&mut change).map_err(BootstrapError::DefaultKeyspace)?;
     }

@@ -60,6 +60,10 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
     gauge(now, "kv_ready", "1 while the node is ready", node.readiness.is_ready().into());
     gauge(now, "kv_may_lead", "0 while the node declines leadership", node.host.may_not_lead().is_none().into());
     gauge(now, "kv_catalog_version", "Version of this node's copy of the catalog", node.view.load().version());
+    if let Some(encryption) = node.encryption.status() {
+        let help = "Size of the files that encryption at rest must still rewrite";
+        gauge(now, "kv_encryption_pending_bytes", help, encryption.pending_bytes);
+    }
     let expires = node.keyring.expires_ms();
     if expires > 0 {
         let left = expires.saturating_sub(now_ms()) / 1000;

@@ -110,7 +110,14 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("DeleteBackupSchedule", Cluster(Manage)),
         ],
     ),
-    ("kv.admin.v1.SettingsService", &[("ListSettings", Cluster(Observe)), ("UpdateSettings", Cluster(Manage))]),
+    (
+        "kv.admin.v1.SettingsService",
+        &[
+            ("ListSettings", Cluster(Observe)),
+            ("UpdateSettings", Cluster(Manage)),
+            ("RotateStorageKeys", Cluster(Manage)),
+        ],
+    ),
     (
         "kv.admin.v1.ActivityService",
         &[

@@ -29,6 +29,12 @@ const NONCE_BYTES: usize = 12;
 /// Associated data for the data keys of files. It is shorter than that of any value, so the two cannot collide.
 const FILES: &[u8] = b"dat";
 
+/// Returns the id of the key that a ciphertext names.
+#[must_use]
+pub fn key_id(encrypted: &[u8]) -> Option<u32> {
+    encrypted.first_chunk().copied().map(u32::from_be_bytes)
+}
+
 /// One of a tenant's keys, ready for use.
 pub struct EncryptionKey {
     id: u32,
@@ -125,7 +131,7 @@ impl TenantCipher {
     }
 
     fn encrypted_by(&self, encrypted: &[u8]) -> Option<&EncryptionKey> {
-        let id = u32::from_be_bytes(encrypted.get(..ID_BYTES)?.try_into().ok()?);
+        let id = key_id(encrypted)?;
         self.keys.iter().find(|own| own.id == id)
     }
 }

@@ -21,7 +21,7 @@ const SALT_BYTES: usize = 16;
 /// A tenant with its keys.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TenantExport {
-    /// The tenant's record, including its quotas.
+    /// The tenant's record, including its quotas; `None` for a cluster's backup keys.
     #[prost(message, optional, tag = "1")]
     pub tenant: Option<Tenant>,
     /// The encryption keys, with the active key last.

@@ -1,5 +1,6 @@
 //! The node's store of tenant encryption keys: a file in the data directory, in which each key is wrapped with a key
-//! derived from the cluster secret (envelope encryption).
+//! derived from the cluster secret (envelope encryption). It also holds the backup keys, and a second store holds the
+//! storage keys.
 //!
 //! Invariants: a stored key is durable; a dropped key remains in no file of this node.
 //!
@@ -24,7 +25,7 @@ const KEY_BYTES: usize = 32;
 
 type Keys = BTreeMap<(u64, u32), [u8; KEY_BYTES]>;
 
-/// Why the tenant key file cannot be used.
+/// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyStoreError {
     /// Reading or writing failed.
@@ -36,8 +37,11 @@ pub enum KeyStoreError {
      secret file too"
     )]
     OtherSecret(PathBuf),
+    /// The file holds keys, but the node was started without a cluster secret.
+    #[error("{0} is encrypted with the cluster secret: set cluster_secret_file")]
+    MissingSecret(PathBuf),
     /// The node has no cluster secret to wrap the keys with.
-    #[error("this node has no cluster secret, so it cannot store tenant keys")]
+    #[error("this node has no cluster secret, so it cannot store encryption keys: set cluster_secret_file")]
     NoSecret,
 }
 
@@ -79,6 +83,9 @@ impl TenantKeyStore {
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
             let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
+            if secrets.is_empty() && !encrypted.is_empty() {
+                return Err(KeyStoreError::MissingSecret(file.name().to_owned()));
+            }
             for TenantKey { tenant_id, key_id, key } in encrypted {
                 let at = (tenant_id, key_id);
                 let opens = |secret| {

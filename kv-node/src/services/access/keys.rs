@@ -1,5 +1,5 @@
 //! Handlers for encryption keys that leave the cluster: the data keys of encrypted backups, and the export and import
-//! of tenant keys.
+//! of tenant keys and backup keys. An empty tenant name stands for the backup keys.
 //!
 //! Invariants: keys are sent only over TLS or loopback; every disclosure of a key that decrypts existing data is
 //! audited.
@@ -24,6 +24,7 @@ use super::tenants::refused;
 use super::{AccessApi, no_randomness};
 use crate::connections::limits::Peer;
 use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
+use crate::security::backup_keys;
 use crate::security::tenants::exported::{self, TenantExport};
 use crate::services::admin::refuse_dry;
 
@@ -32,12 +33,24 @@ impl AccessApi {
         &self,
         request: &Request<CreateDataKeyRequest>,
     ) -> Result<CreateDataKeyResponse, ServiceError> {
+        let shared = self.admin.shared();
+        let name = &request.get_ref().tenant;
+        let backup_key_id = shared.encryption.is_enabled().then(|| self.store_backup_keys()).transpose()?;
+        let metadata_keys = backup_keys::metadata_keys(&shared.key_store, backup_key_id);
+        if name.is_empty() && backup_key_id.is_none() {
+            // An archiver may still have to read a position from the time when encryption was on.
+            let metadata_keys = if require_tls(request).is_ok() { metadata_keys } else { Vec::new() };
+            return Ok(CreateDataKeyResponse { metadata_keys, ..Default::default() });
+        }
         require_tls(request)?;
-        let cipher = self.admin.shared().data_key_cipher(&*self.encrypted_tenant(&request.get_ref().tenant)?)?;
+        let cipher = match backup_key_id.filter(|_| name.is_empty()) {
+            Some(id) => self.backup_cipher(id)?,
+            None => shared.data_key_cipher(&*self.encrypted_tenant(name)?)?,
+        };
         let mut key = vec![0; 32];
         rand::fill(&mut key).map_err(|_| no_randomness())?;
         let sealed_key = cipher.wrap_data_key(&key).ok_or_else(no_randomness)?;
-        Ok(CreateDataKeyResponse { key: key.into(), sealed_key })
+        Ok(CreateDataKeyResponse { key: key.into(), sealed_key, backup_key_id, metadata_keys })
     }
 
     pub(super) async fn opened_data_key(
@@ -46,6 +59,9 @@ impl AccessApi {
     ) -> Result<OpenDataKeyResponse, ServiceError> {
         require_tls(request)?;
         let OpenDataKeyRequest { tenant: name, sealed_key } = request.get_ref();
+        if name.is_empty() {
+            return self.open_with_backup_key(request).await;
+        }
         let cipher = self.admin.shared().data_key_cipher(&*self.encrypted_tenant(name)?)?;
         let none = || {
             refused(format!(
@@ -69,18 +85,22 @@ impl AccessApi {
                 format!("must have at least {PASSWORD_CHARS_MIN} characters, and at most {PASSWORD_BYTES_MAX} bytes");
             return Err(ServiceError::invalid("passphrase", why));
         }
-        let tenant = self.encrypted_tenant(&name)?;
+        let exported = if name.is_empty() { self.backup_export().await? } else { self.tenant_export(&name)? };
+        let mut salt = [0; 16];
+        rand::fill(&mut salt).map_err(|_| no_randomness())?;
+        let text = self.work(move || exported::write(&exported, &passphrase, salt)).await?;
+        self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
+        Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
+    }
+
+    fn tenant_export(&self, name: &str) -> Result<TenantExport, ServiceError> {
+        let tenant = self.encrypted_tenant(name)?;
         let shared = self.admin.shared();
         // Fails if this node lacks one of the keys, or the tenant was erased.
         shared.data_key_cipher(&tenant)?;
         let mut keys = shared.key_store.of_tenant(tenant.tenant_id);
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
-        let mut salt = [0; 16];
-        rand::fill(&mut salt).map_err(|_| no_randomness())?;
-        let exported = TenantExport { tenant: Some((*tenant).clone()), keys };
-        let text = self.work(move || exported::write(&exported, &passphrase, salt)).await?;
-        self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
-        Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
+        Ok(TenantExport { tenant: Some((*tenant).clone()), keys })
     }
 
     /// Imports a tenant's keys for decryption. A tenant that does not exist yet is created with a new active key.
@@ -102,7 +122,10 @@ impl AccessApi {
         let exported = self.work(move || exported::read(&keys, &passphrase)).await?;
         let wrong = || ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified");
         let TenantExport { tenant, keys } = exported.ok_or_else(wrong)?;
-        let old = tenant.unwrap_or_default();
+        let Some(old) = tenant else {
+            self.import_backup_keys(&request, keys).await?;
+            return Ok(Response::new(ImportTenantKeysResponse::default()));
+        };
         let mut tenant = match self.encrypted_tenant(&old.name) {
             Err(ServiceError::NotFound { .. }) => self.recreate_tenant(&request, &old).await?,
             known => (*known?).clone(),

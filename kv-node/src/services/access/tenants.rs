@@ -164,7 +164,8 @@ impl AccessApi {
         let call = |leader, request| async move { client(leader).erase_tenant(request).await }.boxed();
         let mut erased = self.propagate(request, decide, call).await?;
         let answer = erased.get_mut();
-        let tenant = answer.tenant.as_ref().map_or(0, |tenant| tenant.tenant_id);
+        let unnamed = || refused("the leader did not name the erased tenant".to_owned());
+        let tenant = answer.tenant.as_ref().ok_or_else(unnamed)?.tenant_id;
         let shared = self.admin.shared();
         let own = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets()).is_ok();
         let destroy = |peers: Peers, node| async move { peers.drop_tenant_keys(node, tenant).await }.boxed();

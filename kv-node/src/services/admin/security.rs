@@ -1,5 +1,5 @@
-//! Checks that authentication can be enabled without locking out a node or a client, and waits for access changes to
-//! reach all nodes.
+//! Checks that authentication or encryption at rest can be enabled without locking out a node or a client, and waits
+//! for access changes to reach all nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use futures::future::join_all;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::{SecurityMode, SetSecurityRequest, Verb};
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeListing};
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeListing, UpdateSettingsRequest};
 use kv_proto::words;
 use tokio::time::Instant;
 use tonic::Request;
 
 use super::{AdminApi, gather};
 use crate::catalog::view::is_member;
+use crate::config::live;
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
 
@@ -64,6 +65,38 @@ impl AdminApi {
         join_all(behind).await.into_iter().flatten().collect()
     }
 
+    /// Returns the members, all of which must be reachable and have the cluster secret.
+    async fn secured_members(&self) -> Result<Vec<NodeListing>, ServiceError> {
+        let mut members = gather::nodes(&self.shared).await;
+        members.retain(|listing| listing.node.as_ref().is_some_and(is_member));
+        let is_secured = |listing: &NodeListing| listing.status.as_ref().is_some_and(|status| status.is_secured);
+        let lacking = members.iter().filter(|listing| !is_secured(listing));
+        let without: Vec<u64> = lacking.filter_map(|listing| Some(listing.node.as_ref()?.node_id)).collect();
+        if !without.is_empty() {
+            let why = format!(
+                "{} must be reachable and have the cluster secret first: set cluster_secret_file and restart \
+                 them one by one",
+                words::nodes(&without)
+            );
+            return Err(refused(why, ""));
+        }
+        Ok(members)
+    }
+
+    /// Checks that all nodes can follow a request that turns encryption at rest on. A node that missed the change would
+    /// store the writes that it catches up on in plaintext.
+    pub(super) async fn check_encryption(&self, request: &UpdateSettingsRequest) -> Result<(), ServiceError> {
+        let view = self.shared.view.load_full();
+        let before = &view.catalog().settings;
+        let enabled = live::encryption_enabled();
+        let ends_enabled =
+            live::update(&self.shared.config, before, request).is_ok_and(|(after, _)| after.contains(&enabled));
+        if ends_enabled && !before.contains(&enabled) {
+            self.secured_members().await?;
+        }
+        Ok(())
+    }
+
     /// Checks that all nodes and their clients are ready for the requested security mode.
     pub(in crate::services) async fn check_security(
         &self,
@@ -78,20 +111,7 @@ impl AdminApi {
         if mode != SecurityMode::Required && mode != SecurityMode::Started {
             return Ok(());
         }
-        let nodes = gather::nodes(&self.shared).await;
-        let members: Vec<&NodeListing> =
-            nodes.iter().filter(|listing| listing.node.as_ref().is_some_and(is_member)).collect();
-        let is_secured = |listing: &NodeListing| listing.status.as_ref().is_some_and(|status| status.is_secured);
-        let lacking = members.iter().filter(|listing| !is_secured(listing));
-        let without: Vec<u64> = lacking.filter_map(|listing| Some(listing.node.as_ref()?.node_id)).collect();
-        if !without.is_empty() {
-            let why = format!(
-                "{} must be reachable and have the cluster secret first: set cluster_secret_file and restart \
-                 them one by one",
-                words::nodes(&without)
-            );
-            return Err(refused(why, ""));
-        }
+        let members = self.secured_members().await?;
         if mode == SecurityMode::Started {
             return Ok(());
         }

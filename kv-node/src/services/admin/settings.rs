@@ -1,4 +1,5 @@
-//! `kv.admin.v1.SettingsService`: lists settings, and changes them cluster-wide without a restart.
+//! `kv.admin.v1.SettingsService`: lists settings, changes them cluster-wide without a restart, and rotates the
+//! storage keys.
 //!
 //! Not here: the definitions of the settings (`config`).
 
@@ -6,7 +7,8 @@ use futures::FutureExt as _;
 use kv_proto::pb::admin::v1::settings_service_client::SettingsServiceClient;
 use kv_proto::pb::admin::v1::settings_service_server::SettingsService;
 use kv_proto::pb::admin::v1::{
-    ListSettingsRequest, ListSettingsResponse, UpdateSettingsRequest, UpdateSettingsResponse,
+    ListSettingsRequest, ListSettingsResponse, RotateStorageKeysRequest, RotateStorageKeysResponse,
+    UpdateSettingsRequest, UpdateSettingsResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -26,11 +28,25 @@ impl SettingsService for AdminApi {
         &self,
         request: Request<UpdateSettingsRequest>,
     ) -> Result<Response<UpdateSettingsResponse>, Status> {
+        self.check_encryption(request.get_ref()).await?;
         let decide = |records: &Records, message: &UpdateSettingsRequest| {
             settings::update(records, message, &self.shared.config)
         };
         self.commit_or_dry_run(request, decide, |leader, request| {
             async move { SettingsServiceClient::new(leader).update_settings(request).await }.boxed()
+        })
+        .await
+    }
+
+    async fn rotate_storage_keys(
+        &self,
+        request: Request<RotateStorageKeysRequest>,
+    ) -> Result<Response<RotateStorageKeysResponse>, Status> {
+        let decide = |records: &Records, _: &RotateStorageKeysRequest| {
+            settings::rotate_storage_keys(records, &self.shared.config)
+        };
+        self.commit_or_dry_run(request, decide, |leader, request| {
+            async move { SettingsServiceClient::new(leader).rotate_storage_keys(request).await }.boxed()
         })
         .await
     }

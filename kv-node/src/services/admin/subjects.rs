@@ -9,8 +9,9 @@ use kv_proto::pb::access::v1::{
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
     DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest,
-    MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, SetBalanceRequest,
-    SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest, UpdateSettingsRequest,
+    MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, RotateStorageKeysRequest,
+    SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
+    UpdateSettingsRequest,
 };
 
 /// A request that changes the cluster.
@@ -67,5 +68,6 @@ subjects! {
     CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
     DeleteBackupScheduleRequest "DeleteBackupSchedule": name;
     UpdateSettingsRequest "UpdateSettings": set reset;
+    RotateStorageKeysRequest "RotateStorageKeys": ;
     FinishUpgradeRequest "FinishUpgrade": ;
 }

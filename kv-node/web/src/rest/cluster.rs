@@ -1,5 +1,7 @@
 //! REST routes for the whole cluster: health, capacity, settings, balancing, backup schedules and upgrades.
 
+mod encryption;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use crate::problem::invalid;
 use crate::summary::Summary;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         route("GET /v1/cluster", get_cluster, "GetCatalog", "Show the cluster's id and feature level"),
         route("GET /v1/doctor", diagnose, "ListNodes ListShards", "Diagnose problems and suggest fixes"),
         route(
@@ -44,7 +46,9 @@ pub(super) fn routes() -> Vec<Route> {
         .is(Kind::Previewed),
         route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level (irreversible)")
             .is(Kind::Previewed),
-    ]
+    ];
+    routes.extend(encryption::routes());
+    routes
 }
 
 inputs! {

@@ -18,6 +18,13 @@ pub struct Fingerprint([u8; 32]);
 pub struct NoFingerprint;
 
 impl Fingerprint {
+    /// Returns the first four bytes, whose hexadecimal form begins the fingerprint's text.
+    #[must_use]
+    pub fn short(self) -> u32 {
+        let [first, second, third, fourth, ..] = self.0;
+        u32::from_be_bytes([first, second, third, fourth])
+    }
+
     /// Returns the fingerprint of a certificate's public key, or `None` if the certificate is malformed.
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let anchor = webpki::anchor_from_trusted_cert(certificate).ok()?;

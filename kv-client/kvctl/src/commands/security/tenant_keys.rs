@@ -1,4 +1,5 @@
 //! `kvctl tenant keys`: exports and imports an encrypted tenant's keys as a passphrase-protected file.
+//! `kvctl encryption` does the same with the backup keys.
 //!
 //! Not here: encrypting and decrypting that file, which the node does.
 
@@ -70,27 +71,43 @@ impl Context {
         }
     }
 
-    async fn export_keys(&self, name: &str, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
+    /// Exports the keys of a tenant, or the backup keys if `name` is empty.
+    pub(super) async fn export_keys(
+        &self,
+        name: &str,
+        file: &Path,
+        passphrase: &PassphraseArg,
+    ) -> Result<Exit, Failure> {
         trust::check_secured(&self.global)?;
         let request = ExportTenantKeysRequest { name: name.to_owned(), passphrase: passphrase.get(true)? };
+        let subject = subject(name);
         let exported = self.admin().export_tenant_keys(request).await;
-        let keys = exported.map_err(|error| error.read(&format!("export the keys of tenant {name}")))?.keys;
+        let keys = exported.map_err(|error| error.read(&format!("export the {subject}")))?.keys;
         cluster_secret::write_secret(file, &keys)?;
         let shown = file.display().to_string();
         self.output.show(json!({ "tenant": name, "file": shown }), |_| {
-            format!("The keys of tenant {name} are in {shown}. Keep it apart from backups, and destroy it when you erase the tenant.")
+            let advice = if name.is_empty() {
+                "export again after rotating the cluster secret"
+            } else {
+                "destroy it when you erase the tenant"
+            };
+            format!("The {subject} are in {shown}. Keep it apart from backups, and {advice}.")
         })?;
         Ok(Exit::Ok)
     }
 
-    async fn import_keys(&self, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
+    pub(super) async fn import_keys(&self, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
         trust::check_secured(&self.global)?;
         let request = ImportTenantKeysRequest { keys: trust::first_line(file)?, passphrase: passphrase.get(false)? };
-        let imported = self.write("import the keys of a tenant", self.admin().import_tenant_keys(request)).await?;
+        let imported = self.write("import the keys", self.admin().import_tenant_keys(request)).await?;
         self.note_unreached(&imported.unreached_node_ids);
         let tenant = imported.tenant.unwrap_or_default();
         let json = json!({ "tenant": tenant.name, "keys": tenant.key_ids });
-        self.output.show(json, |_| format!("imported the keys of tenant {}", tenant.name))?;
+        self.output.show(json, |_| format!("imported the {}", subject(&tenant.name)))?;
         Ok(Exit::Ok)
     }
+}
+
+fn subject(tenant: &str) -> String {
+    if tenant.is_empty() { "backup keys".to_owned() } else { format!("keys of tenant {tenant}") }
 }

@@ -18,3 +18,23 @@ fn an_open_cluster_is_a_note_and_a_certificate_that_ends_a_problem() {
     let found = diagnose(&facts);
     assert!(found[0].severity == Severity::Critical && found[0].what.contains("has expired"), "{found:?}");
 }
+
+#[test]
+fn gaps_in_encryption_at_rest_are_problems() {
+    use kv_proto::pb::admin::v1::EncryptionStatus;
+
+    let enabled = EncryptionStatus { is_enabled: true, ..Default::default() };
+    let problems = |first: Option<EncryptionStatus>| {
+        let mut facts = healthy();
+        for (index, status) in facts.nodes.iter_mut().flat_map(|node| &mut node.status).enumerate() {
+            status.encryption = if index == 0 { first.clone() } else { Some(enabled.clone()) };
+        }
+        diagnose(&facts).iter().map(|finding| finding.problem).collect::<Vec<_>>()
+    };
+    assert!(problems(Some(enabled.clone())).is_empty());
+    assert_eq!(problems(None), ["encryption-partial"]);
+    let exposed = EncryptionStatus { has_secret_in_data_dir: true, ..enabled.clone() };
+    assert_eq!(problems(Some(exposed)), ["secret-beside-data"]);
+    let stalled = EncryptionStatus { problem: "no space".to_owned(), ..enabled.clone() };
+    assert_eq!(problems(Some(stalled)), ["encryption-stalled"]);
+}

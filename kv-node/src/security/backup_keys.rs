@@ -1,0 +1,51 @@
+//! The cluster's backup keys, which wrap the data keys of backups while `encrypt_at_rest` is on.
+//!
+//! A backup key is derived from a cluster secret, so the secret alone restores a backup after the loss of the cluster.
+//! Its id is the first four bytes of the secret's CA fingerprint. Nodes store the keys like those of a tenant.
+//!
+//! Invariants: no backup key is ever dropped, so a cluster can restore its backups after a rotation of the secret.
+//!
+//! Not here: copying the keys between nodes (`node::key_upkeep`); the keys of the node's files (`storage_encryption`).
+
+use aws_lc_rs::hmac;
+use bytes::Bytes;
+use kv_net::tls::authority::Authority;
+use kv_net::tls::secret::ClusterSecret;
+use kv_proto::pb::raft::v1::TenantKey;
+
+use super::tenants::key_store::{KeyStoreError, TenantKeyStore};
+
+/// The tenant id under which backup keys are stored. No tenant has it.
+pub const OWNER: u64 = 0;
+
+const PURPOSE: &str = "backup key";
+
+/// Stores the backup key of each secret, and returns the id of the current secret's.
+pub fn store_derived(store: &TenantKeyStore, secrets: &[ClusterSecret]) -> Result<u32, KeyStoreError> {
+    for secret in secrets.iter().filter(|secret| stored_id(store, secret).is_none()) {
+        let key_id = Authority::of(secret).map_err(|_| KeyStoreError::NoSecret)?.fingerprint().short();
+        store.keep(&[TenantKey { tenant_id: OWNER, key_id, key: secret.derive(PURPOSE).to_vec().into() }], secrets)?;
+    }
+    secrets.first().and_then(|secret| stored_id(store, secret)).ok_or(KeyStoreError::NoSecret)
+}
+
+fn stored_id(store: &TenantKeyStore, secret: &ClusterSecret) -> Option<u32> {
+    let derived = secret.derive(PURPOSE);
+    store.of_tenant(OWNER).iter().find(|key| key.key == derived.as_slice()).map(|key| key.key_id)
+}
+
+/// Returns the ids of the backup keys that cannot be derived from the current secret.
+#[must_use]
+pub fn old_ids(store: &TenantKeyStore, secrets: &[ClusterSecret]) -> Vec<u32> {
+    let current = secrets.first().and_then(|secret| stored_id(store, secret));
+    store.of_tenant(OWNER).iter().map(|key| key.key_id).filter(|id| Some(*id) != current).collect()
+}
+
+/// Returns the metadata key of each backup key, beginning with that of `current`. They unwrap no data key.
+#[must_use]
+pub fn metadata_keys(store: &TenantKeyStore, current: Option<u32>) -> Vec<Bytes> {
+    let mut keys = store.of_tenant(OWNER);
+    keys.sort_by_key(|key| Some(key.key_id) != current);
+    let derive = |key: &TenantKey| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.key), b"metadata");
+    keys.iter().map(|key| Bytes::copy_from_slice(derive(key).as_ref())).collect()
+}
