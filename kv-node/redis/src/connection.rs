@@ -1,6 +1,8 @@
 //! Serves one Redis connection. A single task reads requests, starts each as soon as pipeline ordering allows, and
 //! writes the replies in request order.
 //!
+//! Between requests a connection is *parked*: it frees its buffers and queues, and rebuilds them when its task wakes.
+//!
 //! Invariants:
 //! - The pub/sub messages of a committed job are published even if its client has disconnected.
 //! - After a command with an unknown outcome, no further reply is sent.
@@ -24,7 +26,7 @@ use futures::future::BoxFuture;
 use kv_resp::Reply;
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::spec::Effect;
-use tokio::time::interval;
+use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
 pub use self::wire::Stream;
@@ -44,6 +46,26 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client is disconnected if its output buffer is full and more than this many reply bytes wait behind it.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
+
+/// A connection that was parked for less than this is busy, and then keeps its buffers for this long. Any other
+/// connection is parked right after its reply, and needs no timer.
+const PARK_DELAY: Duration = Duration::from_millis(250);
+
+/// The part of a connection that remains while it is parked.
+struct ParkedConnection {
+    stream: Box<dyn Stream>,
+    settings: Settings,
+    node: Option<u64>,
+}
+
+/// Removes a client from the node's registries when its task ends, also by a panic.
+struct Registration(Session);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.shared.leave(&self.0.client);
+    }
+}
 
 struct Connection {
     session: Session,
@@ -96,12 +118,35 @@ enum RequestState {
     Task(BoxFuture<'static, Result<Reply>>),
 }
 
-pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
-    let gone = session.client.gone.clone();
-    let mut gone = pin!(gone.cancelled().fuse());
-    let mut connection = Connection::new(stream, session);
+/// Returns the connection's task. Every idle connection pays for the size of this future.
+pub(crate) fn serve(stream: Box<dyn Stream>, session: Session) -> impl Future<Output = ()> + Send {
+    let node = (session.client.port == Port::Cluster).then(|| session.shared.node.node_info().node);
+    let mut parked = Some(ParkedConnection { stream, settings: Settings::default(), node });
+    let registration = Registration(session);
+    async move {
+        let Registration(session) = &registration;
+        let mut is_busy = false;
+        loop {
+            let Some(active) = parked.take().map(|parked| Box::pin(run(parked, session, is_busy))) else { return };
+            parked = active.await;
+            let parked_at = Instant::now();
+            // The socket and the client's pushes have already registered this task's waker.
+            let mut gone = pin!(session.client.gone.cancelled());
+            if parked.is_some() && futures::poll!(&mut gone).is_pending() {
+                futures::pending!();
+            }
+            is_busy = parked_at.elapsed() < PARK_DELAY;
+        }
+    }
+}
+
+/// Serves requests until the connection can be parked again. Returns `None` once it has closed.
+async fn run(parked: ParkedConnection, session: &Session, is_busy: bool) -> Option<ParkedConnection> {
+    let mut gone = pin!(session.client.gone.cancelled().fuse());
+    let mut connection = Connection::new(parked, session.clone());
+    let mut park_timer = is_busy.then(|| Box::pin(sleep(PARK_DELAY)));
     let mut poll_timer = None;
-    poll_fn(|context| {
+    let is_open = poll_fn(|context| {
         if gone.poll_unpin(context).is_ready() {
             connection.wire.stop_reading();
             poll_timer = Some(interval(ABANDON_TIMEOUT / 10));
@@ -109,20 +154,20 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
         while poll_timer.as_mut().is_some_and(|poll_timer| poll_timer.poll_tick(context).is_ready()) {
             connection.is_dropping_replies |= connection.in_flight.front().is_some_and(InFlightRequest::is_abandoned);
         }
-        connection.poll(context)
+        if connection.poll(context).is_ready() {
+            return Poll::Ready(false);
+        }
+        let parks =
+            connection.is_idle() && park_timer.as_mut().is_none_or(|timer| timer.poll_unpin(context).is_ready());
+        if parks { Poll::Ready(true) } else { Poll::Pending }
     })
     .await;
-    connection.session.client.gone.cancel();
-    connection.session.shared.leave(&connection.session.client);
-    connection.wire.close().await;
-    if connection.is_dropping_replies {
-        // Dropping the receivers withdraws the jobs that have not started.
-        return;
+    if is_open {
+        let Connection { wire, settings, node, .. } = connection;
+        return Some(ParkedConnection { stream: wire.into_stream(), settings, node });
     }
-    while !connection.in_flight.is_empty() {
-        let _ = poll_fn(|context| connection.poll_first(context)).await;
-        connection.in_flight.pop_front();
-    }
+    connection.close().await;
+    None
 }
 
 fn evaluated(session: &Session, pending: &mut PendingJob, context: &mut Context<'_>) -> Poll<Result<Reply>> {
@@ -131,19 +176,13 @@ fn evaluated(session: &Session, pending: &mut PendingJob, context: &mut Context<
     Poll::Ready(Ok(answer.reply))
 }
 
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.session.shared.leave(&self.session.client);
-    }
-}
-
 impl Connection {
-    fn new(stream: Box<dyn Stream>, session: Session) -> Self {
+    fn new(ParkedConnection { stream, settings, node }: ParkedConnection, session: Session) -> Self {
         Self {
-            node: (session.client.port == Port::Cluster).then(|| session.shared.node.node_info().node),
+            node,
             wire: Wire::new(stream, session.clone()),
             session,
-            settings: Settings::default(),
+            settings,
             next: None,
             pipeline: Pipeline::default(),
             in_flight: VecDeque::new(),
@@ -151,6 +190,25 @@ impl Connection {
             watches: 0,
             is_closing: false,
             is_dropping_replies: false,
+        }
+    }
+
+    /// Returns whether parking would lose nothing.
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.next.is_none() && self.transaction.is_empty() && self.wire.is_idle()
+    }
+
+    async fn close(&mut self) {
+        self.session.client.gone.cancel();
+        self.session.shared.leave(&self.session.client);
+        self.wire.close().await;
+        if self.is_dropping_replies {
+            // Dropping the receivers withdraws the jobs that have not started.
+            return;
+        }
+        while !self.in_flight.is_empty() {
+            let _ = poll_fn(|context| self.poll_first(context)).await;
+            self.in_flight.pop_front();
         }
     }
 
@@ -186,11 +244,7 @@ impl Connection {
         if bytes <= LARGE_REQUEST_BYTES {
             return work(self);
         }
-        let node = Arc::clone(&self.session.shared.node);
-        let mut work = Some(work);
-        let mut result = None;
-        node.run_blocking(&mut || result = work.take().map(|work| work(self)));
-        result.expect("the node calls the work once")
+        Arc::clone(&self.session.shared).run_blocking(|| work(self))
     }
 
     fn take_pushes(&mut self) {

@@ -33,10 +33,9 @@ impl Frontend {
         (port, addresses): (Port, (SocketAddr, SocketAddr)),
         caller: Arc<dyn Caller>,
     ) -> BoxFuture<'static, ()> {
-        let node = Arc::clone(&self.0.node);
-        let connection = async move { connection::serve(stream, self.0.enter(port, addresses, caller)).await };
+        let connection = connection::serve(stream, self.0.enter(port, addresses, caller));
         // A panic closes the connection, which is how RESP reports an unknown outcome.
-        node.contain(connection.boxed()).map(drop).boxed()
+        self.0.node.contain(connection.boxed()).map(drop).boxed()
     }
 
     /// Sends messages to subscribers on all nodes, in order, without waiting for delivery.

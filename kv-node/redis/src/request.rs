@@ -99,6 +99,11 @@ impl Decoder {
         &mut self.buffer
     }
 
+    /// Returns whether no part of a request has arrived.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.buffer.is_empty() && self.missing == 0
+    }
+
     /// Returns the parser's memory usage.
     pub(crate) fn bytes(&self) -> usize {
         self.buffer.len() + self.words.len() * WORD_BYTES

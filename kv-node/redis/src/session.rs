@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Publication};
@@ -33,11 +34,19 @@ const CLIENT_IDS_PER_NODE: u64 = 1_000_000_000_000;
 /// Keeps client IDs below 2^53, which JavaScript represents exactly.
 const CLIENT_ID_RANGES: u64 = 9000;
 
+/// A scan of more clients than this leaves the async threads, where it would delay heartbeats.
+const INLINE_SCAN_CLIENTS_MAX: usize = 500;
+
+/// How long INFO reuses a scan of many clients. Some libraries send INFO on every new connection.
+const CLIENT_COUNTS_TTL: Duration = Duration::from_secs(1);
+
 pub(crate) struct FrontendState {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// The result and start time of the last scan for INFO.
+    client_counts: Mutex<(ClientCounts, Instant)>,
     pub(crate) channels: Channels,
     pub(crate) relay: Arc<Relay>,
     pub(crate) waits: Arc<BlockedClients>,
@@ -50,6 +59,15 @@ pub(crate) struct FrontendState {
     /// A random ID of this process, reported as `run_id`.
     pub(crate) run: u128,
     last_id: OnceLock<AtomicU64>,
+}
+
+/// The numbers of clients that INFO reports.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ClientCounts {
+    pub(crate) connected: usize,
+    pub(crate) blocked: usize,
+    pub(crate) subscribed: usize,
+    pub(crate) tracking: usize,
 }
 
 /// A handle to one connection and the shared state.
@@ -72,6 +90,7 @@ impl FrontendState {
             tasks,
             stop,
             clients,
+            client_counts: Mutex::new((ClientCounts::default(), Instant::now())),
             channels,
             relay,
             waits,
@@ -115,9 +134,50 @@ impl FrontendState {
         self.monitors.remove(client);
     }
 
+    pub(crate) fn client(&self, id: i64) -> Option<Arc<Client>> {
+        self.clients.lock().get(&u64::try_from(id).ok()?).cloned()
+    }
+
     /// Returns all clients, sorted by ID.
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
+    }
+
+    /// Counts the clients. If there are many, only `connected` is always current.
+    pub(crate) fn client_counts(&self) -> ClientCounts {
+        let connected = self.clients.lock().len();
+        {
+            let (counts, scanned_at) = &mut *self.client_counts.lock();
+            if connected > INLINE_SCAN_CLIENTS_MAX && scanned_at.elapsed() < CLIENT_COUNTS_TTL {
+                return ClientCounts { connected, ..*counts };
+            }
+            *scanned_at = Instant::now();
+        }
+        let mut counts = ClientCounts { connected, ..ClientCounts::default() };
+        self.scanning_clients(|| {
+            for client in self.clients() {
+                let state = client.state.lock();
+                counts.blocked += usize::from(state.unblock.is_some());
+                counts.subscribed += usize::from(state.settings.is_subscribed);
+                counts.tracking += usize::from(state.settings.tracking.is_some());
+            }
+        });
+        self.client_counts.lock().0 = counts;
+        counts
+    }
+
+    /// Runs work that visits every client.
+    pub(crate) fn scanning_clients<T>(&self, work: impl FnOnce() -> T) -> T {
+        let count = self.clients.lock().len();
+        if count > INLINE_SCAN_CLIENTS_MAX { self.run_blocking(work) } else { work() }
+    }
+
+    /// Runs slow work without delaying the other tasks of this thread.
+    pub(crate) fn run_blocking<T>(&self, work: impl FnOnce() -> T) -> T {
+        let mut work = Some(work);
+        let mut result = None;
+        self.node.run_blocking(&mut || result = work.take().map(|work| work()));
+        result.expect("the node calls the work once")
     }
 
     pub(crate) fn publish(&self, messages: Vec<Publication>) {

@@ -38,6 +38,11 @@ impl Transaction {
         self.queued.as_ref().map(Vec::len)
     }
 
+    /// Returns whether neither MULTI nor WATCH is in effect.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queued.is_none() && self.watched.is_empty()
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -21,10 +21,10 @@ commands! { "connection":
         "<LIB-NAME libname|LIB-VER libver>", "Records the name or version of the client library.";
     "client|info" 2 User => Now(|session, _| Ok(Reply::Text(describe(&session.client)))),
         "", "Describes this connection.";
-    "client|list" -2 User => Now(list),
+    "client|list" -2 User => Now(|session, args| session.shared.scanning_clients(|| list(session, args))),
         "[TYPE <NORMAL|PUBSUB>] [ID client-id [client-id ...]]",
         "Lists this node's connections. Without the observe permission, lists only the user's own.";
-    "client|kill" -3 User => Now(kill),
+    "client|kill" -3 User => Now(|session, args| session.shared.scanning_clients(|| kill(session, args))),
         "[ID client-id] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [SKIPME <YES|NO>]",
         "Closes connections to this node. Without the operate permission, closes only the user's own.";
     "client|unblock" -3 User => Now(unblock),
@@ -210,7 +210,8 @@ fn unblock(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let is_error = if args.is_empty() { Some(false) } else { choice(&mut args, ["TIMEOUT", "ERROR"]) };
     let is_error = is_error.ok_or(error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"))?;
     args.end()?;
-    let client = reachable(session, session.identity()?.may_operate).into_iter().find(|client| client.id as i64 == id);
+    let may_operate = session.identity()?.may_operate;
+    let client = session.shared.client(id).filter(|client| may_operate || client.has_user_of(&session.client));
     let unblock = client.and_then(|client| client.state.lock().unblock.take());
     Ok(unblock.is_some_and(|unblock| unblock.send(is_error).is_ok()).into())
 }

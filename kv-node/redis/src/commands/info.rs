@@ -12,10 +12,10 @@ use kv_values::args::{Args, integer, quoted};
 use super::Handler::Now;
 use super::session::mode;
 use super::{VERSION, all, cluster, commands, help, later};
-use crate::client::{Port, State, reads_all};
+use crate::client::{Port, reads_all};
 use crate::failure::{Result, error};
 use crate::node::NodeInfo;
-use crate::session::Session;
+use crate::session::{ClientCounts, Session};
 use crate::sizes::DatabaseSize;
 use crate::stats::unix_time;
 
@@ -101,14 +101,13 @@ fn server(session: &Session, node_info: &NodeInfo) -> Fields {
 }
 
 fn clients(session: &Session, node_info: &NodeInfo) -> Fields {
-    let clients = session.shared.clients();
-    let count = |is_so: fn(&State) -> bool| clients.iter().filter(|client| is_so(&client.state.lock())).count();
+    let ClientCounts { connected, blocked, subscribed, tracking } = session.shared.client_counts();
     fields![
-        "connected_clients": clients.len(),
+        "connected_clients": connected,
         "maxclients": node_info.connections_max,
-        "blocked_clients": count(|state| state.unblock.is_some()),
-        "pubsub_clients": count(|state| state.settings.is_subscribed),
-        "tracking_clients": count(|state| state.settings.tracking.is_some()),
+        "blocked_clients": blocked,
+        "pubsub_clients": subscribed,
+        "tracking_clients": tracking,
         "total_blocking_keys": session.shared.waits.keys(),
     ]
 }

@@ -118,7 +118,7 @@ impl<'a> TrackingRequest<'a> {
 
 /// Looks up a connection that may receive this connection's invalidations, which reveal key names.
 fn target(session: &Session, id: i64) -> Option<Arc<Client>> {
-    let target = session.shared.clients.lock().get(&u64::try_from(id).ok()?).cloned();
+    let target = session.shared.client(id);
     target.filter(|target| target.has_user_of(&session.client))
 }
 

@@ -151,6 +151,15 @@ impl Wire {
         self.output.is_empty() && self.is_flushed
     }
 
+    /// Returns whether the connection only waits for the first byte of a request.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_reading && self.is_written() && self.input.is_empty()
+    }
+
+    pub(super) fn into_stream(self) -> Box<dyn Stream> {
+        self.stream
+    }
+
     pub(super) fn is_broken(&self) -> bool {
         self.is_broken
     }

@@ -174,3 +174,40 @@ async fn a_door_that_stops_answers_what_it_was_asked() {
     cluster.world.tasks.close();
     timeout(DEADLINE, cluster.world.tasks.wait()).await.unwrap();
 }
+
+/// A new connection is parked as soon as it has answered its first input.
+#[tokio::test]
+async fn parking_keeps_settings_transactions_and_partial_requests() {
+    let cluster = Cluster::new();
+    for (before, replies_before, after, replies_after) in [
+        ("SELECT 1\r\nSET b 1\r\n", "OK; OK", "GET b\r\n", "1"),
+        ("MULTI\r\n", "OK", "PING\r\nEXEC\r\n", "QUEUED; [PONG]"),
+        ("WATCH b\r\nSET b 2\r\n", "OK; OK", "MULTI\r\nGET b\r\nEXEC\r\n", "OK; QUEUED; nil"),
+        ("PING\r\nCLIENT REPLY SKIP\r\n", "PONG", "ECHO skipped\r\nECHO sent\r\n", "sent"),
+        ("PING\r\n*2\r\n$4\r\nECHO\r\n", "PONG", "$4\r\nrest\r\n", "rest"),
+    ] {
+        let mut client = cluster.client(1);
+        for (input, replies) in [(before, replies_before), (after, replies_after)] {
+            client.stream.write_all(input.as_bytes()).await.unwrap();
+            client.expect(replies).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn many_parked_clients_are_counted_listed_notified_and_killed() {
+    let cluster = Cluster::new();
+    let mut subscribers: Vec<_> = (0..600).map(|_| cluster.client(1)).collect();
+    for subscriber in &mut subscribers {
+        subscriber.check("SUBSCRIBE news", "[subscribe news 1]").await;
+    }
+    let mut client = cluster.client(1);
+    client.until_info("pubsub_clients:600").await;
+    assert_eq!(client.ask("CLIENT LIST").await.lines().count(), 601);
+    client.check("PUBLISH news hello", "600").await;
+    for subscriber in &mut subscribers {
+        subscriber.expect("[message news hello]").await;
+    }
+    client.check("CLIENT KILL TYPE PUBSUB", "600").await;
+    client.until_info("connected_clients:1").await;
+}
