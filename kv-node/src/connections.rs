@@ -3,8 +3,9 @@
 //! Invariants: a connection keeps its permit until it is dropped; a connection reaches the server only after it has
 //! sent data.
 //!
-//! Not here: HTTP/2, its keepalive and its limits (tonic); connection limits (`limits`).
+//! Not here: HTTP/2, its pings and its limits (`listen::grpc`); connection limits (`limits`).
 
+pub mod keepalive;
 pub mod limits;
 pub mod port;
 
@@ -15,7 +16,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use kv_net::listen::TcpStream;
+use kv_net::pacer::Pacer;
 use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
 use kv_net::tls::authority::PeerIdentity;
@@ -36,6 +39,9 @@ use crate::open_files::OpenFiles;
 /// Capacity of the queue of established connections that the server has not taken yet.
 const ACCEPT_QUEUE_CAPACITY: usize = 64;
 
+/// The number of connections that a port accepts per scheduler round. The others wait in the kernel's backlog.
+const ACCEPTS_PER_ROUND: usize = 16;
+
 /// Backoff after a failed accept. Without free file descriptors, a retry helps only after something closes.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -54,7 +60,7 @@ pub struct Connection {
 /// it.
 struct TrustCheck {
     tls: Arc<Acceptor>,
-    proven: Option<PeerIdentity>,
+    proven: Option<Box<PeerIdentity>>,
     is_secured: bool,
     /// The acceptor's version at the last check.
     version: u64,
@@ -66,7 +72,7 @@ impl TrustCheck {
         let version = self.tls.version();
         if version != self.version {
             self.version = version;
-            self.goes_on &= self.tls.still_allows(self.is_secured, self.proven.as_ref());
+            self.goes_on &= self.tls.still_allows(self.is_secured, self.proven.as_deref());
         }
         self.goes_on
     }
@@ -98,8 +104,7 @@ pub fn incoming(
     config: &Config,
     serving: &Serving,
 ) -> (ReceiverStream<io::Result<Connection>>, Arc<ConnectionLimiter>) {
-    let files = OpenFiles::of_process();
-    let limits = Arc::new(ConnectionLimiter::new(config.connections_max.min(files.clients), files.nodes));
+    let limits = Arc::new(ConnectionLimiter::new(config.connection_limit(), OpenFiles::of_process().nodes));
     (accept(port, &limits, (config.handshake_timeout, config), serving), limits)
 }
 
@@ -113,11 +118,15 @@ pub fn accept(
     let (begun, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
     let limits = Arc::clone(limits);
     let handshake_timeout = config.handshake_timeout;
+    #[cfg(not(kv_sim))]
+    let keepalive = keepalive::Keepalive::new(config);
     let owner = serving.tasks().clone();
     let stop = serving.stop_accepting().clone();
     serving.tasks().spawn(async move {
         let mut has_warned = false;
+        let pacer = Pacer::new(ACCEPTS_PER_ROUND);
         let next = || async {
+            pacer.wait().await;
             limits.await_capacity().await;
             listener.accept().await
         };
@@ -133,23 +142,29 @@ pub fn accept(
                 }
             };
             has_warned = false;
+            #[cfg(not(kv_sim))]
+            keepalive.enable_tcp(&stream, metrics.connections.get().unsigned_abs());
             let permit = limits.take();
             let begun = begun.clone();
             let stop = stop.clone();
             let overflow = permit.is_overflow().then(|| Arc::downgrade(&permit));
             let opened = ConnectionGuard::new(permit, Arc::clone(&metrics));
-            let tls = Arc::clone(&tls);
-            owner.spawn(stop.run_until_cancelled_owned(async move {
-                let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, first_byte_timeout));
-                if let Ok(Some(connection)) = handshake.await {
-                    // The server is gone only when the node stops.
-                    let _ = begun.send(Ok(connection)).await;
+            // A Redis client may stay in this task for hours. The futures are boxed because each async function that
+            // wraps a future stores it twice.
+            let handshake = Box::pin(opened.begin(stream, address, Arc::clone(&tls), first_byte_timeout));
+            owner.spawn(stop.run_until_cancelled_owned(Box::pin(async move {
+                let connection = contain_future(Scope::Request, handshake).await.ok().flatten().map(Box::new);
+                // The server is gone only when the node stops.
+                if let Some(connection) = connection
+                    && let Ok(slot) = begun.reserve().await
+                {
+                    slot.send(Ok(*connection));
                 }
                 if let Some(permit) = overflow {
                     tokio::time::sleep(handshake_timeout).await;
                     permit.upgrade().iter().for_each(|permit| permit.evict_if_overflow());
                 }
-            }));
+            })));
         }
     });
     ReceiverStream::new(connections)
@@ -158,7 +173,7 @@ pub fn accept(
 impl ConnectionGuard {
     fn new(permit: Arc<ConnectionPermit>, metrics: Arc<EdgeMetrics>) -> Self {
         metrics.connections.inc();
-        let evicted = permit.is_overflow().then(|| Box::pin(permit.evicted().clone().cancelled_owned()));
+        let evicted = permit.evicted().map(|evicted| Box::pin(evicted.clone().cancelled_owned()));
         Self { permit, evicted, began: false, metrics }
     }
 
@@ -167,13 +182,15 @@ impl ConnectionGuard {
         mut self,
         stream: TcpStream,
         address: SocketAddr,
-        tls: &Arc<Acceptor>,
+        tls: Arc<Acceptor>,
         within: Duration,
     ) -> Option<Connection> {
-        let evicted = self.permit.evicted().clone();
         let version = tls.version();
-        let begins = evicted.run_until_cancelled(tokio::time::timeout(within, begins(stream, tls)));
-        let (stream, proven) = begins.await?.ok()??;
+        let (stream, proven) = tokio::select! {
+            biased;
+            Some(()) = OptionFuture::from(self.evicted.as_mut()) => return None,
+            begun = tokio::time::timeout(within, begins(stream, &tls)) => begun.ok()??,
+        };
         self.began = true;
         let is_secured = matches!(stream, Either::Right(_));
         let holder = proven.as_ref().map(|proven| proven.holder.clone());
@@ -184,7 +201,7 @@ impl ConnectionGuard {
             proven: holder,
             is_asked: tls.is_tls_required(),
         };
-        let admitted = TrustCheck { tls: Arc::clone(tls), proven, is_secured, version, goes_on: true };
+        let admitted = TrustCheck { tls, proven: proven.map(Box::new), is_secured, version, goes_on: true };
         Some(Connection { stream, peer, opened: self, admitted })
     }
 }
@@ -200,7 +217,8 @@ pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Op
     if !is_tls(first[0]) {
         return Some((Either::Left(stream), None));
     }
-    match tls.accept(stream).await {
+    // Boxed, so that a connection that waits for its first byte does not hold kilobytes of TLS state.
+    match Box::pin(tls.accept(stream)).await {
         Ok((secured, proven)) => Some((Either::Right(Box::new(secured)), proven)),
         Err(error) => {
             tracing::debug!(%error, "TLS handshake failed");
@@ -219,19 +237,6 @@ impl Connected for Connection {
 }
 
 impl Connection {
-    /// Enables TCP keepalive, to detect dead clients of protocols that have no pings.
-    #[cfg(not(kv_sim))]
-    pub fn keep_alive(&self, config: &Config) {
-        let socket = match &self.stream {
-            Either::Left(plain) => plain,
-            Either::Right(secured) => secured.get_ref().0.get_ref(),
-        };
-        let probes =
-            socket2::TcpKeepalive::new().with_time(config.keepalive_interval).with_interval(config.keepalive_timeout);
-        // After a failure, a dead connection only stays open longer.
-        let _ = socket2::SockRef::from(socket).set_tcp_keepalive(&probes);
-    }
-
     /// A connection that must end does not wait for a peer that has stopped reading.
     fn abort_if_over<T>(&mut self, poll: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if poll.is_pending() && self.is_over(cx) {
@@ -310,13 +315,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_surplus_connection_ends_although_its_peer_does_not_read() {
-        let config = Config { connections_max: 0, handshake_timeout: Duration::from_secs(3600), ..Config::default() };
+        let config = Config { connections_max: 1, handshake_timeout: Duration::from_secs(3600), ..Config::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let metrics = Arc::new(EdgeMetrics::new(&mut Registry::default(), &[]));
         let serving = Serving::default();
         let port = Port { listener, metrics, readiness: Arc::default(), tls: Arc::default() };
-        let (mut connections, _) = incoming(port, &config, &serving);
+        let (mut connections, limits) = incoming(port, &config, &serving);
+        let _only_permit = limits.take();
         let mut peer = TcpStream::connect(address).await.unwrap();
         peer.write_all(b"P").await.unwrap();
         let mut overflow = within(connections.next()).await.unwrap().unwrap();

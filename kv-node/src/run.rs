@@ -147,6 +147,7 @@ fn log_resources(config: &Config) {
         limit_source = limit.and_then(|limit| limit.source.to_str()),
         worker_threads = config.worker_threads(),
         background_threads = config.background_threads(),
+        connection_limit = config.connection_limit(),
         "sized memory and threads"
     );
 }
@@ -171,7 +172,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     let telemetry = Arc::new(telemetry);
     let readiness = Arc::new(Readiness::default());
     let files = OpenFiles::of_process();
-    if let Some(why) = files.too_few_for(config.connections_max) {
+    if let Some(why) = files.too_few_for(config.connections_expected()) {
         tracing::warn!("{why}");
         readiness.set("files", Check::Warned(why));
     }

@@ -154,7 +154,6 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
     );
 
     for (key, value) in [
-        ("connections_max", config.connections_max),
         ("connection_requests_max", config.connection_requests_max),
         ("requests_max", config.requests_max),
         ("stream_calls_max", config.stream_calls_max),

@@ -11,6 +11,7 @@
 //! Not here: the node's persistent ids (`identity`).
 
 mod check;
+mod connections;
 mod file;
 mod in_memory;
 mod layers;

@@ -233,14 +233,15 @@ settings! {
     disk_check_interval: Duration = Duration::from_secs(1), duration "DURATION", OnRestart,
         "Interval between checks of the free disk space";
 
-    connections_max: u32 = 8192, plain "NUMBER", OnRestart,
-        "Maximum number of client connections; connections from other nodes are counted separately";
+    connections_max: u32 = 0, plain "NUMBER", OnRestart,
+        "Maximum number of client connections; connections from other nodes are counted separately; 0: one per \
+         256KiB of memory_budget and at least 8192, if the open file limit allows";
     connection_requests_max: u32 = 1024, plain "NUMBER", OnRestart,
         "Maximum number of concurrent requests per connection";
     handshake_timeout: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
         "A connection is closed unless it completes its handshake within this time";
     keepalive_interval: Duration = Duration::from_secs(10), duration "DURATION", OnRestart,
-        "Idle time after which a connection is pinged";
+        "Idle time after which a connection is pinged; longer for client connections beyond the first 512";
     keepalive_timeout: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
         "A connection is closed unless it acknowledges a ping within this time";
     requests_max: u32 = 65_536, plain "NUMBER", Live,

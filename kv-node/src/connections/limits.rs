@@ -86,7 +86,8 @@ pub struct ConnectionPermit {
     /// Whether the connection's requests are served. Its first request decides.
     is_served: OnceLock<bool>,
     nodes: Arc<Semaphore>,
-    evicted: CancellationToken,
+    /// Set only if the connection began as an overflow connection.
+    evicted: Option<CancellationToken>,
 }
 
 #[derive(Debug)]
@@ -127,7 +128,7 @@ impl ConnectionLimiter {
             held: Mutex::new(held),
             is_served: OnceLock::new(),
             nodes: Arc::clone(&self.nodes),
-            evicted: CancellationToken::new(),
+            evicted: is_overflow.then(CancellationToken::new),
         };
         let permit = Arc::new(permit);
         if is_overflow {
@@ -161,14 +162,18 @@ impl ConnectionPermit {
     pub fn evict_if_overflow(&self) {
         let held = self.held.lock();
         if matches!(*held, PermitKind::Overflow { .. }) {
-            self.evicted.cancel();
+            self.evicted.iter().for_each(CancellationToken::cancel);
         }
     }
 
-    /// Returns the token that is cancelled on eviction.
+    /// Returns the token that is cancelled on eviction, unless the connection was within the limit from the start.
     #[must_use]
-    pub fn evicted(&self) -> &CancellationToken {
-        &self.evicted
+    pub fn evicted(&self) -> Option<&CancellationToken> {
+        self.evicted.as_ref()
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.evicted().is_some_and(CancellationToken::is_cancelled)
     }
 
     /// Returns whether the connection is served. On the first request, a node's connection moves to the node pool.
@@ -176,7 +181,7 @@ impl ConnectionPermit {
         *self.is_served.get_or_init(|| {
             let permit = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
             let mut held = self.held.lock();
-            if let Some(_permit) = permit.filter(|_| !self.evicted.is_cancelled()) {
+            if let Some(_permit) = permit.filter(|_| !self.is_evicted()) {
                 *held = PermitKind::Regular { _permit };
             }
             matches!(*held, PermitKind::Regular { .. })
@@ -225,10 +230,9 @@ mod tests {
         let node = limits.take();
         assert!(node.serves(|| true));
         let clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| limits.take()).collect();
-        let evicted =
-            |clients: &[Arc<ConnectionPermit>]| clients.iter().filter(|permit| permit.evicted().is_cancelled()).count();
+        let evicted = |clients: &[Arc<ConnectionPermit>]| clients.iter().filter(|permit| permit.is_evicted()).count();
         assert_eq!((evicted(&clients[..OVERFLOW_MAX]), evicted(&clients[OVERFLOW_MAX..])), (OVERFLOW_MAX, 0));
-        assert!(!node.evicted().is_cancelled());
+        assert!(!node.is_evicted());
     }
 
     #[tokio::test]
@@ -237,7 +241,7 @@ mod tests {
         let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| limits.take()).collect();
         let mut room = std::pin::pin!(limits.await_capacity());
         assert!(futures::poll!(&mut room).is_pending());
-        assert!(clients.remove(0).evicted().is_cancelled());
+        assert!(clients.remove(0).is_evicted());
         room.await;
     }
 

@@ -1,9 +1,11 @@
 //! The gRPC listener, which serves all gRPC services on one port.
 //!
 //! Invariants: a connection that sends nothing costs only a socket, for at most [`Config::handshake_timeout`]; clients
-//! beyond [`Config::connections_max`] are rejected, so that memory stays bounded.
+//! beyond [`Config::connection_limit`] are rejected, so that memory stays bounded.
 //!
 //! Not here: request handlers (`services`); node-wide request budgets (`admission`).
+
+mod http2;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +17,9 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1::kv_service_server::KvServiceServer;
 use kv_raft::metrics::CompressionMetrics;
 use kv_raft::panics::{Scope, contain_future};
-use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use tonic::transport::Server as Transport;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -35,23 +35,6 @@ use crate::serve::Server;
 use crate::services::kv::KvApi;
 use crate::services::malformed;
 use crate::watch::Feeds;
-
-/// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
-/// the others. Multiplied by [`Config::connections_max`], it bounds the unread data that clients can make a node
-/// buffer.
-const CONNECTION_WINDOW: u32 = STREAM_WINDOW_BYTES + (4 << 20);
-
-/// Maximum size of an incoming HTTP/2 frame, large enough for a batch of log entries. The default of 16 KiB costs a
-/// socket write and a reader wakeup per frame. Until a connection is found dead, h2 buffers this much of an incomplete
-/// frame, and six times as much of an incomplete header.
-const FRAME_BYTES_MAX: u32 = 128 << 10;
-
-/// Bounds the memory of a request's headers. No legitimate headers are longer.
-const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
-
-/// Number of streams that a client may open and reset at once before its connection is closed (HTTP/2 Rapid Reset
-/// attack).
-const PENDING_RESETS_MAX: usize = 64;
 
 /// Service names for health checks: the empty name, which probes use for the whole node, and the client-facing
 /// services.
@@ -120,18 +103,7 @@ impl Grpc {
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::from_fn_with_state(state, admit_contained));
         let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
-        let stop = grpc.serving.stop().clone();
-        let server = Transport::builder()
-            .max_concurrent_streams(config.connection_requests_max)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .http2_keepalive_interval(Some(config.keepalive_interval))
-            .http2_keepalive_timeout(Some(config.keepalive_timeout))
-            .http2_max_header_list_size(HEADER_LIST_BYTES_MAX)
-            .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-            .add_routes(Routes::from(routes))
-            .serve_with_incoming_shutdown(connections, stop.cancelled_owned());
+        let server = http2::Http2Server::new(Routes::from(routes), config).serve(connections);
         grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server);
         grpc.follow(readiness).await;
         grpc

@@ -92,7 +92,6 @@ impl RedisPorts {
                     } else if peer.permit.is_overflow() {
                         tasks.spawn(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
-                        connection.keep_alive(&shared.config);
                         let caller = Arc::new(ConnectionCaller::new(Arc::clone(&redis), routes.clone(), peer));
                         tasks.spawn(Arc::clone(&frontend).serve(Box::new(connection), (clients, addresses), caller));
                     }

@@ -8,6 +8,7 @@
 mod tenants;
 mod keys;
 mod backup_keys;
+mod passwords;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,20 +32,19 @@ use kv_proto::pb::access::v1::{
     SaveTenantResponse, SaveUserRequest, SaveUserResponse, SecurityMode, SetSecurityRequest, SetSecurityResponse, User,
     VerifyAuditRequest, VerifyAuditResponse,
 };
-use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use self::passwords::PasswordQueue;
 use super::admin::{AdminApi, AuditSubject, ForwardedCall, version_of};
 use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
 use crate::catalog::{CatalogView, Change, Records};
 use crate::connections::limits::Peer;
-use crate::errors::overloaded;
 use crate::security::access::caller::{Caller, CallerPermissions, unknown};
 use crate::security::access::credentials::{
     self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
-    is_password, is_password_hash,
+    is_password_hash,
 };
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
@@ -59,33 +59,17 @@ const LOGIN_FAILED: &str = "user or password is wrong";
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 const JOIN_TOKEN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Maximum number of concurrent password hashes. Each occupies a CPU for tens of milliseconds, so more would delay
-/// requests.
-const PASSWORDS_AT_ONCE: usize = 2;
-
-/// Maximum number of pending password hashes. Further requests are rejected.
-const PASSWORDS_WAITING: usize = 64;
-
 /// The implementation of `AccessService`.
 pub struct AccessApi {
     admin: AdminApi,
-    checks: Semaphore,
-    waiting: Semaphore,
+    passwords: PasswordQueue,
 }
 
 impl AccessApi {
     /// Creates the service, which changes the catalog through `admin`.
     #[must_use]
     pub fn new(admin: AdminApi) -> Self {
-        Self { admin, checks: Semaphore::new(PASSWORDS_AT_ONCE), waiting: Semaphore::new(PASSWORDS_WAITING) }
-    }
-
-    /// Runs a password hash on a blocking thread, with bounded concurrency.
-    async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
-        let _waits = self.waiting.try_acquire().map_err(|_| overloaded("the queue for passwords"))?;
-        let _permit = self.checks.acquire().await.map_err(|_| overloaded("the queue for passwords"))?;
-        let done = kv_raft::blocking::spawn_blocking(work).await;
-        done.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
+        Self { admin, passwords: PasswordQueue::new() }
     }
 
     /// Commits a catalog change and waits for it to reach every node. The response lists the nodes that it did not
@@ -124,7 +108,7 @@ impl AccessApi {
         let secret = secrets.first().ok_or_else(|| unknown(none))?;
         let principal = shared.view.load().access().user_by_name(&user).cloned();
         let kept = principal.as_ref().map(|principal| principal.user.password_hash.clone()).unwrap_or_default();
-        let fits = self.work(move || is_password(&password, &kept)).await?;
+        let fits = self.passwords.verify(password, kept).await?;
         let principal = principal.filter(|_| fits);
         let User { user_id, password_version, .. } =
             principal.as_ref().map(|principal| &principal.user).ok_or_else(|| unknown(LOGIN_FAILED))?;
@@ -144,7 +128,8 @@ impl AccessApi {
                 format!("must have at least {PASSWORD_CHARS_MIN} characters, and at most {PASSWORD_BYTES_MAX} bytes");
             return Err(ServiceError::invalid("password", why));
         }
-        request.password_hash = self.work(move || hash_password(&password)).await?.ok_or_else(no_randomness)?;
+        request.password_hash =
+            self.passwords.run(move || hash_password(&password)).await?.ok_or_else(no_randomness)?;
         Ok(request)
     }
 }

@@ -235,7 +235,8 @@ impl KvService for KvApi {
             let metrics = server.metrics();
             metrics.streams.inc();
             let calls = StreamCalls { server: &server, caller, answers: ProposeResults::default() };
-            let stream = pipeline::run(inbound, outbound.clone(), calls, limits, (metrics, stop));
+            // Boxed, or the task of every idle client would store this future several times.
+            let stream = Box::pin(pipeline::run(inbound, outbound.clone(), calls, limits, (metrics, stop)));
             if let Err(panicked) = contain_future(Scope::Request, stream).await {
                 // If there is no room for the error, the end of the stream leaves the outcomes of its calls unknown
                 // too.

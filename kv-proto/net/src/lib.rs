@@ -7,3 +7,4 @@ pub mod names;
 pub mod dial;
 pub mod listen;
 pub mod tls;
+pub mod pacer;

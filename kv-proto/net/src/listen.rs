@@ -29,7 +29,24 @@ fn why(error: &std::io::Error) -> String {
 /// # Errors
 /// Fails if the address is in use or the user lacks permission to bind it.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
-    TcpListener::bind(address).await.map_err(|source| BindError { address, source })
+    #[cfg(kv_sim)]
+    let listener = TcpListener::bind(address).await;
+    #[cfg(not(kv_sim))]
+    let listener = bind_with_backlog(address);
+    listener.map_err(|source| BindError { address, source })
+}
+
+#[cfg(not(kv_sim))]
+fn bind_with_backlog(address: SocketAddr) -> std::io::Result<TcpListener> {
+    use tokio::net::TcpSocket;
+
+    /// A connection that finds the backlog full retries only after a second. Linux caps this at `net.core.somaxconn`.
+    const BACKLOG: u32 = 65_535;
+
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// Duplicates a listener. Only one of the two handles should accept at a time.

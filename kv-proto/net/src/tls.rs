@@ -50,6 +50,10 @@ const HTTP2: &[u8] = b"h2";
 /// The ALPN protocol id for metrics scrapers and health probes.
 const HTTP1: &[u8] = b"http/1.1";
 
+/// An ALPN protocol id that nodes offer and that is never selected. It exempts the handshake from pacing, and grants
+/// nothing else.
+const PEER_HINT: &[u8] = b"kv-peer";
+
 /// The send buffer size in bytes: one HTTP/2 frame to a node, plus the data that follows while it is being encrypted.
 const SEND_BUFFER: usize = 256 << 10;
 

@@ -19,6 +19,8 @@ SETTINGS = "settings.toml"
 
 PROGRAMS = ("kvctl", "kv-node")
 PRINT_DEFAULTS = "kv-node config --data-dir /var/lib/kv"
+# Defaults that became automatic. A unit test of kv-node checks that the effective value is never below the old one.
+AUTOMATIC_DEFAULTS = {"connections_max = 8192": "connections_max = 0"}
 VARIABLE = r"\bKV_[A-Z_]+\b"
 
 
@@ -182,5 +184,6 @@ def settings(version: Version, file: Path) -> Iterator[Finding]:
     for way, (command, environment) in ways.items():
         done = version.run(command, environment)
         in_force = done.stdout.splitlines()
-        faults = [f"not in force: {line}" for line in lines if line not in in_force]
+        expected = [AUTOMATIC_DEFAULTS.get(line, line) for line in lines] if way == "default" else lines
+        faults = [f"not in force: {line}" for line in expected if line not in in_force]
         yield f"settings by {way}", faults if done.returncode == 0 else done.stderr.splitlines()

@@ -88,7 +88,7 @@ impl AccessApi {
         let exported = if name.is_empty() { self.backup_export().await? } else { self.tenant_export(&name)? };
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| no_randomness())?;
-        let text = self.work(move || exported::write(&exported, &passphrase, salt)).await?;
+        let text = self.passwords.run(move || exported::write(&exported, &passphrase, salt)).await?;
         self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
         Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
     }
@@ -119,7 +119,7 @@ impl AccessApi {
             return Err(refused(why).into());
         }
         let ImportTenantKeysRequest { keys, passphrase } = request.get_ref().clone();
-        let exported = self.work(move || exported::read(&keys, &passphrase)).await?;
+        let exported = self.passwords.run(move || exported::read(&keys, &passphrase)).await?;
         let wrong = || ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified");
         let TenantExport { tenant, keys } = exported.ok_or_else(wrong)?;
         let Some(old) = tenant else {

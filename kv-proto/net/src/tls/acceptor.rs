@@ -12,13 +12,18 @@ use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
 
 use super::ahead::ReadAhead;
 use super::authority::PeerIdentity;
 use super::connector::{SetupError, Trust, VERSION_1, is_version_1};
 use super::fingerprint::Fingerprint;
 use super::trust::ClusterTrust;
-use super::{Certified, HTTP1, HTTP2, NODE, SEND_BUFFER, TlsStream, pem, provider};
+use super::{Certified, HTTP1, HTTP2, NODE, PEER_HINT, SEND_BUFFER, TlsStream, pem, provider};
+use crate::pacer::Pacer;
+
+/// The number of clients' handshakes per scheduler round. Each computes a key exchange and a signature.
+const HANDSHAKES_PER_ROUND: usize = 4;
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
@@ -70,13 +75,24 @@ impl Certified {
 }
 
 /// Performs the TLS handshake on incoming connections. The default value rejects all handshakes until it is configured.
-#[derive(Default)]
 pub struct Acceptor {
     parts: ArcSwapOption<AcceptorConfig>,
     /// Whether TLS is required for everything except health checks.
     is_tls_required: AtomicBool,
     /// Increases whenever a change may invalidate established connections.
     version: AtomicU64,
+    handshakes: Pacer,
+}
+
+impl Default for Acceptor {
+    fn default() -> Self {
+        Self {
+            parts: ArcSwapOption::empty(),
+            is_tls_required: AtomicBool::new(false),
+            version: AtomicU64::new(0),
+            handshakes: Pacer::new(HANDSHAKES_PER_ROUND),
+        }
+    }
 }
 
 struct AcceptorConfig {
@@ -164,7 +180,8 @@ impl Acceptor {
         (is_secured || !self.is_tls_required()) && authority.is_none_or(is_trusted)
     }
 
-    /// Performs the handshake. Returns the stream, and the peer's identity if it presented a certificate.
+    /// Performs the handshake. Returns the stream, and the peer's identity if it presented a certificate. The handshakes
+    /// of clients are paced, and those of nodes are not.
     ///
     /// # Errors
     /// Fails if the peer does not use TLS or presents an untrusted certificate.
@@ -173,9 +190,13 @@ impl Acceptor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let parts = self.parts.load_full().ok_or(io::ErrorKind::Unsupported)?;
-        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&parts.config));
-        let secured = acceptor
-            .accept_with(ReadAhead::new(stream), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)))
+        let started = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::new(stream)).await?;
+        let is_peer = started.client_hello().alpn().is_some_and(|mut offered| offered.any(|id| id == PEER_HINT));
+        if !is_peer {
+            self.handshakes.wait().await;
+        }
+        let secured = started
+            .into_stream_with(Arc::clone(&parts.config), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)))
             .await?;
         let proven = secured.get_ref().1.peer_certificates().and_then(|chain| parts.trust.proven(chain));
         Ok((TlsStream::Server(secured), proven))
@@ -212,6 +233,7 @@ fn parts(
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
     use std::time::Duration;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
@@ -278,6 +300,25 @@ mod tests {
         // An operator's certificate is none of a node.
         let posing = Acceptor::new(operator, None, (vec![ours.fingerprint()], None)).unwrap();
         assert!(meet(&posing, &connector(&ours, None), "a").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_node_overtakes_clients_that_wait_for_their_handshakes() {
+        let ours = authority();
+        let acceptor = Acceptor::new(node(&ours, &[]), None, (vec![ours.fingerprint()], None)).unwrap();
+        let client = Connector::new(Trust::Cluster(vec![ours.fingerprint()]), None).unwrap();
+        let peer = Connector::new(Trust::Peers(vec![ours.fingerprint()]), Some(node(&ours, &[]))).unwrap();
+        let mut earlier = Box::pin(acceptor.handshakes.wait());
+        assert!(earlier.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
+        let mut waiting = Box::pin(meet(&acceptor, &client, "a"));
+        tokio::select! {
+            biased;
+            _ = &mut waiting => panic!("the client did not wait"),
+            met = meet(&acceptor, &peer, "a") => assert_eq!(met, Ok(Some(Holder::Node))),
+        }
+        drop(earlier);
+        assert_eq!(waiting.await, Ok(None));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::ahead::ReadAhead;
 use super::fingerprint::{self, Fingerprint, NoFingerprint};
 use super::roots::RootsVerifier;
 use super::trust::ClusterTrust;
-use super::{Certified, HTTP2, NODE, SEND_BUFFER, TlsStream, provider};
+use super::{Certified, HTTP2, NODE, PEER_HINT, SEND_BUFFER, TlsStream, provider};
 
 /// The servers that a client trusts.
 #[derive(Clone, Debug)]
@@ -133,7 +133,10 @@ impl Connector {
     }
 
     /// Performs the handshake with `host` over `stream`.
-    pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, io::Error>
+    ///
+    /// # Errors
+    /// Fails if the server does not use TLS or is not trusted.
+    pub async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, io::Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -159,6 +162,7 @@ impl fmt::Debug for Connector {
 
 impl ConnectorConfig {
     fn new(trust: Trust, identity: Option<Certified>) -> Result<Self, SetupError> {
+        let is_peer = matches!(trust, Trust::Peers(_));
         let name = matches!(trust, Trust::Cluster(_) | Trust::Peers(_)).then(|| ServerName::try_from(NODE));
         let name = name.transpose().map_err(|error| SetupError(error.to_string()))?;
         let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
@@ -170,6 +174,7 @@ impl ConnectorConfig {
             }
         };
         config.alpn_protocols = vec![HTTP2.to_vec()];
+        config.alpn_protocols.extend(is_peer.then(|| PEER_HINT.to_vec()));
         Ok(Self { config: Arc::new(config), name })
     }
 }

@@ -1,0 +1,133 @@
+//! Runs HTTP/2 on the connections of the gRPC port. Unlike tonic's server, it sets the ping interval per connection and
+//! paces the GOAWAY frames of a shutdown.
+//!
+//! Not here: accepting connections (`connections`); the `grpc-timeout` header (`overdue`).
+
+use std::io;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kv_net::pacer::Pacer;
+use kv_net::tls::authority::Holder;
+use kv_raft::transport::STREAM_WINDOW_BYTES;
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
+use tonic::service::Routes;
+use tonic::transport::server::Connected as _;
+
+use crate::config::Config;
+use crate::connections::Connection;
+use crate::connections::keepalive::Keepalive;
+
+/// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
+/// the others. Multiplied by [`Config::connection_limit`], it bounds the unread data that clients can make a node
+/// buffer.
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW_BYTES + (4 << 20);
+
+/// Maximum size of an incoming HTTP/2 frame, large enough for a batch of log entries. The default of 16 KiB costs a
+/// socket write and a reader wakeup per frame. Until a connection is found dead, h2 buffers this much of an incomplete
+/// frame, and six times as much of an incomplete header.
+const FRAME_BYTES_MAX: u32 = 128 << 10;
+
+/// Bounds the memory of a request's headers. No legitimate headers are longer.
+const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
+
+/// Number of streams that a client may open and reset at once before its connection is closed (HTTP/2 Rapid Reset
+/// attack).
+const PENDING_RESETS_MAX: usize = 64;
+
+/// The number of connections that get a GOAWAY per scheduler round. The node transfers its leaders at the same time.
+const GOAWAYS_PER_ROUND: usize = 16;
+
+/// The HTTP/2 server of the gRPC port. Dropping it closes its connections.
+pub(super) struct Http2Server {
+    routes: Routes,
+    builder: Builder<TokioExecutor>,
+    keepalive: Keepalive,
+    connections: JoinSet<()>,
+    closing: CancellationToken,
+    goaways: Arc<Pacer>,
+}
+
+impl Http2Server {
+    pub(super) fn new(routes: Routes, config: &Config) -> Self {
+        let keepalive = Keepalive::new(config);
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(config.connection_requests_max)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .keep_alive_timeout(keepalive.timeout)
+            .max_header_list_size(HEADER_LIST_BYTES_MAX)
+            .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+            // This limit counts over a connection's whole life, which may be months.
+            .max_local_error_reset_streams(None);
+        Self {
+            routes: routes.prepare(),
+            builder,
+            keepalive,
+            connections: JoinSet::new(),
+            closing: CancellationToken::new(),
+            goaways: Arc::new(Pacer::new(GOAWAYS_PER_ROUND)),
+        }
+    }
+
+    /// Serves connections until `incoming` ends. Then sends GOAWAY, and waits for the connections to close.
+    pub(super) async fn serve(mut self, mut incoming: ReceiverStream<io::Result<Connection>>) -> io::Result<()> {
+        loop {
+            tokio::select! {
+                biased;
+                Some(_) = self.connections.join_next() => {}
+                accepted = incoming.next() => match accepted {
+                    Some(connection) => self.spawn(connection?),
+                    None => break,
+                },
+            }
+        }
+        self.closing.cancel();
+        while self.connections.join_next().await.is_some() {}
+        Ok(())
+    }
+
+    fn spawn(&mut self, connection: Connection) {
+        let peer = connection.connect_info();
+        let ping_interval = if peer.proven == Some(Holder::Node) {
+            self.keepalive.interval
+        } else {
+            self.keepalive.ping_interval(self.connections.len() as u64)
+        };
+        let routes = self.routes.clone();
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(peer.clone());
+            routes.clone().call(request.map(Body::new))
+        });
+        let builder = self.builder.keep_alive_interval(ping_interval);
+        let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), service));
+        // A token of its own, because every poll locks the token.
+        let closing = self.closing.child_token();
+        let goaways = Arc::clone(&self.goaways);
+        self.connections.spawn(async move {
+            let ended = tokio::select! {
+                biased;
+                ended = &mut served => ended,
+                () = async { closing.cancelled().await; goaways.wait().await } => {
+                    served.as_mut().graceful_shutdown();
+                    served.await
+                }
+            };
+            if let Err(error) = ended {
+                tracing::debug!(%error, "a gRPC connection failed");
+            }
+        });
+    }
+}
