@@ -238,6 +238,20 @@ impl Cluster {
         self.ready().await
     }
 
+    /// Restarts the nodes with Redis ports, and returns their addresses. Each node needs its own port, so the shared
+    /// settings cannot enable them.
+    pub async fn enable_redis_ports(&mut self) -> Result<Vec<String>> {
+        let mut addresses = Vec::new();
+        for node in self.nodes() {
+            let address = format!("127.0.0.1:{}", crate::ports::free_port()?);
+            node.add_line(format!("redis_listen = {address:?}"))?;
+            addresses.push(address);
+        }
+        self.kill_all().await?;
+        self.start_all().await?;
+        Ok(addresses)
+    }
+
     /// Waits until every started node is ready and every shard has a leader.
     pub async fn ready(&self) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.is_started()) {
@@ -310,10 +324,10 @@ impl Cluster {
         Ok(self.network().context("only a breakable network counts its traffic")?.traffic())
     }
 
-    /// A counter without labels, of all nodes together.
+    /// A counter without labels, of all started nodes together.
     pub async fn counted(&self, name: &str) -> Result<u64> {
         let mut sum = 0;
-        for node in self.nodes() {
+        for node in self.nodes().filter(|node| node.is_started()) {
             let (_, metrics) = http::get(&node.http_address(), "/metrics").await?;
             let counts =
                 metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());

@@ -16,6 +16,7 @@ pub mod leaseholders;
 pub mod bank;
 pub mod load;
 pub mod documents;
+pub mod idle_clients;
 pub mod stalls;
 pub mod replicas;
 pub mod cluster;

@@ -12,11 +12,11 @@ use kv_proto::pb::v1::{
 };
 use kv_tests::bare::{self, Bare};
 use kv_tests::cluster::Cluster;
+use kv_tests::idle_clients::raise_file_limit;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
 use kv_tests::{http, runs, wait};
 use kv_tier::{HANG_TIMEOUT, limit};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -183,16 +183,6 @@ const SHOUTS: usize = 5;
 /// While 10,000 connections are open: 40 KiB each.
 const CROWD_GROWTH_MAX: u64 = 400 << 20;
 
-/// Sockets of a crowd, of this process and of the nodes it starts.
-fn allow_sockets(sockets: u64) -> Result<()> {
-    let limits = getrlimit(Resource::Nofile);
-    ensure!(limits.maximum.is_none_or(|most| most >= sockets), "no {sockets} files may be open here: {limits:?}");
-    if limits.current.is_some_and(|now| now < sockets) {
-        setrlimit(Resource::Nofile, Rlimit { current: Some(sockets), ..limits })?;
-    }
-    Ok(())
-}
-
 /// Sends messages that are too large; each must be refused.
 async fn shout(address: String) -> Result<()> {
     for number in 0..SHOUTS {
@@ -207,7 +197,7 @@ async fn shout(address: String) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting() -> Result<()> {
     // A node keeps some of its files for itself.
-    allow_sockets(SILENT as u64 + 7000)?;
+    ensure!(raise_file_limit()? >= SILENT as u64 + 7000, "the hard limit on open files is too low");
     // So patient that all of them are there at once, to the end.
     let settings = Settings::default()
         .nodes(1)

@@ -19,6 +19,7 @@ mod combinations;
 mod command_line;
 mod compression;
 mod wire_compression;
+mod connections;
 mod consumers;
 mod coordination;
 mod crowds;

@@ -11,6 +11,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::capacity;
+use crate::connection_tables;
 use crate::goals::goals;
 use crate::limits::LIMITS;
 use crate::markdown::{line, tenth};
@@ -42,6 +43,8 @@ fn blocks(record: &Record) -> Vec<(&'static str, String, String)> {
         ("nodes", record.nodes.as_ref().map(scale_tables::scaling)),
         ("light", record.light.as_ref().map(scale_tables::scaling)),
         ("idle", record.idle.as_ref().map(scale_tables::idle)),
+        ("connections", record.connections.as_deref().map(connection_tables::idle)),
+        ("reconnects", record.reconnects.as_deref().map(connection_tables::storms)),
         ("on-disk", record.on_disk.as_ref().map(scale_tables::on_disk)),
         ("throughput model", sizing::throughput(record)),
         ("storage model", record.on_disk.as_ref().map(sizing::storage)),

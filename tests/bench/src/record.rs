@@ -2,6 +2,8 @@
 //!
 //! Not here: evaluating results (goals).
 
+pub(crate) mod connections;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
@@ -33,6 +35,8 @@ pub(crate) struct Record {
     pub(crate) watched: Option<Watched>,
     pub(crate) redis: Option<Redis>,
     pub(crate) idle: Option<Idle>,
+    pub(crate) connections: Option<Vec<connections::IdleConnections>>,
+    pub(crate) reconnects: Option<Vec<connections::ReconnectStorm>>,
     pub(crate) memory: Option<Memory>,
     pub(crate) large: Option<Large>,
     pub(crate) shards: Option<Scaling>,
@@ -363,6 +367,8 @@ impl Record {
         self.watched = measured.watched.or(self.watched.take());
         self.redis = measured.redis.or(self.redis.take());
         self.idle = measured.idle.or(self.idle.take());
+        self.connections = measured.connections.or(self.connections.take());
+        self.reconnects = measured.reconnects.or(self.reconnects.take());
         self.memory = measured.memory.or(self.memory.take());
         self.large = measured.large.or(self.large.take());
         self.shards = measured.shards.or(self.shards.take());

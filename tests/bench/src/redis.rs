@@ -10,7 +10,6 @@ mod connection;
 pub(crate) mod loads;
 
 use anyhow::{Context as _, Result};
-use kv_tests::ports::free_port;
 use kv_tests::settings::Settings;
 
 use self::connection::Connection;
@@ -48,7 +47,7 @@ pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> 
 }
 
 async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<Redis> {
-    let redis_addresses = enable_redis_ports(ours).await?;
+    let redis_addresses = ours.cluster.enable_redis_ports().await?;
     let mut systems = Systems { ours, redis_addresses, single: None, replicated: None, kvrocks: None };
     let mut found = Redis::default();
     if let Some(program) = &peers.redis {
@@ -71,19 +70,6 @@ async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<
         servers.stop().await?;
     }
     Ok(found)
-}
-
-/// Restarts the nodes with Redis ports. Each needs its own port, so the shared settings cannot enable them.
-async fn enable_redis_ports(ours: &mut KvCluster) -> Result<Vec<String>> {
-    let mut redis_addresses = Vec::new();
-    for node in ours.cluster.nodes() {
-        let address = format!("127.0.0.1:{}", free_port()?);
-        node.add_line(format!("redis_listen = {address:?}"))?;
-        redis_addresses.push(address);
-    }
-    ours.cluster.kill_all().await?;
-    ours.cluster.start_all().await?;
-    Ok(redis_addresses)
 }
 
 fn grpc_shape(load: &Load) -> Option<Shape> {

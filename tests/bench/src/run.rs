@@ -14,6 +14,7 @@ use crate::awake::Awake;
 use crate::backups;
 use crate::capacity;
 use crate::compression;
+use crate::connections;
 use crate::etcd::{Etcd, Spread};
 use crate::expiring;
 use crate::failover;
@@ -39,7 +40,7 @@ use crate::watched;
 use crate::watched::Extent;
 
 /// Names and descriptions of the benchmarks other than the workloads in [`SHAPES`].
-const PARTS: [(&str, &str); 17] = [
+const PARTS: [(&str, &str); 19] = [
     (LIMITS, "machine limits: fsync, RocksDB and gRPC on their own"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "single-shard, cross-shard and contended transactions, and snapshots"),
@@ -58,6 +59,8 @@ const PARTS: [(&str, &str); 17] = [
     (ON_DISK, "ten times more data than memory: gets, scans, puts, write amplification and replacing a node"),
     (IDLE, "1,000 idle shards on each of three nodes, without and with a watch"),
     (DEV, "kv-node --dev: the time to its first writes, and its memory under overwrites; printed, not saved"),
+    (CONNECTIONS, "idle Redis and gRPC connections: 1,000, 10,000 and as many as the file limit allows"),
+    (RECONNECTS, "10,000 clients connect to the new leader at once after a failover"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; slow and needs 50 GiB of disk, so it runs only with --all or --only"),
 ];
@@ -76,6 +79,8 @@ const LIGHT: &str = "light";
 const ON_DISK: &str = "on-disk";
 const IDLE: &str = "idle";
 const DEV: &str = "dev";
+const CONNECTIONS: &str = "connections";
+const RECONNECTS: &str = "reconnects";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
 
@@ -149,12 +154,18 @@ pub(crate) struct Arguments {
     /// Run the echo server for the limits benchmark
     #[arg(long, hide = true)]
     echo_server: Option<String>,
+    /// Run a client process for the connections benchmark
+    #[arg(long, hide = true)]
+    hold_connections: Option<String>,
 }
 
 /// Runs the command. SIGINT or SIGTERM stops it and its child processes.
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     if let Some(address) = &arguments.echo_server {
         return limits::echo::serve(address).await;
+    }
+    if let Some(plan) = &arguments.hold_connections {
+        return connections::clients::hold(plan).await;
     }
     if arguments.list {
         list();
@@ -290,6 +301,14 @@ async fn alone(arguments: &Arguments, peers: &Peers, record: &mut Record) -> Res
     if arguments.measures(DEV) {
         eprintln!("{DEV}");
         memory_node::measure().await?;
+    }
+    if arguments.measures(CONNECTIONS) {
+        eprintln!("{CONNECTIONS}");
+        record.connections = Some(connections::idle(lines).await?);
+    }
+    if arguments.measures(RECONNECTS) {
+        eprintln!("{RECONNECTS}");
+        record.reconnects = Some(connections::storms(lines).await?);
     }
     if arguments.measures(MEMORY) {
         eprintln!("{MEMORY}");

@@ -1,0 +1,71 @@
+//! Many well-behaved connections: their memory, the listen backlog, and simultaneous logins.
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
+use kv_tests::cluster::Cluster;
+use kv_tests::idle_clients::{ClientKind, create_user, expect_reply, raise_file_limit};
+use kv_tests::settings::Settings;
+use kv_tests::{secured, wait};
+use kv_tier::HANG_TIMEOUT;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// Returns a node and its Redis address.
+async fn start(settings: Settings) -> Result<(Cluster, String)> {
+    raise_file_limit()?;
+    let mut cluster = Cluster::start(settings.nodes(1).shards(1).expect_crashes()).await?;
+    let address = cluster.enable_redis_ports().await?.remove(0);
+    Ok((cluster, address))
+}
+
+#[tokio::test]
+async fn idle_redis_connections_hold_no_buffers() -> Result<()> {
+    const CLIENTS: u64 = 2000;
+    // Several times the real cost, because the node's other memory varies. The benchmark has the exact figure.
+    const CONNECTION_BYTES_MAX: u64 = 8 << 10;
+
+    let (cluster, address) = start(Settings::default()).await?;
+    let large_command = format!("PING{}", " ".repeat(30_000));
+    let before = cluster.node(1).resident_bytes()?;
+    let mut clients = Vec::new();
+    for number in 0..CLIENTS {
+        let mut client = TcpStream::connect(&address).await?;
+        // The other half never sends anything.
+        if number % 2 == 1 {
+            timeout(HANG_TIMEOUT, expect_reply(&mut client, &large_command, "+PONG")).await??;
+        }
+        clients.push(client);
+    }
+    wait::until("the buffers to be freed", HANG_TIMEOUT, || async {
+        let bytes = cluster.node(1).resident_bytes()?.saturating_sub(before) / CLIENTS;
+        ensure!(bytes <= CONNECTION_BYTES_MAX, "a connection holds {bytes} bytes");
+        Ok(())
+    })
+    .await?;
+    let pings = clients.iter_mut().map(|client| expect_reply(client, "PING", "+PONG"));
+    timeout(HANG_TIMEOUT, try_join_all(pings)).await??;
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn a_burst_of_connections_waits_in_the_backlog_of_a_busy_node() -> Result<()> {
+    let backlog_max: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn")?.trim().parse()?;
+    let (cluster, address) = start(Settings::default()).await?;
+    cluster.node(1).pause()?;
+    let burst = (0..backlog_max.min(500)).map(|_| TcpStream::connect(&address));
+    let connected = timeout(HANG_TIMEOUT, try_join_all(burst)).await;
+    cluster.node(1).resume()?;
+    let mut clients = connected.context("the backlog overflowed")??;
+    let pings = clients.iter_mut().map(|client| expect_reply(client, "PING", "+PONG"));
+    timeout(HANG_TIMEOUT, try_join_all(pings)).await??;
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn hundreds_of_clients_log_in_at_once_over_tls() -> Result<()> {
+    let (cluster, address) = start(Settings::default().closed()).await?;
+    secured::register(address.clone(), cluster.secured().context("the cluster is secure")?);
+    create_user(&cluster).await?;
+    timeout(HANG_TIMEOUT, try_join_all((0..300).map(|_| ClientKind::Redis.open(&address)))).await??;
+    cluster.finish().await
+}
