@@ -1,6 +1,6 @@
 //! Compiles `file_system.cc` against the headers of the RocksDB version that the node links.
 
-fn main() -> Result<(), std::env::VarError> {
+fn main() -> Result<(), Box<dyn std::error::Error>> {
     let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     cxx_build::bridge("src/bridge.rs")
         .file("src/file_system.cc")
@@ -14,5 +14,9 @@ fn main() -> Result<(), std::env::VarError> {
     for file in ["bridge.rs", "file_system.cc", "file_system.h"] {
         println!("cargo:rerun-if-changed=src/{file}");
     }
+    // For clang-tidy and editors.
+    let flags =
+        ["-std=c++20", "-Wall", "-Wextra", "-Icxxbridge/crate", "-isystem", "cxxbridge/include", "-isystem", &headers];
+    std::fs::write(format!("{}/compile_flags.txt", std::env::var("OUT_DIR")?), flags.join("\n"))?;
     Ok(())
 }

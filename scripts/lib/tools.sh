@@ -82,7 +82,7 @@ install_gate_tools() {
     local package
     "$ROOT/scripts/install" --postgresql || true
     if [[ "${CI:-}" == true ]]; then python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv || true; fi
-    install_in_ci npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs
+    install_in_ci npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs clang-tidy:clang-tidy
     command -v shellcheck >/dev/null || unpack shellcheck || true
     for package in "${REDIS_TOOLS[@]}" redis-server; do
         unpack "$package" || true
