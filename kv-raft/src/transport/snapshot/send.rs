@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use kv_proto::ids::{ExtentId, NodeId, ReplicaId};
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
 use kv_proto::pb::raft::v1::send_snapshot_response::Part as ResponsePart;
@@ -25,7 +25,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{CHUNK_BYTES, CHUNKS_AHEAD, INSTALL_TIMEOUT, Position, SNAPSHOT_FORMAT, STALL_TIMEOUT, SendPermit};
-use crate::blocking::spawn_blocking;
 use crate::codec;
 use crate::data_engine::DataError;
 use crate::failpoint;
