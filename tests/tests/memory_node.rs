@@ -52,7 +52,7 @@ async fn a_dev_node_serves_every_protocol_and_says_that_nothing_is_kept() -> Res
             let text = output_of(&node, arguments).await?;
             ensure!(text.contains("nothing is kept") && !text.contains("--join"), "{text}");
         }
-        let (_, page) = http::get(&node.http, "/console/").await?;
+        let (_, page) = http::get(&node.http, "/console/overview").await?;
         ensure!(page.contains("nothing is kept"), "{page}");
         Ok(())
     })
