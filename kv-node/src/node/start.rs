@@ -179,10 +179,10 @@ impl Node {
         check_catalog(&directory, &identity, &current)?;
         keyring.follow_mode(&current.load());
         check_engines(&directory, &identity, &current)?;
-        let mut connections = ConnectionOptions::default();
-        connections.user_agent = NODE_AGENT.to_owned();
-        connections.tls = keyring.connector().clone();
-        let pool = NodePool::new(connections);
+        let mut options = ConnectionOptions::default();
+        options.user_agent = NODE_AGENT.to_owned();
+        options.tls = keyring.connector().clone();
+        let pool = NodePool::new(options);
         let peers = Peers::new(pool.clone(), Arc::clone(current.view()), (&config, keyring.connector()));
         let entry = JoinContext {
             config: &config,
