@@ -103,24 +103,26 @@ async fn write_through_each_leader(cluster: &Cluster, client: &Client, documents
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds the first release"]
-async fn the_first_release_works_beside_compressing_nodes_also_after_a_rollback() -> Result<()> {
-    upgrade_and_roll_back(released::FIRST).await
+async fn the_first_release_works_beside_compressing_nodes() -> Result<()> {
+    // A node cannot return to this release.
+    upgrade_two_nodes(released::FIRST, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 10bc577"]
 async fn release_10bc577_works_beside_compressing_nodes_also_after_a_rollback() -> Result<()> {
-    upgrade_and_roll_back("10bc577").await
+    upgrade_two_nodes("10bc577", true).await
 }
 
-async fn upgrade_and_roll_back(release: &str) -> Result<()> {
+async fn upgrade_two_nodes(release: &str, rolls_back: bool) -> Result<()> {
     let documents = Documents::json(1000);
     let Some(old) = released::binaries(release)? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings { binaries: Some(old.clone()), ..Settings::default().shards(1) }).await?;
     cluster.voters(3).await?;
     let client = compressing_client(&cluster).await?;
+    let rollback = rolls_back.then_some((2, Some(old), false));
     // Only the second step leaves two nodes that compress.
-    for (number, binaries, compresses) in [(1, None, false), (2, None, true), (2, Some(old), false)] {
+    for (number, binaries, compresses) in [(1, None, false), (2, None, true)].into_iter().chain(rollback) {
         cluster.node_mut(number).stop().await?;
         cluster.node_mut(number).set_binaries(binaries);
         cluster.restart(number).await?;

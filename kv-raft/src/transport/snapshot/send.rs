@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use kv_net::compression::Compression;
 use kv_proto::ids::{ExtentId, NodeId, ReplicaId};
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
 use kv_proto::pb::raft::v1::send_snapshot_response::Part as ResponsePart;
@@ -206,7 +207,13 @@ impl<'a> Outgoing<'a> {
         let extent = ExtentId(ready.extent_id);
         let have = ready.have.map_or_else(Position::default, Position::from);
         match std::mem::replace(&mut self.files, Files::Nowhere) {
-            Files::Of(view) => self.files = Files::From(SnapshotSource::new(view, extent)?),
+            Files::Of(view) => {
+                let source = SnapshotSource::new(view, extent)?;
+                if self.inner.config.compression == Compression::Eager {
+                    source.use_zstd();
+                }
+                self.files = Files::From(source);
+            }
             Files::From(source) if source.extent() == extent => self.files = Files::From(source),
             Files::From(_) | Files::Nowhere => return refuse("the receiver discarded the partial snapshot"),
         }
