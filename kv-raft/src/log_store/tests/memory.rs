@@ -24,3 +24,20 @@ async fn a_log_in_memory_stays_small_under_overwrites_loses_nothing_and_creates_
     engine.close().await;
     assert!(files(dir.path()).is_empty());
 }
+
+/// A memory node counts this size against its space, although padding takes no memory.
+#[tokio::test]
+async fn tiny_writes_that_are_not_purged_do_not_count_as_a_block_each() {
+    let sizes = Sizes { segment: 256 << 10, ..SMALL };
+    let engine = LogEngine::open_sized(&Storage::Memory, Path::new("log"), options(), sizes).unwrap();
+    for index in 0..500 {
+        for shard in 1..5 {
+            append(&mut store(&engine, shard), entries(1, index..index + 1)).await;
+        }
+        let bytes = engine.bytes_by_key().unwrap()[&None];
+        assert!(bytes <= 6 * sizes.segment, "{bytes} bytes after {index} writes to each shard");
+    }
+    for shard in 1..5 {
+        assert_eq!(read(&store(&engine, shard)).await, entries(1, 0..500));
+    }
+}
