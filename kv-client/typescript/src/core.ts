@@ -88,6 +88,7 @@ export class Core {
             reserve: 0n,
             seenTimestamp: 0n,
             link: 0n,
+            maintenance: false,
             trace: undefined,
         };
     }

@@ -36,7 +36,13 @@ test("a deletion's version is that of its last commit, and a counter keeps all d
 });
 
 test("options that an older node ignores give no wrong result", async (t) => {
-    const value = { header: undefined, entries: [stored("a", 1n), stored("b", 1n)], cursor: NO_BYTES, reverse: false };
+    const value = {
+        header: undefined,
+        entries: [stored("a", 1n), stored("b", 1n)],
+        cursor: NO_BYTES,
+        reverse: false,
+        examined: 0,
+    };
     const { node, kv } = await scripted(t, { $case: "scan", value }, { $case: "scan", value });
     node.isOld = true;
     assert.equal(await kv.count(), 2);

@@ -54,7 +54,7 @@ test("a key that comes into a range between two scans of it has the function run
     node.answer = ({ $case }) => {
         if ($case === "scan") {
             const entries = ++scans === 1 ? [] : [stored("seat:1", 5n)];
-            return { $case, value: { header: undefined, entries, cursor: NO_BYTES, reverse: false } };
+            return { $case, value: { header: undefined, entries, cursor: NO_BYTES, reverse: false, examined: 0 } };
         }
         // All conditions hold: the key is there, as the second scan has found it.
         const value = {
@@ -97,6 +97,7 @@ test("whoever aborts its wait for a lock takes its claim back", async (t) => {
                     entries: [stored("lock:{r}:a", 1n), stored("lock:{r}:b", 2n)],
                     cursor: NO_BYTES,
                     reverse: false,
+                    examined: 0,
                 },
             };
         }

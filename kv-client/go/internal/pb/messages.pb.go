@@ -1374,6 +1374,7 @@ type RequestHeader struct {
 	Link          uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
 	Trace         *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
 	LeaseCaller   *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
+	Maintenance   bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1504,6 +1505,13 @@ func (x *RequestHeader) GetLeaseCaller() *LeaseCaller {
 		return x.LeaseCaller
 	}
 	return nil
+}
+
+func (x *RequestHeader) GetMaintenance() bool {
+	if x != nil {
+		return x.Maintenance
+	}
+	return false
 }
 
 type ShardRoute struct {
@@ -3331,6 +3339,7 @@ type ScanResponse struct {
 	Cursor        []byte                 `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	Count         *uint64                `protobuf:"varint,4,opt,name=count,proto3,oneof" json:"count,omitempty"`
 	Reverse       bool                   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Examined      uint32                 `protobuf:"varint,6,opt,name=examined,proto3" json:"examined,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3398,6 +3407,13 @@ func (x *ScanResponse) GetReverse() bool {
 		return x.Reverse
 	}
 	return false
+}
+
+func (x *ScanResponse) GetExamined() uint32 {
+	if x != nil {
+		return x.Examined
+	}
+	return 0
 }
 
 type ParticipateResponse struct {
@@ -5145,7 +5161,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
 	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrementB\n" +
 	"\n" +
-	"\bresponse\"\x8e\x04\n" +
+	"\bresponse\"\xb0\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -5164,7 +5180,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x0eseen_timestamp\x18\v \x01(\x04R\rseenTimestamp\x12\x12\n" +
 	"\x04link\x18\f \x01(\x04R\x04link\x127\n" +
 	"\x05trace\x18\r \x01(\v2!.example.kv.internal.TraceContextR\x05trace\x12C\n" +
-	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\"\xeb\x01\n" +
+	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\x12 \n" +
+	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
@@ -5323,13 +5340,14 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x10commit_timestamp\x18\x03 \x01(\x04R\x0fcommitTimestamp\x12)\n" +
 	"\x10failed_condition\x18\x04 \x01(\rR\x0ffailedCondition\x127\n" +
 	"\acurrent\x18\x05 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x18\n" +
-	"\adeleted\x18\x06 \x01(\rR\adeleted\"\xdb\x01\n" +
+	"\adeleted\x18\x06 \x01(\rR\adeleted\"\xf7\x01\n" +
 	"\fScanResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
 	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\x19\n" +
 	"\x05count\x18\x04 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
-	"\areverse\x18\x05 \x01(\bR\areverseB\b\n" +
+	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1a\n" +
+	"\bexamined\x18\x06 \x01(\rR\bexaminedB\b\n" +
 	"\x06_count\"\x83\x03\n" +
 	"\x13ParticipateResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12;\n" +

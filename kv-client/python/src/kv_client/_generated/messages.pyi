@@ -71,7 +71,7 @@ class Session(_message.Message):
     def __init__(self, client_id: _Optional[bytes] = ..., sequence: _Optional[int] = ..., lowest_unfinished: _Optional[int] = ...) -> None: ...
 
 class RequestHeader(_message.Message):
-    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller")
+    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,7 @@ class RequestHeader(_message.Message):
     LINK_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
     LEASE_CALLER_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     keyspace: str
     shard_id: int
@@ -100,7 +101,8 @@ class RequestHeader(_message.Message):
     link: int
     trace: TraceContext
     lease_caller: LeaseCaller
-    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ...) -> None: ...
+    maintenance: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ...) -> None: ...
 
 class LeaseCaller(_message.Message):
     __slots__ = ("user", "name", "own", "own_or_unowned")
@@ -549,18 +551,20 @@ class ScanRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "entries", "cursor", "count", "reverse")
+    __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     REVERSE_FIELD_NUMBER: _ClassVar[int]
+    EXAMINED_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     cursor: bytes
     count: int
     reverse: bool
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ...) -> None: ...
+    examined: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ..., examined: _Optional[int] = ...) -> None: ...
 
 class ScanStreamRequest(_message.Message):
     __slots__ = ("scan", "limit")

@@ -53,6 +53,7 @@ export interface RequestHeader {
   seenTimestamp: bigint;
   link: bigint;
   trace: TraceContext | undefined;
+  maintenance: boolean;
 }
 
 export interface TraceContext {
@@ -270,6 +271,7 @@ export interface ScanResponse {
   cursor: Buffer;
   count?: bigint | undefined;
   reverse: boolean;
+  examined: number;
 }
 
 export interface WatchRequest {
@@ -511,6 +513,7 @@ function createBaseRequestHeader(): RequestHeader {
     seenTimestamp: 0n,
     link: 0n,
     trace: undefined,
+    maintenance: false,
   };
 }
 
@@ -572,6 +575,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
     }
     if (message.trace !== undefined) {
       TraceContext.encode(message.trace, writer.uint32(106).fork()).join();
+    }
+    if (message.maintenance !== false) {
+      writer.uint32(120).bool(message.maintenance);
     }
     return writer;
   },
@@ -691,6 +697,14 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             }
 
             message.trace = TraceContext.decode(reader, reader.uint32());
+            continue;
+          }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.maintenance = reader.bool();
             continue;
           }
         }
@@ -3169,7 +3183,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
 };
 
 function createBaseScanResponse(): ScanResponse {
-  return { header: undefined, entries: [], cursor: Buffer.alloc(0), count: undefined, reverse: false };
+  return { header: undefined, entries: [], cursor: Buffer.alloc(0), count: undefined, reverse: false, examined: 0 };
 }
 
 export const ScanResponse: MessageFns<ScanResponse> = {
@@ -3191,6 +3205,9 @@ export const ScanResponse: MessageFns<ScanResponse> = {
     }
     if (message.reverse !== false) {
       writer.uint32(40).bool(message.reverse);
+    }
+    if (message.examined !== 0) {
+      writer.uint32(48).uint32(message.examined);
     }
     return writer;
   },
@@ -3246,6 +3263,14 @@ export const ScanResponse: MessageFns<ScanResponse> = {
             }
 
             message.reverse = reader.bool();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.examined = reader.uint32();
             continue;
           }
         }
