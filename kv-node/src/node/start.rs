@@ -453,7 +453,6 @@ fn timing(config: &Config) -> Timing {
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         check_interval: (!config.check_interval.is_zero()).then_some(config.check_interval),
         check_bytes_per_second: config.check_bytes_per_second,
-        ..Timing::default()
     }
 }
 
