@@ -237,7 +237,9 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     ));
     let measured = Arc::clone(node.shared());
     let measure = move || disk::node_space(&measured);
-    watchers.spawn(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), cancel.clone(), report_disk));
+    // A memory node measures its engines, which close during the shutdown.
+    let until = if config.is_in_memory() { serving.clone() } else { cancel.clone() };
+    watchers.spawn(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));
     #[cfg(not(kv_sim))]
     watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");

@@ -29,8 +29,9 @@ use crate::failure::Failure;
 use crate::storage::Storage;
 use crate::{direct, failpoint};
 
-/// The directory of a database in memory, which has a file system to itself.
-const MEMORY_DIR: &str = "/memory";
+/// The directory of a database in memory, which has a file system to itself. It must be a directory that exists on
+/// every machine, because the `rocksdb` crate would otherwise create it on the real disk.
+const MEMORY_DIR: &str = "/dev";
 
 /// More than the length of `CURRENT`, which holds the name of the manifest.
 const CURRENT_BYTES_MAX: usize = 256;
