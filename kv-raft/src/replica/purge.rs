@@ -38,6 +38,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// Extra retention is limited to 1/N of the disk. Small writes can occupy four times that, because records are padded.
 const DISK_SHARE: u64 = 8;
 
+/// Logs in memory normally retain 1/N of their budget. Unflushed entries and dead space in the segments need the rest.
+const MEMORY_SHARE: u64 = 8;
+
 /// The shards whose logs may exceed their normal size.
 #[derive(Debug, Default)]
 pub(super) struct PurgeCandidates(Mutex<BTreeMap<ShardId, FollowerProgress>>);
@@ -125,9 +128,9 @@ async fn poll(shared: &Shared, room: u64) {
     }
 }
 
-/// Returns the normal retention of each shard. Logs in memory share their budget equally.
+/// Returns the normal retention of each shard. Logs in memory get equal parts.
 fn bytes_kept(configured: u64, memory_budget: Option<u64>, shards: usize) -> u64 {
-    memory_budget.map_or(configured, |budget| configured.min(budget / shards.max(1) as u64))
+    memory_budget.map_or(configured, |budget| configured.min(budget / MEMORY_SHARE / shards.max(1) as u64))
 }
 
 /// Returns the budget for extra retention. It grows to the size of the largest shard that is catching up, because the
@@ -217,9 +220,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_in_memory_together_keep_at_most_their_budget() {
+    fn logs_in_memory_together_keep_a_share_of_their_budget() {
         assert_eq!(bytes_kept(64 << 20, None, 16), 64 << 20);
-        assert_eq!(bytes_kept(64 << 20, Some(32 << 20), 16), 2 << 20);
+        assert_eq!(bytes_kept(64 << 20, Some(32 << 20), 16), 256 << 10);
         assert_eq!(bytes_kept(1 << 20, Some(32 << 20), 0), 1 << 20);
     }
 
