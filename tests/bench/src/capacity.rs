@@ -99,7 +99,7 @@ fn cpu_figure<'a>(report: &'a Value, scenario: &str) -> Result<&'a Value> {
 async fn kill(cluster: &mut Cluster, figure: &Value) -> Result<()> {
     let id = figure.get("lost").and_then(|lost| lost.as_str()?.strip_prefix("node ")).context("no node is named")?;
     let record = get(&cluster.node(1).http_address(), &format!("/v1/nodes/{id}")).await?;
-    let address = record.get("address").and_then(Value::as_str).context("the node has no address")?;
+    let address = record.pointer("/nodes/0/address").and_then(Value::as_str).context("the node has no address")?;
     let number = cluster.nodes().find(|node| node.advertised() == address).context("the node is unknown")?.number();
     cluster.node_mut(number).kill().await
 }

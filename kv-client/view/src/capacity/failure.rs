@@ -88,13 +88,19 @@ impl<'a> Failure<'a> {
                 self.rebuild(&mut meters, |shard| shard.bytes);
             }
             Resource::Cpu => {
-                self.elect(&mut meters);
+                let moved = self.elect(&mut meters);
+                // CPU time that no replica is charged for, such as forwarding, is expected to move in the same
+                // proportion as the replicas' time.
+                let failed = lost.keys().filter_map(|node| self.cluster.members.get(node));
+                let charged: f64 = failed.map(|member| member.total(|load| load.cores)).sum();
+                let rest = (lost.values().map(|meter| meter.variable).sum::<f64>() - charged).max(0.0);
+                spread(&mut meters, if moved < charged { rest * moved / charged } else { rest }, rest);
                 self.rebuild(&mut meters, |shard| shard.follower_cores);
             }
             Resource::Memory => {}
             Resource::Connections => {
-                let each = lost.values().map(|meter| meter.used).sum::<f64>() / meters.len() as f64;
-                meters.values_mut().for_each(|meter| meter.add(each, each));
+                let open: f64 = lost.values().map(|meter| meter.used).sum();
+                spread(&mut meters, open, open);
             }
         }
         Some(CapacityFigure { lost: self.name.clone(), ..fullest(resource, &meters)? })
@@ -107,7 +113,9 @@ impl<'a> Failure<'a> {
     }
 
     /// Moves each lost leader to the least busy voter. In the pessimistic estimate, every voter wins the election.
-    fn elect(&self, meters: &mut Meters<'_>) {
+    /// Returns the cores that moved.
+    fn elect(&self, meters: &mut Meters<'_>) -> f64 {
+        let mut moved = 0.0;
         for shard in self.degraded().filter(|shard| shard.leader.is_some_and(|node| self.nodes.contains(&node))) {
             let extra = (shard.leader_cores - shard.follower_cores).max(0.0);
             let successor = emptiest(meters, self.survivors(shard).map(|node| (0, node)));
@@ -115,7 +123,9 @@ impl<'a> Failure<'a> {
                 let expected = if Some(node) == successor { extra } else { 0.0 };
                 meters.entry(node).and_modify(|meter| meter.add(expected, extra));
             }
+            moved += extra;
         }
+        moved
     }
 
     /// Places each lost replica on the emptiest node that has none, in the zone with the fewest of the shard's voters.
@@ -135,6 +145,11 @@ impl<'a> Failure<'a> {
             }
         }
     }
+}
+
+fn spread(meters: &mut Meters<'_>, expected: f64, most: f64) {
+    let nodes = meters.len() as f64;
+    meters.values_mut().for_each(|meter| meter.add(expected / nodes, most / nodes));
 }
 
 /// Chooses among pairs of rank and node: the lowest rank, then the lowest utilization.

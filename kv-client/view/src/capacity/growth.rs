@@ -62,7 +62,7 @@ pub(super) fn on_same_nodes(cluster: &ClusterUsage<'_>, times: f64) -> CapacityS
 /// Returns how much of a resource the load may use on the smallest node, or `None` if no node reports it.
 fn room(cluster: &ClusterUsage<'_>, resource: Resource) -> Option<f64> {
     let meters = cluster.meters(resource);
-    meters.values().map(|meter| meter.limit * TARGET - (meter.used - meter.variable)).reduce(f64::min)
+    meters.values().map(|meter| TARGET * (meter.limit - (meter.used - meter.variable))).reduce(f64::min)
 }
 
 /// Returns the shards whose leader alone outgrows a node if its CPU use grows by `factor`.
@@ -148,11 +148,11 @@ pub(super) fn sizing(cluster: &ClusterUsage<'_>, times: f64) -> Sizing {
         let present = cluster.members.len() + cluster.unreachable.len();
         format!("{times} times the load needs {all}; the cluster has {present}.")
     } else {
-        format!("The nodes for {times} times the load are unknown: there is too little load to measure its CPU cost.")
+        format!("There is too little load to tell how many nodes {times} times the load needs.")
     };
     let assumptions = format!(
         "Computed for evenly spread requests, data and connections, on separate machines like the smallest present \
-         one, each at most {} full {}.",
+         one. The load may take {} of what is otherwise free, {}.",
         human::percent(TARGET),
         Reserve::of(cluster).words()
     );

@@ -3,8 +3,8 @@
 //! Not here: the figures (`failure`, `growth`).
 
 use super::growth::hot_shards;
-use super::report::{CapacityBasis, CapacityNote, Resource, node_names};
-use super::usage::{AVERAGE_SECONDS, ClusterUsage, Member, TARGET, grouped};
+use super::report::{CapacityBasis, CapacityNote, Pressure, Resource, node_names};
+use super::usage::{AVERAGE_SECONDS, ClusterUsage, Member, fullest, grouped};
 use crate::human;
 use crate::nodes::forecast;
 
@@ -134,11 +134,13 @@ fn hot_shard(cluster: &ClusterUsage<'_>, times: f64) -> Option<String> {
 }
 
 fn other_files(cluster: &ClusterUsage<'_>) -> Option<String> {
-    let disks = cluster.meters(Resource::Disk).into_iter();
-    let nodes = named(disks.filter(|(_, disk)| disk.used - disk.variable > disk.limit * TARGET).map(|(id, _)| id))?;
+    let mut disks = cluster.meters(Resource::Disk);
+    disks.values_mut().for_each(|disk| disk.used -= disk.variable);
+    let disk = fullest(Resource::Disk, &disks).filter(|disk| disk.state != Pressure::Ok)?;
     Some(format!(
-        "Files other than shard data take over {} of the disk of {nodes}, and more nodes do not reduce them.",
-        human::percent(TARGET)
+        "Files other than shard data take {} of the disk of {}, and more nodes do not reduce them.",
+        human::percent(1.0 - disk.headroom),
+        disk.location()
     ))
 }
 

@@ -74,6 +74,11 @@ impl<'a> Member<'a> {
         replicas.filter_map(|replica| replica.load)
     }
 
+    /// Adds up one of the one-minute averages of the node's data replicas.
+    pub(super) fn total(&self, average: fn(ReplicaLoad) -> f64) -> f64 {
+        self.unbiased(self.loads().map(average).sum())
+    }
+
     /// Corrects the bias of a moving average that began at zero when the node started.
     fn unbiased(&self, average: f64) -> f64 {
         let seconds = (self.status.uptime_seconds / UPDATE_SECONDS).max(1) * UPDATE_SECONDS;
@@ -187,9 +192,7 @@ impl<'a> ClusterUsage<'a> {
                 unreachable.push(record.node_id);
             }
         }
-        let total = |rate: fn(ReplicaLoad) -> f64| {
-            members.values().fold(0.0, |sum, member| sum + member.unbiased(member.loads().map(rate).sum()))
-        };
+        let total = |rate: fn(ReplicaLoad) -> f64| members.values().fold(0.0, |sum, member| sum + member.total(rate));
         let requests = total(|load| load.reads + load.writes);
         Self {
             is_idle: requests < REQUESTS_PER_SECOND_MIN && total(|load| load.cores) < REQUEST_CORES_MIN,

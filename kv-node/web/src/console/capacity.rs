@@ -34,8 +34,9 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 
 fn sizing(view: &CapacityView) -> Markup {
     let sizing = &view.sizing;
-    let form = html! { form.bar {
+    let form = html! { form.bar.factor {
         input type="number" name="times" value=(view.times) min="1" max="1000" step="any" required aria-label="Times the load";
+        span.dim aria-hidden="true" { "times the load" }
         button.primary { "Plan" }
     } };
     let counts: Vec<_> =
