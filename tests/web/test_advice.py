@@ -17,7 +17,6 @@ from served import Json, ask, cluster, gathered, ok
 from tiers import HANG_SECONDS
 
 LARGE = b"x" * (256 << 10)
-PASSWORD = "correct horse"
 
 
 def with_redis(directory: Path) -> list[Node]:
@@ -153,7 +152,7 @@ class Advice(unittest.TestCase):
 
     def test_a_hot_key(self) -> None:
         def provoke() -> None:
-            self.bench("get", 1, "--clients=1024")
+            self.bench("get", 1, "--clients=8192")
             self.expect("hot-key", key="k000000000000000")
 
         self.create("hot")
@@ -235,15 +234,13 @@ class Coverage(unittest.TestCase):
     def test_keys_are_shown_only_to_their_readers(self) -> None:
         nodes = self.enterContext(cluster(3, closed=True))
         node = nodes[0]
-        password = Path(self.enterContext(tempfile.TemporaryDirectory())) / "password"
-        password.write_text(PASSWORD)
         headers = {}
         for user in ("ann", "bob"):
             kvctl([node], "role", "create", user, "--grant=observe", f"--grant=read,write:default:{user}/")
-            kvctl([node], "user", "create", user, f"--role={user}", "--password-file", password)
-            await_catalog(nodes)
-            token = ok(node, "POST /v1/login", {"user": user, "password": PASSWORD})["token"]
+            kvctl([node], "user", "create", user, f"--role={user}", "--no-password")
+            token = kvctl([node], "api-key", "create", user).strip()
             headers[user] = {"Authorization": f"Bearer {token}"}
+        await_catalog(nodes)
         repeat(10, lambda _: ok(node, "PUT /v1/keyspaces/default/keys/ann/diary", LARGE, headers["ann"]))
 
         def check(user: str, is_shown: bool) -> None:
