@@ -12,6 +12,7 @@ pub mod acceptor;
 pub mod connector;
 pub mod roots;
 mod trust;
+mod pacing;
 mod ahead;
 pub mod authority;
 pub mod fingerprint;

@@ -25,7 +25,6 @@ const RESERVED_FILES: u64 = 5600;
 /// Linux has this many ephemeral ports for connections to one address.
 const NODE_CONNECTIONS_MAX: u64 = 28_000;
 const CLUSTER_NODES: usize = 7;
-const STORM_CONNECTIONS: usize = 10_000;
 /// The number of clients that connect at the same time, except in a storm.
 const CONCURRENCY: usize = 16;
 /// Covers one keepalive interval, and the time in which the allocator returns free memory.
@@ -61,20 +60,19 @@ struct Deployment {
 /// Measures each kind of connection on one node, and Redis connections on a cluster.
 pub(crate) async fn idle(lines: &[String]) -> Result<Vec<IdleConnections>> {
     let most = connections_per_node_max()?;
-    let mut nodes = Vec::new();
-    for scenario in [REDIS, REDIS_TLS, UNARY, STREAM, STREAM_TLS] {
-        nodes.push(Deployment::start(scenario, 1, lines).await?);
-    }
-    let mut rows = measure_levels(nodes, &[0, 1000, 10_000, most]).await?;
-    rows.extend(measure_levels(vec![Deployment::start(REDIS, CLUSTER_NODES, lines).await?], &[0, most]).await?);
+    let mut rows = measure_levels(&[REDIS, UNARY, STREAM], 1, &[0, 1000, 10_000, most], lines).await?;
+    // Fewer, because each handshake costs the client process milliseconds.
+    rows.extend(measure_levels(&[REDIS_TLS, STREAM_TLS], 1, &[0, 4000], lines).await?);
+    rows.extend(measure_levels(&[REDIS], CLUSTER_NODES, &[0, most], lines).await?);
     Ok(rows)
 }
 
-/// Measures a reconnect storm for the cheapest and the most expensive kinds of connections.
+/// Measures a reconnect storm for each protocol, without and with TLS.
 pub(crate) async fn storms(lines: &[String]) -> Result<Vec<ReconnectStorm>> {
     let mut rows = Vec::new();
-    for scenario in [REDIS, REDIS_TLS, STREAM_TLS] {
-        let row = Deployment::start(scenario, 3, lines).await?.storm().await?;
+    // gRPC handshakes have a timeout, within which one client process completes only a few hundred.
+    for (scenario, connections) in [(REDIS, 10_000), (STREAM, 10_000), (REDIS_TLS, 10_000), (STREAM_TLS, 300)] {
+        let row = Deployment::start(scenario, 3, lines).await?.storm(connections).await?;
         eprintln!("  {row:?}");
         rows.push(row);
     }
@@ -83,12 +81,21 @@ pub(crate) async fn storms(lines: &[String]) -> Result<Vec<ReconnectStorm>> {
 
 fn connections_per_node_max() -> Result<usize> {
     let most = raise_file_limit()?.saturating_sub(RESERVED_FILES).min(NODE_CONNECTIONS_MAX) as usize;
-    ensure!(most > STORM_CONNECTIONS, "the hard limit on open files is too low: raise it to 20,000 or more");
+    ensure!(most > 10_000, "the hard limit on open files is too low: raise it to 20,000 or more");
     Ok(most)
 }
 
 /// Measures each number of connections per node, starting with 0. The deployments share their idle windows.
-async fn measure_levels(mut deployments: Vec<Deployment>, levels: &[usize]) -> Result<Vec<IdleConnections>> {
+async fn measure_levels(
+    scenarios: &[Scenario],
+    nodes: usize,
+    levels: &[usize],
+    lines: &[String],
+) -> Result<Vec<IdleConnections>> {
+    let mut deployments = Vec::new();
+    for scenario in scenarios {
+        deployments.push(Deployment::start(*scenario, nodes, lines).await?);
+    }
     let mut rows = Vec::new();
     for level in levels {
         for deployment in &mut deployments {
@@ -190,12 +197,12 @@ impl Deployment {
     }
 
     /// Kills the leader, and then connects all clients to its successor at once.
-    async fn storm(mut self) -> Result<ReconnectStorm> {
+    async fn storm(mut self, connections: usize) -> Result<ReconnectStorm> {
         let failed = self.leader().await?;
         self.cluster.node_mut(failed).kill().await?;
         self.cluster.ready().await?;
         let address = self.addresses.get(self.leader().await? - 1).context("the leader is unknown")?;
-        let plan = ClientPlan { concurrency: STORM_CONNECTIONS, ..self.plan(address, STORM_CONNECTIONS) };
+        let plan = ClientPlan { concurrency: connections, ..self.plan(address, connections) };
         let (before, ()) = self.latency_during(sleep(LATENCY_WINDOW)).await?;
         let elections_before = self.cluster.counted(ELECTIONS).await?;
         let began = Instant::now();
@@ -203,7 +210,7 @@ impl Deployment {
         let clients = clients?;
         let row = ReconnectStorm {
             clients: self.scenario.title.to_owned(),
-            connections: STORM_CONNECTIONS,
+            connections,
             seconds: rounded(began.elapsed().as_secs_f64()),
             failed_attempts: clients.failed_attempts,
             elections: self.cluster.counted(ELECTIONS).await? - elections_before,

@@ -18,12 +18,9 @@ use super::ahead::ReadAhead;
 use super::authority::PeerIdentity;
 use super::connector::{SetupError, Trust, VERSION_1, is_version_1};
 use super::fingerprint::Fingerprint;
+use super::pacing::HandshakePacing;
 use super::trust::ClusterTrust;
 use super::{Certified, HTTP1, HTTP2, NODE, PEER_HINT, SEND_BUFFER, TlsStream, pem, provider};
-use crate::pacer::Pacer;
-
-/// The number of clients' handshakes per scheduler round. Each computes a key exchange and a signature.
-const HANDSHAKES_PER_ROUND: usize = 4;
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
@@ -75,24 +72,14 @@ impl Certified {
 }
 
 /// Performs the TLS handshake on incoming connections. The default value rejects all handshakes until it is configured.
+#[derive(Default)]
 pub struct Acceptor {
     parts: ArcSwapOption<AcceptorConfig>,
     /// Whether TLS is required for everything except health checks.
     is_tls_required: AtomicBool,
     /// Increases whenever a change may invalidate established connections.
     version: AtomicU64,
-    handshakes: Pacer,
-}
-
-impl Default for Acceptor {
-    fn default() -> Self {
-        Self {
-            parts: ArcSwapOption::empty(),
-            is_tls_required: AtomicBool::new(false),
-            version: AtomicU64::new(0),
-            handshakes: Pacer::new(HANDSHAKES_PER_ROUND),
-        }
-    }
+    pacing: HandshakePacing,
 }
 
 struct AcceptorConfig {
@@ -192,12 +179,9 @@ impl Acceptor {
         let parts = self.parts.load_full().ok_or(io::ErrorKind::Unsupported)?;
         let started = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::new(stream)).await?;
         let is_peer = started.client_hello().alpn().is_some_and(|mut offered| offered.any(|id| id == PEER_HINT));
-        if !is_peer {
-            self.handshakes.wait().await;
-        }
-        let secured = started
-            .into_stream_with(Arc::clone(&parts.config), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)))
-            .await?;
+        let mut handshake = started
+            .into_stream_with(Arc::clone(&parts.config), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)));
+        let secured = if is_peer { handshake.await } else { self.pacing.run(&mut handshake).await }?;
         let proven = secured.get_ref().1.peer_certificates().and_then(|chain| parts.trust.proven(chain));
         Ok((TlsStream::Server(secured), proven))
     }
@@ -308,7 +292,8 @@ mod tests {
         let acceptor = Acceptor::new(node(&ours, &[]), None, (vec![ours.fingerprint()], None)).unwrap();
         let client = Connector::new(Trust::Cluster(vec![ours.fingerprint()]), None).unwrap();
         let peer = Connector::new(Trust::Peers(vec![ours.fingerprint()]), Some(node(&ours, &[]))).unwrap();
-        let mut earlier = Box::pin(acceptor.handshakes.wait());
+        let mut step = std::future::ready(());
+        let mut earlier = Box::pin(acceptor.pacing.run(&mut step));
         assert!(earlier.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
 
         let mut waiting = Box::pin(meet(&acceptor, &client, "a"));
