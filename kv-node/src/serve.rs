@@ -251,14 +251,14 @@ impl Server {
         let mut served = charge_response(&request, admission.permit, admission.cipher, response);
         let is_sampled = self.record_end(&request, arrived, &served);
         self.record_query(&admission.origin, &request, &mut served, is_sampled);
+        if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (&*request, &served) {
+            self.metrics.named_locks.scanned(scan, page);
+        }
         served
     }
 
     fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
         self.record_end(request, arrived, &served);
-        if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (request, &served) {
-            self.metrics.named_locks.scanned(scan, page);
-        }
         served
     }
 
