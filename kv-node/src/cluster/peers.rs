@@ -83,14 +83,19 @@ impl Peers {
         view.address(node).map(str::to_owned).ok_or_else(unknown)
     }
 
-    /// Sends a join request.
+    /// Sends a join request. A node with a join token has no certificate yet, so its connection must not stay in the
+    /// pool: the member would refuse all later requests on it.
     pub async fn join(
         &self,
         address: &str,
         request: JoinRequest,
         within: Duration,
     ) -> Result<JoinResponse, ServiceError> {
-        let channel = self.channel(address, within).await?;
+        let channel = if request.token.is_empty() {
+            self.channel(address, within).await?
+        } else {
+            self.unpooled_channel(address, within).await?
+        };
         let mut client = PeerServiceClient::new(channel).max_decoding_message_size(CATALOG_BYTES_MAX);
         Ok(client.join(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
     }
@@ -103,12 +108,16 @@ impl Peers {
         hello: Option<Hello>,
         within: Duration,
     ) -> Result<IntroduceResponse, ServiceError> {
-        let unreachable = |error: DialError| ServiceError::NotReady { why: error.to_string(), retry_after: within };
-        let settings = Settings { within: Some(within), tls: Some(&self.tls), ..Default::default() };
-        let channel = dial(address, settings).await.map_err(unreachable)?;
+        let channel = self.unpooled_channel(address, within).await?;
         let mut client = PeerServiceClient::new(channel);
         let asked = client.introduce(timed(IntroduceRequest { hello }, within)).await;
         Ok(asked.map_err(|status| failure(&status))?.into_inner())
+    }
+
+    async fn unpooled_channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
+        let unreachable = |error: DialError| ServiceError::NotReady { why: error.to_string(), retry_after: within };
+        let settings = Settings { within: Some(within), tls: Some(&self.tls), ..Default::default() };
+        dial(address, settings).await.map_err(unreachable)
     }
 
     /// Fetches a newer catalog, long-polling for up to `request.wait_ms`.
