@@ -154,7 +154,9 @@ async fn a_node_that_joins_with_a_token_encrypts_its_snapshot_and_is_reported_as
     let shard = *cluster.admin().await?.shard_ids("default").await?.first().context("no shard")?;
     let client = cluster.client().await?;
     wait::until("the log to be compacted", WITHIN, async || {
-        client.put("filler", "x").await?;
+        // A small log is not worth compacting.
+        sleep(POLL_INTERVAL).await;
+        client.put("filler", "x".repeat(300 << 10)).await?;
         ensure!(cluster.admin().await?.shard(shard).await?.replicas.iter().any(|replica| replica.purged_index > 0));
         Ok(())
     })

@@ -95,12 +95,15 @@ fn summary(view: &EncryptionView) -> String {
     let (setting, goal) = if view.enabled { ("on", "encrypted") } else { ("off", "off") };
     let unfinished = view.nodes.iter().filter(|node| node.state != goal);
     let states: Vec<String> = unfinished.map(|node| format!("; node {} is {}", node.node, node.state)).collect();
-    let pending = human::size(view.nodes.iter().map(|node| node.pending_bytes).sum());
+    let pending = match view.nodes.iter().map(|node| node.pending_bytes).sum() {
+        0 => String::new(),
+        bytes => format!(", with {} to rewrite", human::size(bytes)),
+    };
     match (view.finished, view.enabled) {
         (true, true) => "Encryption at rest is on, and every node has encrypted its files.".to_owned(),
         (true, false) => "Encryption at rest is off: `kvctl settings set encrypt_at_rest=true` turns it on.".to_owned(),
         (false, _) => {
-            format!("Encryption at rest is {setting}, with at least {pending} to rewrite{}.", states.concat())
+            format!("Encryption at rest is {setting}{pending}{}.", states.concat())
         }
     }
 }
