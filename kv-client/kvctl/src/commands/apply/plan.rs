@@ -19,6 +19,9 @@ use super::value::Fields;
 /// The cluster's limit. A dry run cannot check it for several new schedules together.
 const SCHEDULES_MAX: usize = 16;
 
+/// Resetting this setting decrypts the cluster, which a file must not cause by omission.
+const UNPRUNED_SETTING: &str = "encrypt_at_rest";
+
 /// Returns the changes in execution order. They must not be executed if any problem was added.
 pub(super) fn plan(manifest: &Manifest, state: &ClusterState, prune: bool, problems: &mut Vec<Problem>) -> Vec<Change> {
     let mut planner = Planner { manifest, state, after: state.objects.clone(), problems };
@@ -87,7 +90,8 @@ impl Planner<'_> {
 
     fn prune(&mut self, id: &ObjectId) -> Option<Change> {
         let is_unlisted = self.manifest.sections.contains_key(&id.0) && !self.manifest.objects.contains_key(id);
-        if !is_unlisted || self.state.protected.contains(id) {
+        let is_protected = self.state.protected.contains(id) || (id.0 == Kind::Setting && id.1 == UNPRUNED_SETTING);
+        if !is_unlisted || is_protected {
             return None;
         }
         let before = self.after.remove(id)?;

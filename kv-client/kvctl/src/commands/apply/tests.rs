@@ -110,6 +110,15 @@ fn pruning_covers_the_sections_of_the_file_in_dependency_order() {
 }
 
 #[test]
+fn only_a_file_that_names_encryption_at_rest_turns_it_off() {
+    let cluster = "settings: {encrypt_at_rest: true, slow_request: 1s}";
+    let pruned = outcome(cluster, "settings: {}", true);
+    assert!(pruned.contains("slow_request") && !pruned.contains("encrypt_at_rest"), "{pruned}");
+    let named = outcome(cluster, "settings: {encrypt_at_rest: false}", true);
+    assert!(named.contains("true -> false"), "{named}");
+}
+
+#[test]
 fn the_caller_keeps_its_permissions_and_changes_last() {
     let cluster = "{roles: {ops: {grants: [manage, observe]}}, users: {me: {roles: [ops]}}}";
     for file in [
