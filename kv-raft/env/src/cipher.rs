@@ -27,6 +27,9 @@ const AES_BLOCK_BYTES: usize = 16;
 const KEY_LABEL: &[u8] = b"data key";
 const CHECK_LABEL: &[u8] = b"data check";
 
+/// The message for a header that cannot be decoded. RocksDB passes it on as an I/O error.
+pub const DAMAGED_HEADER: &str = "its encryption header is damaged, or was written by a newer build";
+
 type Salt = [u8; 32];
 
 #[derive(Clone, Copy)]
@@ -56,7 +59,7 @@ impl Header {
 
     /// Returns `None` for a plaintext file.
     fn read(keys: &StorageKeys, path: &Path) -> io::Result<Option<Self>> {
-        let damaged = || io::Error::other("its encryption header is damaged, or was written by a newer build");
+        let damaged = || io::Error::other(DAMAGED_HEADER);
         header_block(keys, path)?.map(|block| Self::decode(&block).ok_or_else(damaged)).transpose()
     }
 }

@@ -10,4 +10,5 @@ mod bridge;
 mod cipher;
 pub mod keys;
 
+pub use self::cipher::DAMAGED_HEADER;
 pub use self::environment::{Environment, FileReader, FileWriter};

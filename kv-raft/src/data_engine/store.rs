@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_env::Environment;
+use kv_env::{DAMAGED_HEADER, Environment};
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
@@ -338,7 +338,7 @@ fn opening(dir: &Path, error: &rocksdb::Error) -> OpenError {
     let says = |part: &str| what.contains(part);
     if error.kind() == ErrorKind::IOError && (says("/LOCK") || says("lock hold")) {
         OpenError::Locked { dir }
-    } else if error.kind() == ErrorKind::IOError && !says("No such file") {
+    } else if error.kind() == ErrorKind::IOError && !says("No such file") && !says(DAMAGED_HEADER) {
         OpenError::Io { dir, source: io::Error::other(what) }
     } else {
         OpenError::Damaged { dir, what }

@@ -4,6 +4,7 @@ use super::super::SnapshotData;
 use super::crash::copy_folder;
 use super::snapshots::{current, receive};
 use super::*;
+use crate::data_engine::OpenError;
 use crate::direct::tests::disk_dir;
 use crate::encryption::{KeyId, StorageKeys};
 use crate::storage::Storage;
@@ -121,6 +122,30 @@ async fn a_missing_or_wrong_key_is_named_and_harms_nothing() {
     }
     let reopened = DataEngine::open_on(&encrypted_with(1), dir.path(), &options()).unwrap();
     assert_eq!(reopened.checksum(SHARD).unwrap(), expected);
+}
+
+#[tokio::test]
+async fn a_damaged_encryption_header_is_reported_as_damage() {
+    const SALT_OFFSET: usize = 24;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica_on(&encrypted_with(1), dir.path());
+    fill(&engine, &mut machine).await;
+    for kind in ["MANIFEST-", ".sst"] {
+        let damaged = tempfile::tempdir().unwrap();
+        copy_folder(&engine, damaged.path());
+        let entries = std::fs::read_dir(damaged.path()).unwrap().map(Result::unwrap);
+        for entry in entries.filter(|entry| entry.file_name().to_string_lossy().contains(kind)) {
+            let mut bytes = std::fs::read(entry.path()).unwrap();
+            // The output of a running compaction may still be empty.
+            if let Some(byte) = bytes.get_mut(SALT_OFFSET) {
+                *byte ^= 1;
+            }
+            std::fs::write(entry.path(), bytes).unwrap();
+        }
+        let error = DataEngine::open_on(&encrypted_with(1), damaged.path(), &options()).err();
+        assert!(matches!(&error, Some(OpenError::Damaged { what, .. }) if what.contains(kind)), "{error:?}");
+    }
 }
 
 #[tokio::test]
