@@ -226,6 +226,18 @@ async fn a_start_without_the_right_keys_changes_nothing_and_decryption_ends_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_manual_split_leaves_its_key_in_no_file() -> Result<()> {
+    let cluster = Cluster::start(one_secure_node().line(ENABLED_AT_START)).await?;
+    fill(&cluster).await?;
+    let mut admin = cluster.admin().await?;
+    let shard = *admin.shard_ids("history").await?.last().context("no shard")?;
+    admin.cut(shard, &format!("~{}", marker("late key"))).await?;
+    ensure!(run(&cluster, "audit query -o json", 0).await?.contains("SplitShard"));
+    ensure_no_plaintext(&cluster)?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn encryption_is_refused_without_a_cluster_secret_or_the_feature_level() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     ensure!(run(&cluster, ENABLE, 1).await?.contains("cluster_secret_file"));

@@ -261,7 +261,9 @@ async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
     user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
     let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;
     app.get("app/1").await?;
-    ensure!(app.put("other", "x").await.is_err());
+    // The key resembles the text around it in the error.
+    let denied_key = "private key \" of keyspace \"private";
+    ensure!(app.put(denied_key, "x").await.is_err());
     let wrong = client(&cluster, Credentials::password("app", "wrong horse")).await?;
     ensure!(wrong.get("app/1").await.is_err());
     wait::until("all of it to be recorded", limit(WITHIN), async || {
@@ -270,6 +272,12 @@ async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
             ensure!(found.contains(part), "{part} is missing:\n{found}");
         }
         ensure!(!found.contains("horse") && !found.contains("argon2"), "{found}");
+        Ok(())
+    })
+    .await?;
+    wait::until("the denial to be found by its key", limit(WITHIN), async || {
+        let found = expect(&endpoints, &["audit", "query", "app", "--key", denied_key, "-o", "json"], 0).await?.stdout;
+        ensure!(found.contains("may not write a key of keyspace") && !found.contains("private"), "{found}");
         Ok(())
     })
     .await?;

@@ -25,8 +25,9 @@ use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::scan::{cursor, entries_max, needed_level};
 use crate::requests::{self, local, validate};
-use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::security::access::caller::{Caller, CallerPermissions, quoted_key, split_denied_key};
 use crate::security::audit::chain::Event;
+use crate::security::audit::keyed;
 use crate::time::now_ms;
 
 /// Leases whose owners are read concurrently for one write.
@@ -62,13 +63,20 @@ impl Server {
         permitted
     }
 
-    /// Records in the audit log that a request was refused.
+    /// Records in the audit log that a request was refused. A hash takes the place of the denied key.
     pub(super) fn audit_refusal(&self, who: String, request: &Request, error: &ServiceError) {
+        let (outcome, key) = match split_denied_key(error) {
+            Some((message, denied)) => {
+                (message, requests::audit_keys(request).into_iter().find(|key| quoted_key(key) == denied))
+            }
+            None => (error.to_string(), None),
+        };
         self.shared.audit.refused(Event {
             time_ms: now_ms(),
             who,
             does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
-            outcome: error.to_string(),
+            keys: key.into_iter().map(|key| keyed(self.shared.keyring.secrets().first(), key)).collect(),
+            outcome,
             ..Event::default()
         });
     }

@@ -201,7 +201,7 @@ impl CallerPermissions {
         }
         let does = if verb == Verb::Write { "write" } else { "read" };
         let mut what = match reach {
-            KeyScope::Key(key) => format!("{does} key {:?} of keyspace {name:?}", key.escape_ascii().to_string()),
+            KeyScope::Key(key) => format!("{does} key {} of keyspace {name:?}", quoted_key(key)),
             KeyScope::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
             KeyScope::Some => format!("{does} keyspace {name:?}"),
             KeyScope::NodesOnly => "act as a node".to_owned(),
@@ -217,6 +217,22 @@ impl CallerPermissions {
 #[must_use]
 pub fn unknown(why: &str) -> ServiceError {
     ServiceError::Unauthenticated { why: why.to_owned() }
+}
+
+/// Formats a key as a denial names it.
+#[must_use]
+pub fn quoted_key(key: &[u8]) -> String {
+    format!("{:?}", key.escape_ascii().to_string())
+}
+
+/// Splits a denial by [`CallerPermissions::may_touch`] into a message without the key, and the [`quoted_key`]. Returns
+/// `None` if the error names no key.
+#[must_use]
+pub fn split_denied_key(error: &ServiceError) -> Option<(String, &str)> {
+    let ServiceError::PermissionDenied { who, what } = error else { return None };
+    let (does, rest) = what.split_once(" key ")?;
+    let (key, keyspace) = rest.rsplit_once(" of keyspace ")?;
+    Some((format!("{who} may not {does} a key of keyspace {keyspace}"), key))
 }
 
 #[cfg(test)]

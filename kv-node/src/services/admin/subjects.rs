@@ -1,4 +1,5 @@
-//! Selects the fields of each administrative request that the audit log records. Secrets are never among them.
+//! Selects the fields of each administrative request that the audit log records. Secrets and split keys are never among
+//! them.
 
 use std::fmt::Write as _;
 
@@ -60,7 +61,7 @@ subjects! {
     ChangeVotersRequest "ChangeVoters": shard_id node_ids force;
     RemoveReplicaRequest "RemoveReplica": shard_id node_id force;
     MoveReplicaRequest "MoveReplica": shard_id from_node_id to_node_id;
-    SplitShardRequest "SplitShard": shard_id at;
+    SplitShardRequest "SplitShard": shard_id;
     MergeShardsRequest "MergeShards": shard_id;
     CancelActionRequest "CancelAction": action_id;
     UpdateNodeRequest "UpdateNode": node_id zone weight;
