@@ -107,6 +107,8 @@ impl AccessApi {
         let none = "this cluster has no cluster secret, so it cannot issue tokens: see `kvctl cluster-secret`";
         let secret = secrets.first().ok_or_else(|| unknown(none))?;
         let principal = shared.view.load().access().user_by_name(&user).cloned();
+        // The queue accounts only for the password's buffer.
+        drop(user);
         let kept = principal.as_ref().map(|principal| principal.user.password_hash.clone()).unwrap_or_default();
         let fits = self.passwords.verify(password, kept).await?;
         let principal = principal.filter(|_| fits);

@@ -60,7 +60,8 @@ impl PasswordQueue {
 
     /// Returns whether a password matches its stored hash.
     pub(super) async fn verify(&self, password: String, stored: String) -> Result<bool, ServiceError> {
-        if password.len() > PASSWORD_BYTES_MAX {
+        // A decoded string keeps the buffer of an earlier, longer occurrence of its field.
+        if password.capacity() > PASSWORD_BYTES_MAX {
             return self.run(move || is_password(&password, &stored)).await;
         }
         let permit = self.acquire(1).await?;
@@ -125,5 +126,14 @@ mod tests {
         }
         let _busy = queue.hashing.acquire_many(CONCURRENT_HASHES as u32).await.unwrap();
         assert_eq!(verify("correct horse").now_or_never(), None);
+    }
+
+    #[tokio::test]
+    async fn a_short_password_in_a_large_buffer_waits_as_a_large_request() {
+        let queue = PasswordQueue::new();
+        let _busy = queue.hashing.acquire_many(CONCURRENT_HASHES as u32).await.unwrap();
+        let mut login = Box::pin(queue.verify(String::with_capacity(1 << 20), String::new()));
+        assert_eq!(login.as_mut().now_or_never(), None);
+        assert_eq!(queue.waiting.available_permits(), (QUEUE_CAPACITY - LARGE_REQUEST_WEIGHT) as usize);
     }
 }
