@@ -240,6 +240,9 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
 ///
 /// A pin names no keys, so a shard that was split after the request was routed still applies it. Its stored reply then
 /// says nothing about the new shard, which may already have dropped the versions at that timestamp.
+///
+/// A duplicate request cannot abort a snapshot that its client holds: the client gets the timestamp only after every
+/// shard has committed its part, and an abort removes no committed pin.
 #[must_use]
 pub fn combine_snapshot_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict {
     let committed = answers.iter().flatten().filter(|answer| answer.state() == TransactionState::Committed).count();
