@@ -9,7 +9,7 @@ use crate::open_files::OpenFiles;
 const BUDGET_DIVISOR: u64 = 8;
 
 /// The memory planned per connection: that of an idle gRPC client with TLS and an open stream, with a margin.
-const CONNECTION_BYTES: u64 = 40 << 10;
+const CONNECTION_BYTES: u64 = 48 << 10;
 
 /// The fixed default of earlier releases. A small budget does not lower the limit below it.
 const AUTOMATIC_LIMIT_MIN: u32 = 8192;
@@ -44,7 +44,7 @@ mod tests {
     fn the_default_limit_follows_the_budget_and_the_file_limit() {
         let config = |memory_budget| Config { memory_budget, ..Config::default() };
         assert_eq!(config(128 << 20).connections_wanted(), 8192);
-        assert_eq!(config(20 << 30).connections_wanted(), 65_536);
+        assert_eq!(config(24 << 30).connections_wanted(), 65_536);
         assert_eq!(config(u64::MAX).connection_limit(), OpenFiles::of_process().clients);
         assert_eq!(config(u64::MAX).connections_expected(), 8192);
     }

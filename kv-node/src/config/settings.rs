@@ -235,7 +235,7 @@ settings! {
 
     connections_max: u32 = 0, plain "NUMBER", OnRestart,
         "Maximum number of client connections; connections from other nodes are counted separately; 0: one per \
-         320KiB of memory_budget and at least 8192, if the open file limit allows";
+         384KiB of memory_budget and at least 8192, if the open file limit allows";
     connection_requests_max: u32 = 1024, plain "NUMBER", OnRestart,
         "Maximum number of concurrent requests per connection";
     handshake_timeout: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
