@@ -201,7 +201,7 @@ async fn a_start_without_the_right_keys_changes_nothing_and_decryption_ends_the_
     for (file, wrong, why) in [
         (&secret_file, Some(ClusterSecret::generate()?.reveal()), "cannot be decrypted with the cluster secret"),
         (&key_file, None, "is not in the file storage-keys"),
-        (&key_file, Some("damaged".to_owned()), "is not in the file storage-keys"),
+        (&key_file, Some("damaged".to_owned()), "storage-keys is damaged"),
     ] {
         let right = fs::read(file)?;
         wrong.map_or_else(|| fs::remove_file(file), |wrong| fs::write(file, wrong))?;

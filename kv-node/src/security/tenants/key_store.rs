@@ -31,6 +31,9 @@ pub enum KeyStoreError {
     /// Reading or writing failed.
     #[error(transparent)]
     File(#[from] IdentityError),
+    /// The file is not a list of keys.
+    #[error("{0} is damaged, so its encryption keys cannot be read: restore the file, or replace this node")]
+    Damaged(PathBuf),
     /// The file was encrypted with another cluster secret.
     #[error(
         "{0} cannot be decrypted with the cluster secret: if the secret was rotated, keep the old one in the \
@@ -82,7 +85,9 @@ impl TenantKeyStore {
         let file: DataPath = file.into();
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
-            let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
+            // Protobuf would skip a key with a damaged tag as an unknown field.
+            let decoded = TenantKeys::decode(bytes.as_slice()).ok().filter(|all| all.encoded_len() == bytes.len());
+            let encrypted = decoded.ok_or_else(|| KeyStoreError::Damaged(file.name().to_owned()))?.keys;
             if secrets.is_empty() && !encrypted.is_empty() {
                 return Err(KeyStoreError::MissingSecret(file.name().to_owned()));
             }
@@ -243,6 +248,29 @@ mod tests {
         assert!(key_store.cipher(7, &[1], 3).is_none());
         let key_store = TenantKeyStore::open(file, &[new]).unwrap();
         assert!(!key_store.has(7, &[1]) && key_store.has(8, &[1]));
+    }
+
+    #[test]
+    fn a_damaged_file_is_refused_by_name_but_a_file_without_keys_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tenant-keys");
+        let secret = [ClusterSecret::generate().unwrap()];
+        let open = || TenantKeyStore::open(file.clone(), &secret);
+        let key_store = open().unwrap();
+        key_store.keep(&[TenantKey { tenant_id: 7, key_id: 1, key: vec![5; 32].into() }], &secret).unwrap();
+        let intact = std::fs::read(&file).unwrap();
+        let truncated = (1..intact.len()).map(|length| intact[..length].to_vec());
+        let flipped = (0..intact.len() * 8).map(|bit| {
+            let mut bytes = intact.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            bytes
+        });
+        for damaged in truncated.chain(flipped) {
+            std::fs::write(&file, &damaged).unwrap();
+            assert!(open().is_err_and(|error| error.to_string().contains("tenant-keys")), "{damaged:?}");
+        }
+        key_store.drop_tenant(7, &secret).unwrap();
+        assert!(open().unwrap().tenants().is_empty());
     }
 
     #[test]
