@@ -255,15 +255,47 @@ async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_audit_log_hides_denied_keys_and_split_keys_only_with_encryption_at_rest() -> Result<()> {
+    // The key resembles the text around it in the error.
+    let denied_key = "private key \" of keyspace \"private";
+    for (is_encrypted, filter, denial) in [
+        (false, &[][..], r#"may not write key \"private"#),
+        (true, &["--key", denied_key][..], "may not write a key of keyspace"),
+    ] {
+        let settings = Settings::default().closed().nodes(1).shards(1);
+        let cluster = Cluster::start(settings.line(format!("encrypt_at_rest = {is_encrypted}"))).await?;
+        let endpoints = cluster.endpoints();
+        expect(&endpoints, &["keyspace", "create", "ordered", "--range"], 0).await?;
+        let mut admin = cluster.admin().await?;
+        for shard in admin.shard_ids("ordered").await? {
+            admin.cut(shard, "private").await?;
+        }
+        user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
+        let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;
+        let query = ["audit", "query", "-o", "json"];
+        wait::until("the denial to be recorded", limit(WITHIN), async || {
+            ensure!(app.put(denied_key, "x").await.is_err());
+            let found = expect(&endpoints, &[&query[..], filter].concat(), 0).await?.stdout;
+            ensure!(found.contains(denial), "{found}");
+            Ok(())
+        })
+        .await?;
+        let all = expect(&endpoints, &query, 0).await?.stdout;
+        ensure!(all.contains("SplitShard"), "{all}");
+        ensure!([" at=", "private"].iter().all(|part| all.contains(part) != is_encrypted), "{all}");
+        cluster.finish().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
     let endpoints = cluster.endpoints();
     user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
     let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;
     app.get("app/1").await?;
-    // The key resembles the text around it in the error.
-    let denied_key = "private key \" of keyspace \"private";
-    ensure!(app.put(denied_key, "x").await.is_err());
+    ensure!(app.put("other", "x").await.is_err());
     let wrong = client(&cluster, Credentials::password("app", "wrong horse")).await?;
     ensure!(wrong.get("app/1").await.is_err());
     wait::until("all of it to be recorded", limit(WITHIN), async || {
@@ -272,12 +304,6 @@ async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
             ensure!(found.contains(part), "{part} is missing:\n{found}");
         }
         ensure!(!found.contains("horse") && !found.contains("argon2"), "{found}");
-        Ok(())
-    })
-    .await?;
-    wait::until("the denial to be found by its key", limit(WITHIN), async || {
-        let found = expect(&endpoints, &["audit", "query", "app", "--key", denied_key, "-o", "json"], 0).await?.stdout;
-        ensure!(found.contains("may not write a key of keyspace") && !found.contains("private"), "{found}");
         Ok(())
     })
     .await?;

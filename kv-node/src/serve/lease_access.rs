@@ -63,9 +63,10 @@ impl Server {
         permitted
     }
 
-    /// Records in the audit log that a request was refused. A hash takes the place of the denied key.
+    /// Records in the audit log that a request was refused. The log is not encrypted, so with `encrypt_at_rest` a hash
+    /// takes the place of the denied key.
     pub(super) fn audit_refusal(&self, who: String, request: &Request, error: &ServiceError) {
-        let (outcome, key) = match split_denied_key(error) {
+        let (outcome, key) = match split_denied_key(error).filter(|_| self.shared.encryption.is_enabled()) {
             Some((message, denied)) => {
                 (message, requests::audit_keys(request).into_iter().find(|key| quoted_key(key) == denied))
             }

@@ -170,7 +170,7 @@ impl AdminApi {
                 who: caller.name(self.shared.view.load().access()),
                 from,
                 does: M::CALL.to_owned(),
-                on: message.about(),
+                on: message.about(self.shared.encryption.is_enabled()),
                 outcome: made.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned()),
                 ..Event::default()
             };

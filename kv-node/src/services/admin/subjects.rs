@@ -1,5 +1,4 @@
-//! Selects the fields of each administrative request that the audit log records. Secrets and split keys are never among
-//! them.
+//! Selects the fields of each administrative request that the audit log records. Secrets are never among them.
 
 use std::fmt::Write as _;
 
@@ -19,8 +18,17 @@ use kv_proto::pb::admin::v1::{
 pub(in crate::services) trait AuditSubject {
     /// The gRPC method name.
     const CALL: &'static str;
-    /// Formats the audited fields as `name=value` pairs.
-    fn about(&self) -> String;
+    /// Formats the audited fields as `name=value` pairs. `hides_keys` omits the fields that hold users' keys.
+    fn about(&self, hides_keys: bool) -> String;
+}
+
+impl AuditSubject for SplitShardRequest {
+    const CALL: &'static str = "SplitShard";
+
+    fn about(&self, hides_keys: bool) -> String {
+        let Self { shard_id, at, .. } = self;
+        if hides_keys { format!("shard_id={shard_id}") } else { format!("shard_id={shard_id} at={at:?}") }
+    }
 }
 
 macro_rules! subjects {
@@ -28,7 +36,7 @@ macro_rules! subjects {
         $(impl AuditSubject for $request {
             const CALL: &'static str = $call;
 
-            fn about(&self) -> String {
+            fn about(&self, _hides_keys: bool) -> String {
                 #[allow(unused_mut)]
                 let mut about = String::new();
                 $(_ = write!(about, "{}{}={:?}", if about.is_empty() { "" } else { " " }, stringify!($field), self.$field);)*
@@ -61,7 +69,6 @@ subjects! {
     ChangeVotersRequest "ChangeVoters": shard_id node_ids force;
     RemoveReplicaRequest "RemoveReplica": shard_id node_id force;
     MoveReplicaRequest "MoveReplica": shard_id from_node_id to_node_id;
-    SplitShardRequest "SplitShard": shard_id;
     MergeShardsRequest "MergeShards": shard_id;
     CancelActionRequest "CancelAction": action_id;
     UpdateNodeRequest "UpdateNode": node_id zone weight;
