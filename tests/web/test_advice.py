@@ -258,8 +258,9 @@ class Coverage(unittest.TestCase):
         await_catalog(nodes)
         stopped = ok(nodes[2], "GET /v1/node")["node"]
         nodes[2].stop()
+        # The put of the cluster's setup counts unless it went to the stopped node.
         expected = (
-            "no advice\nexamined the last 30s on 2 nodes: few or no requests\n"
-            f"not examined: requests to node {stopped} (no response)\n"
+            r"no advice\nexamined the last 30s on 2 nodes: (few or no requests|about \d+ requests in 1 keyspace)\n"
+            rf"not examined: requests to node {stopped} \(no response\)\n"
         )
-        until(lambda: self.assertIn(expected, kvctl(nodes[:1], "advise", "--window=25s")))
+        until(lambda: self.assertRegex(kvctl(nodes[:1], "advise", "--window=25s"), expected))
