@@ -78,6 +78,10 @@ impl Directory {
         }
     }
 
+    pub(super) fn is_in_memory(&self) -> bool {
+        matches!(self.storage, Storage::Memory)
+    }
+
     /// Returns the total size of the spares.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.spares.iter().map(|(_, bytes)| bytes).sum()
@@ -111,7 +115,7 @@ impl Directory {
 
     /// Recycles or deletes the file of an obsolete segment. A file in memory is freed with its last reader.
     pub(super) fn retire(&mut self, obsolete: SealedSegment, has_readers: bool) -> io::Result<()> {
-        if matches!(self.storage, Storage::Memory) {
+        if self.is_in_memory() {
             return Ok(());
         }
         let SealedSegment { number, bytes, key } = obsolete;

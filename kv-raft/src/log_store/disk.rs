@@ -112,7 +112,16 @@ impl Disk {
     /// Durably writes `changes` in order, and returns the bytes written. After an error, the contents of the disk are
     /// unknown.
     pub(super) fn write(&mut self, changes: &[Change]) -> Result<usize, String> {
-        self.commit(changes, self.takes_too_much())
+        let bytes = self.commit(changes, self.takes_too_much())?;
+        let frees = |change: &Change| matches!(change.action, Action::Purge { .. } | Action::Destroy { .. });
+        // A full memory node refuses writes, so no later write would reclaim the segments.
+        if self.dir.is_in_memory() && changes.iter().any(frees) {
+            let end = self.active.segment.header.number;
+            while self.takes_too_much() && self.sealed.front().is_some_and(|oldest| oldest.number < end) {
+                self.commit(&[], true)?;
+            }
+        }
+        Ok(bytes)
     }
 
     /// Writes one record towards having only segments under the active key. Returns false if there are no others.

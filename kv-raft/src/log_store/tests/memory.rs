@@ -25,6 +25,25 @@ async fn a_log_in_memory_stays_small_under_overwrites_loses_nothing_and_creates_
     assert!(files(dir.path()).is_empty());
 }
 
+#[tokio::test]
+async fn a_purge_frees_the_segments_that_an_idle_shard_pins_without_a_later_write() {
+    let engine = LogEngine::open_sized(&Storage::Memory, Path::new("log"), options(), SMALL).unwrap();
+    let mut idle = store(&engine, 1);
+    let mut busy = store(&engine, 2);
+    for index in 0..100 {
+        append(&mut idle, entries(1, index..index + 1)).await;
+        append(&mut busy, vec![entry(1, index, 20_000)]).await;
+    }
+    busy.purge(log_id(1, 99)).await.unwrap();
+    let freed = async {
+        while engine.bytes_by_key().unwrap()[&None] > 5 * SMALL.segment {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(kv_tier::HANG_TIMEOUT, freed).await.unwrap();
+    assert_eq!(read(&idle).await, entries(1, 0..100));
+}
+
 /// A memory node counts this size against its space, although padding takes no memory.
 #[tokio::test]
 async fn tiny_writes_that_are_not_purged_do_not_count_as_a_block_each() {
