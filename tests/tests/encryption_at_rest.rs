@@ -7,6 +7,7 @@ mod markers;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -24,7 +25,8 @@ use kv_tests::settings::Settings;
 use kv_tests::workload::Workload;
 use kv_tests::{http, secured, wait};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::{sleep, timeout};
 
 use self::markers::{EARLY, ensure_none, marker, search};
 
@@ -311,4 +313,30 @@ async fn a_storm_breaks_no_promise_while_encryption_is_turned_on_and_keys_are_ro
     ensure_no_plaintext(&cluster)?;
     ensure_readable(&cluster).await?;
     cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_for_the_status_outlasts_an_outage() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1).expect("WARN")).await?;
+    cluster.node_mut(3).kill().await?;
+    let endpoints = cluster.endpoints();
+    // Retries, because a slow machine may miss the short timeout.
+    let (mut waiter, mut notes) = wait::until("the wait to begin", WITHIN, || async {
+        let arguments = ["encryption", "status", "--wait", "--timeout=3s"];
+        let mut command = kv_tests::kvctl::command(&endpoints, &arguments)?;
+        let mut waiter = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        let mut notes = BufReader::new(waiter.stderr.take().context("no standard error")?).lines();
+        let first = notes.next_line().await?.unwrap_or_default();
+        ensure!(first.starts_with("Encryption at rest"), "{first}");
+        Ok((waiter, notes))
+    })
+    .await?;
+
+    for node in [1, 2] {
+        cluster.node_mut(node).kill().await?;
+    }
+    while !timeout(WITHIN, notes.next_line()).await??.context("kvctl gave up")?.starts_with("Waiting") {}
+    cluster.start_all().await?;
+    ensure!(timeout(WITHIN, waiter.wait()).await??.success());
+    cluster.finish().await
 }

@@ -67,16 +67,24 @@ impl Context {
         Ok(Exit::Ok)
     }
 
+    async fn encryption_view(&self) -> Result<EncryptionView, Failure> {
+        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await;
+        let catalog = catalog.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default();
+        Ok(EncryptionView::of(catalog.version, &self.nodes().await?))
+    }
+
     async fn encryption_status(&self, waits: bool) -> Result<Exit, Failure> {
         let mut shown = String::new();
         let view = loop {
-            let catalog = self.admin().get_catalog(GetCatalogRequest {}).await;
-            let catalog = catalog.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default();
-            let view = EncryptionView::of(catalog.version, &self.nodes().await?);
-            if view.finished || !waits {
-                break view;
-            }
-            let progress = summary(&view);
+            let progress = match self.encryption_view().await {
+                Ok(view) if view.finished || !waits => break view,
+                Ok(view) => summary(&view),
+                // Wrong endpoints fail at the first attempt; a later outage only prolongs the wait.
+                Err(failure) if failure.exit == Exit::Unavailable && !shown.is_empty() => {
+                    "Waiting for the cluster to respond.".to_owned()
+                }
+                Err(failure) => return Err(failure),
+            };
             if progress != shown {
                 self.output.note(&progress);
                 shown = progress;
