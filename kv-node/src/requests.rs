@@ -144,6 +144,11 @@ trait Write {
     /// Returns whether the write is subject to the storage quota of `keyspace`.
     fn adds_data(&self, keyspace: &str) -> bool;
 
+    /// Returns whether a full memory node refuses the write. Unlike a quota, this also applies to a node's own writes.
+    fn needs_memory(&self, keyspace: &str) -> bool {
+        self.adds_data(keyspace)
+    }
+
     /// Returns the conditions and operations of the write's Raft command.
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError>;
 

@@ -473,7 +473,7 @@ fn moved(error: &ServiceError) -> bool {
 /// Makes the last checks before a write enters the Raft log.
 fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
     if requests::needs_disk_space(request) {
-        call.check_disk_space()?;
+        call.check_disk_space(request)?;
     }
     call.check_level(requests::level(request))?;
     call.check_link(request)

@@ -122,3 +122,24 @@ async fn a_full_memory_node_refuses_writes_until_a_keyspace_is_deleted() -> Resu
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_memory_node_accepts_deletions_and_gets_their_space_back() -> Result<()> {
+    let node = DevNode::start(DevNode::command()?.arg(SMALL_BUDGET)).await?;
+    let client = node.client().await?;
+    let mut redis = redis_connection(&node)?;
+    let value = large_value();
+    // The writes that must succeed add up to more than the node's space.
+    for round in 0..4 {
+        let mut set = |key: u32| redis.set::<_, _, ()>(format!("{round}:{key}"), value.as_slice());
+        for key in 0..36 {
+            wait::until("free space", HANG_TIMEOUT, || std::future::ready(set(key).context("SET failed"))).await?;
+        }
+        let refusal = (36..512).find_map(|key| set(key).err()).context("the node never became full")?;
+        ensure!(refusal.to_string().contains("delete keys"), "{refusal}");
+        ensure!(redis.del::<_, u32>(format!("{round}:0"))? == 1);
+        client.delete("key").await?;
+        redis::cmd("FLUSHALL").query::<()>(&mut redis)?;
+    }
+    Ok(())
+}

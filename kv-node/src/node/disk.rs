@@ -99,7 +99,7 @@ fn scarcity(space: Space, free_min: u64, files: DiskSpace, folder: &Path) -> Str
 
 fn memory_scarcity(space: Space, free_min: u64) -> String {
     format!(
-        "this memory node has filled its {} MiB for data: delete a keyspace, or restart it with a larger --memory-budget",
+        "this memory node has filled its {} MiB for data: delete keys, or restart it with a larger --memory-budget",
         space.total.saturating_sub(free_min) >> 20
     )
 }

@@ -153,6 +153,10 @@ impl Write for ParticipateRequest {
         false
     }
 
+    fn needs_memory(&self, keyspace: &str) -> bool {
+        writes(self).needs_memory(keyspace)
+    }
+
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         let step = match self.step() {
             TransactionStep::Unspecified => return Err(ServiceError::invalid("step", "is required")),

@@ -80,6 +80,10 @@ impl Write for TransactRequest {
         writes(self).adds_data(keyspace)
     }
 
+    fn needs_memory(&self, keyspace: &str) -> bool {
+        writes(self).needs_memory(keyspace)
+    }
+
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         writes(self).changes(keys, Vec::new(), !self.otherwise.is_empty())
     }

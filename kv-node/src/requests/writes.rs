@@ -83,8 +83,18 @@ impl<'a> Writes<'a> {
 
     /// Returns whether either branch may increase the storage that `keyspace` uses.
     pub(super) fn adds_data(&self, keyspace: &str) -> bool {
+        self.any_put(|put| !frees_pages(put, keyspace))
+    }
+
+    /// Like [`Self::adds_data`], but ignores the replies that every Redis write stores for its retries, even `DEL`.
+    pub(super) fn needs_memory(&self, keyspace: &str) -> bool {
+        let is_reply = |put: &PutOperation| Sort::Answers.matches(&put.key) && database(keyspace).is_some();
+        self.any_put(|put| !frees_pages(put, keyspace) && !is_reply(put))
+    }
+
+    fn any_put(&self, predicate: impl Fn(&PutOperation) -> bool) -> bool {
         let mut operations = self.operations.iter().chain(self.otherwise);
-        operations.any(|one| matches!(&one.operation, Some(WireOperation::Put(put)) if !frees_pages(put, keyspace)))
+        operations.any(|one| matches!(&one.operation, Some(WireOperation::Put(put)) if predicate(put)))
     }
 
     /// Returns the shard that owns all keys, and the encoded keys.

@@ -10,7 +10,7 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>) -> Option<Finding> {
     let used = memory_use(status);
     let found = if status.read_only {
         finding(Severity::Critical, "memory-full", "", format!("{name} is a memory node and refuses writes: {used}"))
-            .help("if it stays full, delete a keyspace", "kvctl keyspace delete NAME")
+            .help("if it stays full, delete keys or a keyspace", "kvctl keyspace delete NAME")
             .help("or start an empty node with more memory", "kv-node --dev --memory-budget SIZE")
     } else {
         finding(
