@@ -112,7 +112,7 @@ pub(crate) struct Arguments {
     /// With --against: the security mode of this build's cluster; the other cluster is insecure
     #[arg(long, default_value = "insecure", requires = "against")]
     guard: Guard,
-    /// Measure only compression on the wire: bytes and CPU time in each mode (two minutes)
+    /// Measure only compression on the wire: bytes and CPU time in each mode (four minutes)
     #[arg(long, exclusive = true)]
     compression: bool,
     /// Compare a secure cluster with encrypt_at_rest ("this") with one without it ("other"), as --against does
