@@ -7,8 +7,11 @@
 //! Invariants: the newest waiter passes first. In arrival order, an overloaded node would serve only clients that have
 //! already timed out.
 
+use std::future::poll_fn;
 use std::num::NonZeroUsize;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 
 use tokio::sync::Notify;
 
@@ -45,6 +48,24 @@ impl Pacer {
         let _guard = LockGuard(&self.lock);
         if self.passed.fetch_add(1, Ordering::Relaxed) % self.per_round == 0 {
             tokio::task::yield_now().await;
+        }
+    }
+
+    /// Polls `work` at once, and waits before every further poll.
+    pub async fn pace<F: Future + Unpin>(&self, work: &mut F) -> F::Output {
+        loop {
+            // Polls once, and then sleeps until the work wakes the task.
+            let mut is_polled = false;
+            let step = poll_fn(|context| {
+                if std::mem::replace(&mut is_polled, true) {
+                    return Poll::Ready(None);
+                }
+                Pin::new(&mut *work).poll(context).map(Some)
+            });
+            if let Some(output) = step.await {
+                return output;
+            }
+            self.wait().await;
         }
     }
 }

@@ -13,7 +13,7 @@ pub(crate) fn idle(rows: &[IdleConnections]) -> String {
         let cells = [
             row.clients.clone(),
             row.nodes.to_string(),
-            whole(row.connections as f64),
+            if row.connections == 0 { "0".to_owned() } else { whole(row.connections as f64) },
             tenth(row.connection_kib),
             format!("{:.1}", row.node_percent),
             whole(row.latency.p50_us),
@@ -33,7 +33,7 @@ pub(crate) fn storms(rows: &[ReconnectStorm]) -> String {
             row.clients.clone(),
             whole(row.connections as f64),
             tenth(row.seconds),
-            whole(row.failed_attempts as f64),
+            row.failed_attempts.to_string(),
             row.elections.to_string(),
             milliseconds(row.before),
             milliseconds(row.during),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use hdrhistogram::Histogram;
 use kv_client::Client;
+use kv_client::latest::admin::SetBalanceRequest;
 use kv_tests::cluster::Cluster;
 use kv_tests::idle_clients::{ClientKind, create_user, raise_file_limit};
 use kv_tests::node::NodeProcess;
@@ -198,8 +199,13 @@ impl Deployment {
 
     /// Kills the leader, and then connects all clients to its successor at once.
     async fn storm(mut self, connections: usize) -> Result<ReconnectStorm> {
+        // A leader transfer would count as an election.
+        self.active.admin().latest().set_balance(SetBalanceRequest { paused: true }).await?;
         let failed = self.leader().await?;
         self.cluster.node_mut(failed).kill().await?;
+        self.cluster.ready().await?;
+        // Only two followers can replace a leader that stalls.
+        self.cluster.node_mut(failed).start().await?;
         self.cluster.ready().await?;
         let address = self.addresses.get(self.leader().await? - 1).context("the leader is unknown")?;
         let plan = ClientPlan { concurrency: connections, ..self.plan(address, connections) };

@@ -1,10 +1,13 @@
 //! Runs HTTP/2 on the connections of the gRPC port. Unlike tonic's server, it sets the ping interval per connection and
-//! paces the GOAWAY frames of a shutdown.
+//! paces new connections and the GOAWAY frames of a shutdown.
 //!
 //! Not here: accepting connections (`connections`); the `grpc-timeout` header (`overdue`).
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 
 use futures::StreamExt as _;
 use hyper::Request;
@@ -44,8 +47,8 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 /// attack).
 const PENDING_RESETS_MAX: usize = 64;
 
-/// The number of connections that get a GOAWAY per scheduler round. The node transfers its leaders at the same time.
-const GOAWAYS_PER_ROUND: usize = 16;
+/// The number of connections that start or get a GOAWAY per scheduler round.
+const CONNECTIONS_PER_ROUND: usize = 16;
 
 /// The HTTP/2 server of the gRPC port. Dropping it closes its connections.
 pub(super) struct Http2Server {
@@ -54,7 +57,7 @@ pub(super) struct Http2Server {
     keepalive: Keepalive,
     connections: JoinSet<()>,
     closing: CancellationToken,
-    goaways: Arc<Pacer>,
+    pacer: Arc<Pacer>,
 }
 
 impl Http2Server {
@@ -78,7 +81,7 @@ impl Http2Server {
             keepalive,
             connections: JoinSet::new(),
             closing: CancellationToken::new(),
-            goaways: Arc::new(Pacer::new(GOAWAYS_PER_ROUND)),
+            pacer: Arc::new(Pacer::new(CONNECTIONS_PER_ROUND)),
         }
     }
 
@@ -101,26 +104,42 @@ impl Http2Server {
 
     fn spawn(&mut self, connection: Connection) {
         let peer = connection.connect_info();
-        let ping_interval = if peer.proven == Some(Holder::Node) {
-            self.keepalive.interval
-        } else {
-            self.keepalive.ping_interval(self.connections.len() as u64)
-        };
+        let is_node = peer.proven == Some(Holder::Node);
+        // An overflow connection may belong to a node, which must identify itself before it is evicted.
+        let is_paced = !is_node && !peer.permit.is_overflow();
+        let ping_interval =
+            if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
         let routes = self.routes.clone();
+        let is_starting = Arc::new(AtomicBool::new(is_paced));
+        let awaits_request = Arc::clone(&is_starting);
         let service = service_fn(move |mut request: Request<Incoming>| {
+            awaits_request.store(false, Ordering::Relaxed);
             request.extensions_mut().insert(peer.clone());
             routes.clone().call(request.map(Body::new))
         });
-        let builder = self.builder.keep_alive_interval(ping_interval);
-        let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), service));
+        let builder = self.builder.keep_alive_interval(ping_interval).clone();
         // A token of its own, because every poll locks the token.
         let closing = self.closing.child_token();
-        let goaways = Arc::clone(&self.goaways);
+        let pacer = Arc::clone(&self.pacer);
         self.connections.spawn(async move {
+            if is_paced {
+                pacer.wait().await;
+            }
+            let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), service));
+            let running = async {
+                // The steps up to the first request allocate the connection's memory, which is slow.
+                let mut start = poll_fn(|context| match served.as_mut().poll(context) {
+                    Poll::Pending if !is_starting.load(Ordering::Relaxed) => Poll::Ready(None),
+                    Poll::Pending => Poll::Pending,
+                    Poll::Ready(ended) => Poll::Ready(Some(ended)),
+                });
+                let ended = pacer.pace(&mut start).await;
+                if let Some(ended) = ended { ended } else { served.as_mut().await }
+            };
             let ended = tokio::select! {
                 biased;
-                ended = &mut served => ended,
-                () = async { closing.cancelled().await; goaways.wait().await } => {
+                ended = running => ended,
+                () = async { closing.cancelled().await; pacer.wait().await } => {
                     served.as_mut().graceful_shutdown();
                     served.await
                 }

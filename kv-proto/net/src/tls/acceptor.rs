@@ -179,9 +179,12 @@ impl Acceptor {
         let parts = self.parts.load_full().ok_or(io::ErrorKind::Unsupported)?;
         let started = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::new(stream)).await?;
         let is_peer = started.client_hello().alpn().is_some_and(|mut offered| offered.any(|id| id == PEER_HINT));
-        let mut handshake = started
-            .into_stream_with(Arc::clone(&parts.config), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)));
-        let secured = if is_peer { handshake.await } else { self.pacing.run(&mut handshake).await }?;
+        let start = || {
+            started.into_stream_with(Arc::clone(&parts.config), |connection| {
+                connection.set_buffer_limit(Some(SEND_BUFFER))
+            })
+        };
+        let secured = if is_peer { start().await } else { self.pacing.run(start).await }?;
         let proven = secured.get_ref().1.peer_certificates().and_then(|chain| parts.trust.proven(chain));
         Ok((TlsStream::Server(secured), proven))
     }
@@ -292,8 +295,7 @@ mod tests {
         let acceptor = Acceptor::new(node(&ours, &[]), None, (vec![ours.fingerprint()], None)).unwrap();
         let client = Connector::new(Trust::Cluster(vec![ours.fingerprint()]), None).unwrap();
         let peer = Connector::new(Trust::Peers(vec![ours.fingerprint()]), Some(node(&ours, &[]))).unwrap();
-        let mut step = std::future::ready(());
-        let mut earlier = Box::pin(acceptor.pacing.run(&mut step));
+        let mut earlier = Box::pin(acceptor.pacing.run(|| std::future::ready(())));
         assert!(earlier.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
 
         let mut waiting = Box::pin(meet(&acceptor, &client, "a"));
@@ -302,6 +304,8 @@ mod tests {
             _ = &mut waiting => panic!("the client did not wait"),
             met = meet(&acceptor, &peer, "a") => assert_eq!(met, Ok(Some(Holder::Node))),
         }
+        let config_users = Arc::strong_count(&acceptor.parts.load_full().unwrap().config);
+        assert_eq!(config_users, 1, "rustls has not begun the waiting handshake");
         drop(earlier);
         assert_eq!(waiting.await, Ok(None));
     }

@@ -2,11 +2,8 @@
 //!
 //! Not here: which handshakes are exempt (`acceptor`).
 
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 
 use tokio::runtime::Handle;
 
@@ -28,23 +25,11 @@ struct HandshakeQueues {
 
 impl HandshakePacing {
     /// Runs a handshake, and waits before each of its steps. A later step verifies the client's certificate.
-    pub(super) async fn run<F: Future + Unpin>(&self, handshake: &mut F) -> F::Output {
+    /// `start` is a closure because rustls already signs while it creates the future.
+    pub(super) async fn run<F: Future + Unpin>(&self, start: impl FnOnce() -> F) -> F::Output {
         let queues = self.next_queues();
         queues.starting.wait().await;
-        loop {
-            // Polls once, and then sleeps until the socket wakes the task.
-            let mut is_polled = false;
-            let step = poll_fn(|context| {
-                if std::mem::replace(&mut is_polled, true) {
-                    return Poll::Ready(None);
-                }
-                Pin::new(&mut *handshake).poll(context).map(Some)
-            });
-            if let Some(output) = step.await {
-                return output;
-            }
-            queues.continuing.wait().await;
-        }
+        queues.continuing.pace(&mut start()).await
     }
 
     fn next_queues(&self) -> &HandshakeQueues {
