@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::hmac;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -27,8 +27,9 @@ const QUEUE_CAPACITY: u32 = 16_384;
 /// The number of logins that a request counts as if it may be as large as a whole message.
 const LARGE_REQUEST_WEIGHT: u32 = QUEUE_CAPACITY / 64;
 
-/// A request that has waited this long is rejected.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request that has waited for this many hashes is rejected, so a flood of wrong passwords leaves no long backlog.
+/// Remembered passwords need no hash, and do not count.
+const HASHES_AHEAD_MAX: u64 = 64;
 
 /// Maximum number of remembered passwords.
 const VERIFIED_MAX: usize = 16_384;
@@ -37,6 +38,7 @@ const VERIFIED_MAX: usize = 16_384;
 pub(super) struct PasswordQueue {
     hashing: Arc<Semaphore>,
     waiting: Semaphore,
+    hashes_started: AtomicU64,
     /// HMACs of verified passwords. The key is the stored hash, so no entry matches after a password change.
     verified: Arc<Mutex<BTreeSet<Vec<u8>>>>,
 }
@@ -46,6 +48,7 @@ impl PasswordQueue {
         Self {
             hashing: Arc::new(Semaphore::new(CONCURRENT_HASHES)),
             waiting: Semaphore::new(QUEUE_CAPACITY as usize),
+            hashes_started: AtomicU64::new(0),
             verified: Arc::default(),
         }
     }
@@ -55,7 +58,7 @@ impl PasswordQueue {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        run_blocking(self.acquire(LARGE_REQUEST_WEIGHT).await?, work).await
+        self.hash(self.acquire(LARGE_REQUEST_WEIGHT).await?, work).await
     }
 
     /// Returns whether a password matches its stored hash.
@@ -71,7 +74,7 @@ impl PasswordQueue {
             return Ok(true);
         }
         let verified = Arc::clone(&self.verified);
-        run_blocking(permit, move || {
+        self.hash(permit, move || {
             let is_correct = is_password(&password, &stored);
             if is_correct {
                 let mut verified = verified.lock();
@@ -88,20 +91,24 @@ impl PasswordQueue {
     async fn acquire(&self, weight: u32) -> Result<OwnedSemaphorePermit, ServiceError> {
         let full = || overloaded("the queue for passwords");
         let _waiting = self.waiting.try_acquire_many(weight).map_err(|_| full())?;
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.hashing).acquire_owned()).await;
-        permit.ok().and_then(Result::ok).ok_or_else(full)
+        let started_before = self.hashes_started.load(Ordering::Relaxed);
+        let permit = Arc::clone(&self.hashing).acquire_owned().await.map_err(|_| full())?;
+        let waited_for = self.hashes_started.load(Ordering::Relaxed).saturating_sub(started_before);
+        if waited_for < HASHES_AHEAD_MAX { Ok(permit) } else { Err(full()) }
     }
-}
 
-async fn run_blocking<T: Send + 'static>(
-    permit: OwnedSemaphorePermit,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ServiceError> {
-    let done = kv_raft::blocking::spawn_blocking(move || {
-        let _permit = permit;
-        work()
-    });
-    done.await.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
+    async fn hash<T: Send + 'static>(
+        &self,
+        permit: OwnedSemaphorePermit,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        self.hashes_started.fetch_add(1, Ordering::Relaxed);
+        let done = kv_raft::blocking::spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        done.await.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
+    }
 }
 
 #[cfg(test)]
