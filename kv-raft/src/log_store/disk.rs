@@ -116,12 +116,24 @@ impl Disk {
         let frees = |change: &Change| matches!(change.action, Action::Purge { .. } | Action::Destroy { .. });
         // A full memory node refuses writes, so no later write would reclaim the segments.
         if self.dir.is_in_memory() && changes.iter().any(frees) {
+            self.reclaim()?;
+        }
+        Ok(bytes)
+    }
+
+    /// Rewrites old segments until they fit their space limit, or a pass over all of them frees nothing. One pass may
+    /// not be enough, because each segment's entries become a record of at least one block.
+    fn reclaim(&mut self) -> Result<(), String> {
+        loop {
+            let bytes_before = self.sealed_bytes;
             let end = self.active.segment.header.number;
             while self.takes_too_much() && self.sealed.front().is_some_and(|oldest| oldest.number < end) {
                 self.commit(&[], true)?;
             }
+            if self.sealed_bytes >= bytes_before {
+                return Ok(());
+            }
         }
-        Ok(bytes)
     }
 
     /// Writes one record towards having only segments under the active key. Returns false if there are no others.
