@@ -35,6 +35,8 @@ GATE_SETTINGS = {
     "KV_KEEPALIVE_TIMEOUT": f"{HANG_SECONDS}s",
     "KV_SHUTDOWN_TIMEOUT": f"{HANG_SECONDS}s",
 }
+# Where instrumented programs count the lines that they run (scripts/coverage).
+COVERAGE = {name: value for name, value in os.environ.items() if name == "LLVM_PROFILE_FILE"}
 ZONE_LABEL = "topology.kubernetes.io/zone"
 
 Json = dict[str, Any]
@@ -42,6 +44,8 @@ Json = dict[str, Any]
 
 def run(*command: str | Path, env: Mapping[str, str] | None = None, stdin: str | None = None) -> str:
     """What a command prints, which has to succeed."""
+    if env is not None:
+        env = {**COVERAGE, **env}
     ran = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=300, check=False)
     assert ran.returncode == 0, f"{command} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}"
     return ran.stdout
@@ -81,6 +85,7 @@ class Node:
     def __post_init__(self) -> None:
         """Pins the budget unless a flag sets it, so that results do not depend on the machine."""
         self.env.setdefault("KV_MEMORY_BUDGET", "512MiB")
+        self.env |= COVERAGE
 
     def start(self) -> None:
         with (self.folder / f"{self.host}.log").open("ab") as log:
