@@ -289,7 +289,10 @@ impl<'a> ClusterState<'a> {
     fn join(&self, address: &str, http: &str) -> String {
         let living = self.nodes.values().filter(|(_, status)| status.is_some()).map(|(node, _)| node.address.as_str());
         let members: Vec<&str> = living.filter(|member| *member != address).take(JOIN_ADDRESSES_MAX).collect();
-        format!("kv-node --data-dir EMPTY-DIR --listen {address} --http-listen {http} --join {}", members.join(","))
+        let members = members.join(",");
+        let is_secured = self.nodes.values().filter_map(|(_, status)| status.as_ref()).any(|status| status.is_secured);
+        let secret = if is_secured { " --cluster-secret-file FILE" } else { "" };
+        format!("kv-node --data-dir EMPTY-DIR --listen {address} --http-listen {http} --join {members}{secret}")
     }
 
     fn name(&self, node: u64) -> String {

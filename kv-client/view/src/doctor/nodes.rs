@@ -209,6 +209,10 @@ mod tests {
         let advised =
             "--listen 127.0.0.1:9 --http-listen HOST:PORT --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
         assert!(commands[0].contains(advised), "{commands:?}");
+        assert!(!commands[0].contains("secret"), "{commands:?}");
+        let mut secured = facts.clone();
+        status(&mut secured, 1).is_secured = true;
+        assert!(text(&secured, "node-refused").1[0].contains("--cluster-secret-file FILE"));
         // It was replaced by a new node, which answers there.
         let mut replaced = facts.clone();
         replaced.nodes.push(node(4));
