@@ -3,6 +3,7 @@
 //! Not here: the keys of tenants (`tenants`); rewriting files, which may take too long for a rotation to wait
 //! (`reencryption`).
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::security::tenants::key_store::KeyStoreError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval between fetches of the other nodes' backup keys. A new node lacks those of earlier secrets.
+/// Interval between fetches of the other nodes' backup keys. A new node lacks those of earlier secrets, and needs
+/// them for old backups even if encryption is off now.
 const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the job until cancelled.
@@ -38,11 +40,15 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     cancel.run_until_cancelled(passes).await;
 }
 
-async fn pass(shared: &NodeShared, next_fetch: &mut Instant) -> Result<(), KeyStoreError> {
-    shared.encryption.follow_secret()?;
-    if shared.encryption.is_enabled() {
-        backup_keys::store_derived(&shared.key_store, &shared.keyring.secrets())?;
-    }
+async fn pass(shared: &Arc<NodeShared>, next_fetch: &mut Instant) -> io::Result<()> {
+    write_keys(shared, |shared| {
+        shared.encryption.follow_secret()?;
+        if shared.encryption.is_enabled() {
+            backup_keys::store_derived(&shared.key_store, &shared.keyring.secrets())?;
+        }
+        Ok(())
+    })
+    .await?;
     if Instant::now() >= *next_fetch {
         *next_fetch = Instant::now() + FETCH_INTERVAL;
         fetch_backup_keys(shared).await?;
@@ -51,11 +57,20 @@ async fn pass(shared: &NodeShared, next_fetch: &mut Instant) -> Result<(), KeySt
 }
 
 /// Stores the backup keys of all other nodes that respond.
-pub async fn fetch_backup_keys(shared: &NodeShared) -> Result<(), KeyStoreError> {
+pub async fn fetch_backup_keys(shared: &Arc<NodeShared>) -> io::Result<()> {
     let mut others: Vec<NodeId> = shared.view.load().members().map(|node| NodeId(node.node_id)).collect();
     others.retain(|node| *node != shared.node());
     let fetched =
         join_all(others.into_iter().map(|node| shared.peers.fetch_tenant_keys(node, backup_keys::OWNER))).await;
     let keys: Vec<_> = fetched.into_iter().flatten().flatten().collect();
-    shared.key_store.keep(&keys, &shared.keyring.secrets())
+    write_keys(shared, move |shared| shared.key_store.keep(&keys, &shared.keyring.secrets())).await
+}
+
+/// Runs `write` on a blocking thread, because it may sync a key file.
+async fn write_keys(
+    shared: &Arc<NodeShared>,
+    write: impl FnOnce(&NodeShared) -> Result<(), KeyStoreError> + Send + 'static,
+) -> io::Result<()> {
+    let shared = Arc::clone(shared);
+    kv_raft::blocking::spawn_blocking(move || write(&shared)).await?.map_err(io::Error::other)
 }
