@@ -161,8 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_told_with_its_line() {
-        for (name, text, told) in [
+    fn what_is_wrong_with_a_file_is_expected_with_its_line() {
+        for (name, text, expected) in [
             ("a.toml", &b"log = 'info'\r\n\r\ndata_dir = /data\r\n"[..], "a.toml line 3: not valid TOML"),
             ("a.toml", "log = 'info'\ndata_dir = “/data”\n".as_bytes(), "line 2: "),
             ("a.toml", "data_dir = “/data”\n".as_bytes(), "'“' (U+201C): write \" instead"),
@@ -184,7 +184,7 @@ mod tests {
             ("a.json", b"{\n\"worker_threads\": 5000}", "must be at most 1024 (a.json line 2)"),
         ] {
             let what = load_file(name, text).unwrap_err();
-            assert!(what.contains(told), "{told:?} is not in {what}");
+            assert!(what.contains(expected), "{expected:?} is not in {what}");
         }
     }
 }

@@ -188,15 +188,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scarce_is_told() {
-        let told = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
+    fn what_is_scarce_is_reported() {
+        let reported = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
         let space = Space { free: 10 << 20, total: 1 << 30, files: Some(3) };
-        assert_eq!(told(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
-        assert_eq!(told(space, DiskSpace::None), "3 more files can be created under /data (inodes), 256 are needed");
+        assert_eq!(reported(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
+        assert_eq!(
+            reported(space, DiskSpace::None),
+            "3 more files can be created under /data (inodes), 256 are needed"
+        );
     }
 
     #[tokio::test]
-    async fn a_nearly_full_disk_is_told_with_what_is_missing() {
+    async fn a_nearly_full_disk_is_reported_with_what_is_missing() {
         let folder = tempfile::tempdir().unwrap();
         let config = Config {
             data_dir: folder.path().to_owned(),
@@ -204,7 +207,7 @@ mod tests {
             disk_check_interval: Duration::from_millis(1),
             ..Config::default()
         };
-        let (stop, told) = (CancellationToken::new(), parking_lot::Mutex::new(None));
+        let (stop, reported) = (CancellationToken::new(), parking_lot::Mutex::new(None));
         let directory = config.data_dir.clone();
         let watching = watch(
             Arc::new(config),
@@ -212,12 +215,12 @@ mod tests {
             Arc::default(),
             stop.clone(),
             |room, why| {
-                *told.lock() = Some((room, why));
+                *reported.lock() = Some((room, why));
                 stop.cancel();
             },
         );
         tokio::time::timeout(kv_tier::HANG_TIMEOUT, watching).await.unwrap();
-        let (room, why) = told.into_inner().unwrap();
+        let (room, why) = reported.into_inner().unwrap();
         assert_eq!(room, DiskSpace::None);
         assert!(why.unwrap().contains("MiB are needed"));
     }

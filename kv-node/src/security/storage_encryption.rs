@@ -231,7 +231,8 @@ impl CatalogCipher for StorageEncryption {
     }
 }
 
-/// Returns the key id, salt and ciphertext of an intact encrypted file. The checksum tells damage from a missing key.
+/// Returns the key id, salt and ciphertext of an intact encrypted file. The checksum distinguishes damage from
+/// a missing key.
 fn parse(file: &[u8]) -> Option<(KeyId, &[u8], &[u8])> {
     let (checked, checksum) = file.split_last_chunk()?;
     let (id, rest) = checked.strip_prefix(MAGIC)?.split_first_chunk()?;

@@ -19,7 +19,7 @@ pub(super) const TARGET: f64 = 0.7;
 const MEMORY_TARGET: f64 = 0.9;
 /// A node's CPU use without requests, as kv-raft's load estimate assumes it.
 const IDLE_CORES: f64 = 0.02;
-/// Below both of these, the cost of requests cannot be told from background work.
+/// Below both of these, the cost of requests cannot be distinguished from background work.
 const REQUESTS_PER_SECOND_MIN: f64 = 20.0;
 const REQUEST_CORES_MIN: f64 = 0.1;
 /// The time constant of the nodes' moving averages.
