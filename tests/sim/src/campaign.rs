@@ -18,7 +18,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::{Shape, WRONG_BOOTS};
+use crate::plan::{FRESH, Shape};
 use crate::run;
 
 /// The seed of a simulated process; see libc.c.
@@ -187,7 +187,7 @@ impl Campaign {
             budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: WRONG_BOOTS + kv_tier::seed() * SEEDS_APART,
+            first: FRESH + kv_tier::seed() * SEEDS_APART,
             step: 1,
             ticks: TICKS,
             until_failure: false,

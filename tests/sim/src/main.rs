@@ -15,6 +15,8 @@ mod run;
 mod faults;
 
 #[cfg(kv_sim)]
+mod workloads;
+#[cfg(kv_sim)]
 mod watchers;
 #[cfg(kv_sim)]
 mod clients;

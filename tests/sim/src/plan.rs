@@ -263,13 +263,26 @@ pub(crate) struct Plan {
 /// client would make each another run.
 const WATCHED: u64 = 1 << 48;
 
-/// Seeds from here on may boot nodes with wrong clocks, and fresh ones are drawn from here. Lower seeds keep their plans.
-pub(crate) const WRONG_BOOTS: u64 = 1 << 49;
+/// Seeds from here on may boot nodes with wrong clocks. Lower seeds keep their plans.
+const WRONG_BOOTS: u64 = 1 << 49;
+
+/// Seeds from here on have the workloads of the registry, and fresh ones are drawn from here. Lower seeds keep their plans.
+pub(crate) const FRESH: u64 = 1 << 50;
 
 impl Plan {
     /// What clients use.
     pub(crate) fn keyspace(&self) -> &'static str {
         if self.replicas == 3 { "default" } else { "wide" }
+    }
+
+    /// A source of randomness that depends only on the seed and the name.
+    pub(crate) fn rng(&self, name: &str) -> StdRng {
+        StdRng::seed_from_u64(self.seed ^ (u64::from(crc32c::crc32c(name.as_bytes())) << 32))
+    }
+
+    /// Whether this seed is among the given share of fresh seeds that have the named feature.
+    pub(crate) fn draws(&self, name: &str, share: f64) -> bool {
+        self.seed >= FRESH && self.rng(name).random_bool(share)
     }
 
     pub(crate) fn draw(seed: u64, ticks: u64) -> Self {

@@ -21,7 +21,8 @@ use crate::node;
 use crate::plan::{Plan, Shape};
 use crate::times;
 use crate::watchers;
-use crate::world::World;
+use crate::workloads;
+use crate::world::{Phase, World};
 
 /// One step.
 const TICK: Duration = Duration::from_millis(1);
@@ -31,6 +32,8 @@ const BEGIN_WITHIN: u64 = 30_000;
 const ANSWER_WITHIN: u64 = 6_000;
 /// A healed cluster serves every key by then.
 const SERVE_WITHIN: u64 = 30_000;
+/// Every workload has read the final state by then.
+const JUDGE_WITHIN: u64 = 120_000;
 /// Its replicas agree by then.
 const AGREE_WITHIN: u64 = 60_000;
 /// Every node has the true time by then.
@@ -102,6 +105,9 @@ impl Run {
             let mut state = self.world.state.lock();
             (state.silent, state.begun) = (false, true);
         }
+        for workload in workloads::chosen(&self.world.plan) {
+            self.sim.client(workload.name, workloads::run(self.world.clone(), workload));
+        }
         let end = self.now + self.world.plan.ticks;
         while self.now < end {
             faults.tick(&mut self.sim, self.now);
@@ -111,11 +117,22 @@ impl Run {
         }
         faults.heal(&mut self.sim, self.now);
         self.world.state.lock().silent = true;
+        self.world.state.lock().phase = Phase::Healing;
         if !self.answered() {
             return;
         }
         if !self.until("a healed cluster serves", SERVE_WITHIN, "heal") {
             return;
+        }
+        self.world.state.lock().phase = Phase::Healed;
+        let end = self.now + JUDGE_WITHIN;
+        while self.world.state.lock().workloads.len() < workloads::chosen(&self.world.plan).count() {
+            if self.now > end {
+                self.world.violated(format!("not within {JUDGE_WITHIN} ms: every workload ends"));
+            }
+            if !self.step() {
+                return;
+            }
         }
         self.agree();
         self.follow_clocks();
@@ -279,6 +296,7 @@ impl Run {
             },
             "faults": faults,
             "judged": judged,
+            "workloads": state.workloads,
             "trace": format!("{:016x}", state.oracle.trace_hash()),
             "violations": state.oracle.violations,
         })

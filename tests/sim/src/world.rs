@@ -45,11 +45,24 @@ pub(crate) struct Seat {
     pub(crate) drift: u64,
 }
 
+/// How far the run has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Load,
+    /// All faults have ended, and no workload begins another operation.
+    Healing,
+    /// The cluster has served again.
+    Healed,
+}
+
 /// What may be changed while the simulation runs.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
     pub(crate) history: History,
     pub(crate) seats: Vec<Seat>,
+    pub(crate) phase: Phase,
+    /// The judged operations of each workload that has ended.
+    pub(crate) workloads: BTreeMap<&'static str, usize>,
     /// Acknowledged keys whose TTL outlasts the run.
     pub(crate) lasting_keys: Vec<String>,
     /// Milliseconds of the simulation.
@@ -88,6 +101,8 @@ impl World {
             oracle: Oracle::default(),
             history: History::new(plan.seed),
             seats,
+            phase: Phase::Load,
+            workloads: BTreeMap::new(),
             lasting_keys: Vec::new(),
             now: 0,
             silent: false,

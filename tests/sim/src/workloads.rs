@@ -1,0 +1,44 @@
+//! The registry of workloads that run beside the register clients, each on a host of its own and with its own verdict.
+//!
+//! A workload starts with the faults, issues requests while [`Context::proceed`] returns true, waits for
+//! [`Context::healed`], reads the final state and returns its [`Judgement`]. To add one, give it a row in [`ALL`].
+//!
+//! Invariants: a workload that returns an error, or does not end in time after the heal, fails the seed.
+//!
+//! Not here: the register clients (clients) and their watchers (watchers), which share one history.
+
+pub(crate) mod context;
+
+use futures::future::LocalBoxFuture;
+
+use self::context::{Context, Judgement};
+use crate::plan::Plan;
+use crate::world::World;
+
+/// A row of the registry.
+pub(crate) struct Workload {
+    /// Names its host, and its count in the records.
+    pub(crate) name: &'static str,
+    /// The share of seeds that run it.
+    share: f64,
+    run: fn(Context) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
+}
+
+const ALL: &[Workload] = &[];
+
+/// The workloads of a seed. Adding a workload does not change which of the others are chosen.
+pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static Workload> {
+    ALL.iter().filter(|workload| plan.draws(workload.name, workload.share))
+}
+
+/// Runs a workload to its end, and records its verdict.
+pub(crate) async fn run(world: World, workload: &'static Workload) -> turmoil::Result {
+    let name = workload.name;
+    let failed = |error| Judgement { operations: 0, violations: vec![format!("{error:#}")] };
+    let judgement = (workload.run)(Context::new(world.clone(), name)).await.unwrap_or_else(failed);
+    for violation in judgement.violations {
+        world.violated(format!("workload {name}: {violation}"));
+    }
+    world.state.lock().workloads.insert(name, judgement.operations);
+    Ok(())
+}
