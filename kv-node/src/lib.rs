@@ -8,7 +8,6 @@
 #[cfg(not(kv_sim))]
 pub mod run;
 pub mod listen;
-#[cfg(not(kv_sim))]
 pub mod redis;
 pub mod services;
 pub mod serve;

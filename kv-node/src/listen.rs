@@ -7,14 +7,16 @@ mod compress;
 mod gate;
 #[cfg(not(kv_sim))]
 pub mod http;
-#[cfg(not(kv_sim))]
 pub mod redis;
 mod decompress;
 mod overdue;
 mod unsent;
 
+use std::net::IpAddr;
+
 use futures::future::join_all;
 
+use crate::config::Config;
 use crate::node::Node;
 
 /// A running server for one protocol.
@@ -28,6 +30,12 @@ pub trait Listener: Send + Sync {
 
     /// Closes all connections.
     async fn close(&self);
+}
+
+/// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
+/// than gRPC just for metrics, and operators do not expect an unauthenticated Redis port on the network.
+fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
+    !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
 /// Shuts down a node and its listeners gracefully. Leadership is transferred while requests are still accepted, so that

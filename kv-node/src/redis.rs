@@ -23,6 +23,7 @@ mod rounds;
 mod validation;
 mod threads;
 mod rows;
+mod blocking;
 mod calls;
 mod large_messages;
 mod large_rounds;

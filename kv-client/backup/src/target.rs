@@ -150,6 +150,14 @@ impl Target {
         Ok(Self { local: Some(Arc::clone(&store)), store, prefix: Path::default(), name })
     }
 
+    /// Creates an empty target in memory for the deterministic simulation. A directory would need other threads.
+    #[cfg(kv_sim)]
+    #[must_use]
+    pub fn in_memory() -> Self {
+        let store = Arc::new(object_store::memory::InMemory::new());
+        Self { store, local: None, prefix: Path::default(), name: "memory".into() }
+    }
+
     /// Waits until the store responds, for as long as any request is retried.
     ///
     /// # Errors

@@ -13,7 +13,6 @@ mod scrape;
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -35,8 +34,7 @@ use self::bridge::Bridge;
 use self::connections::{ConnectionHandle, LimitedListener};
 use self::exposition::Format;
 use super::grpc::Grpc;
-use super::{Listener, gate};
-use crate::config::Config;
+use super::{Listener, gate, is_kept_out};
 use crate::connections::limits::ConnectionLimiter;
 use crate::connections::port::Serving;
 use crate::errors::overloaded;
@@ -164,12 +162,6 @@ async fn web(
     web.answer(request).await
 }
 
-/// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
-/// than gRPC just for metrics, and operators do not expect an unauthenticated Redis port on the network.
-pub(super) fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
-    !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
-}
-
 /// Serves `/metrics`. Metrics reveal keyspace names and load, so in a secure cluster a remote caller needs the observe
 /// permission.
 async fn metrics(
@@ -238,6 +230,7 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
+    use crate::config::Config;
 
     async fn ask(address: SocketAddr, path: &str) -> String {
         try_ask(address, path).await.unwrap()
@@ -286,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_port_that_was_opened_for_metrics_gives_nobody_the_data() {
-        let (other, config) = (IpAddr::from([192, 0, 2, 1]), Config::default());
+        let (other, config) = (std::net::IpAddr::from([192, 0, 2, 1]), Config::default());
         assert!(is_kept_out(other, false, &config));
         assert!(!is_kept_out(other, true, &config) && !is_kept_out([127, 0, 0, 1].into(), false, &config));
         assert!(!is_kept_out(other, false, &Config { open_to_the_network: true, ..config }));

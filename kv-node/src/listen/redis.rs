@@ -16,9 +16,8 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
 use self::caller::ConnectionCaller;
-use super::Listener;
 use super::grpc::Grpc;
-use super::http::is_kept_out;
+use super::{Listener, is_kept_out};
 use crate::connections::port::{Port, Serving};
 use crate::connections::{Connection, accept};
 use crate::redis::{Redis, service};

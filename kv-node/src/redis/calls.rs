@@ -49,6 +49,9 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
     fails_fast: |error, outcome| matches!(error, ServiceError::ReadOnly { .. }) && outcome == Outcome::NotApplied,
 };
 
+/// The simulation stages batches of more edits than this, because it cannot afford batches that exceed a request.
+const SIMULATED_EDITS_MAX: usize = 8;
+
 /// The keyspace of a database, for one round.
 #[derive(Clone)]
 pub(super) struct Database {
@@ -182,7 +185,8 @@ impl Database {
 
     /// Commits a batch, and returns whether its conditions held.
     pub(super) async fn commit(&self, batch: Batch) -> Result<bool, ServiceError> {
-        let is_staged = !batch.fits_encrypted() && self.can_stage();
+        let is_large = !batch.fits_encrypted() || cfg!(kv_sim) && batch.edits.len() > SIMULATED_EDITS_MAX;
+        let is_staged = is_large && self.can_stage();
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
             key,
             expected: Some(version.map_or(Expected::Exists(false), Expected::CommitTimestamp)),

@@ -21,6 +21,7 @@ use kv_values::rows::{Among, Position, Row, Rows, is_script, user_key};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::blocking::block_on;
 use super::calls::Database;
 
 /// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
@@ -98,8 +99,7 @@ impl RowReader {
     pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         // A timer panics if it is polled after its runtime has shut down, so a stopping node waits for this call.
         let _waiting = self.database.tasks.token();
-        off_async_threads(|| self.runtime.block_on(self.database.stop.run_until_cancelled(read)))
-            .unwrap_or(Err(CommandError::Unreadable))
+        block_on(&self.runtime, self.database.stop.run_until_cancelled(read)).unwrap_or(Err(CommandError::Unreadable))
     }
 
     /// Returns whether all rows were read from the local replica.

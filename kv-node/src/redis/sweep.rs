@@ -13,6 +13,7 @@ use kv_values::rows::{Batch, DATABASES, Rows};
 use kv_values::sweep::{garbage, orphans};
 use tokio::time::{Instant, sleep};
 
+use super::blocking::spawn_blocking;
 use super::calls::Database;
 use super::rows::RowReader;
 use super::{COMMAND_TIMEOUT, Redis};
@@ -41,15 +42,17 @@ impl Redis {
     async fn sweep_one(&self, database: Database, finds_orphans: bool) {
         let reader = RowReader::new(database.clone(), None);
         let now = self.shared().clock.millis().unwrap_or(0);
-        let swept = kv_raft::blocking::spawn_blocking(move || {
+        let swept = spawn_blocking(move || {
             let reader = Rc::new(reader);
             let commit = |batch: Batch| {
                 let began = Instant::now();
                 let database = Database { until: began + COMMAND_TIMEOUT, ..database.clone() };
-                reader.wait(async { database.commit(batch).await.map_err(|_| CommandError::Unreadable) })?;
-                // Throttle to a 50% duty cycle, to leave time for client requests.
-                std::thread::sleep(began.elapsed());
-                Ok(())
+                reader.wait(async {
+                    database.commit(batch).await.map_err(|_| CommandError::Unreadable)?;
+                    // Throttle to a 50% duty cycle, to leave time for client requests.
+                    sleep(began.elapsed()).await;
+                    Ok(())
+                })
             };
             let rows = Rc::clone(&reader) as Rc<dyn Rows>;
             finds_orphans.then(|| orphans(&rows, now, &commit)).transpose().and_then(|_| garbage(&rows, &commit))

@@ -13,6 +13,7 @@ use kv_values::round::JobResult;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
+use super::blocking::spawn_blocking;
 use super::stopping;
 
 /// The limit on concurrent evaluations of one kind. Each may occupy a blocking thread, and wait for a read that needs
@@ -41,7 +42,7 @@ impl Threads {
         if is_fast && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
             return contain(Scope::Redis, evaluation).map_err(|_| refusal());
         }
-        let evaluated = kv_raft::blocking::spawn_blocking(move || {
+        let evaluated = spawn_blocking(move || {
             let _permit = permit;
             evaluation()
         });

@@ -11,8 +11,9 @@ use kv_proto::pb::v1::{BatchWriteRequest, Condition, WriteOperation};
 
 use crate::router::creating;
 
-/// A part ends once it reaches this size. The shard's other writes wait behind one part at a time.
-const PART_BYTES: usize = 1 << 20;
+/// A part ends once it reaches this size. The shard's other writes wait behind one part at a time. The simulation's
+/// batches are small, and need several parts in a shard too.
+const PART_BYTES: usize = if cfg!(kv_sim) { 100 } else { 1 << 20 };
 
 enum Item<'b> {
     Condition(&'b Condition),
