@@ -2,16 +2,20 @@
 //!
 //! Not here: whether it is right (verdict).
 
+use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
-use crate::history::{Fate, History, Operation, Outcome};
+use crate::history::{Call, Fate, History, Mode, Operation, Outcome};
 
 /// Counts and times of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
     /// All operations.
     pub operations: usize,
+    /// Requests and committed transactions whose result the checkers compare with the rest of the history. Failed
+    /// requests and reads of one key with unbounded staleness do not count, because almost any result of theirs passes.
+    pub checked: usize,
     /// Writes acknowledged.
     pub acknowledged: usize,
     /// Reads answered, refusals included.
@@ -41,6 +45,7 @@ impl Figures {
         let times = operations().filter_map(|operation| Some(operation.complete?.saturating_sub(operation.invoke)));
         Self {
             operations: history.operations.len(),
+            checked: checked(history),
             acknowledged: ends.len(),
             read: fate(Fate::Applied) - written().count(),
             not_applied: fate(Fate::NotApplied),
@@ -50,6 +55,22 @@ impl Figures {
             reasons: reasons(history),
         }
     }
+}
+
+fn checked(history: &History) -> usize {
+    let is_unconstrained = |call: &Call| match call {
+        Call::ReadMany { keys, mode } if keys.len() == 1 => *mode == Mode::Stale { max_ms: 0 },
+        other => matches!(other, Call::Read { mode: Mode::Stale { max_ms: 0 }, .. }),
+    };
+    // A read of several keys may be recorded once for each key, but it was one request.
+    let requests: HashSet<(u64, u64)> = history
+        .operations
+        .iter()
+        .filter(|operation| operation.outcome.fate() == Fate::Applied && !is_unconstrained(&operation.call))
+        .map(|operation| (operation.process, operation.invoke))
+        .collect();
+    let committed = history.transactions.iter().filter(|transaction| transaction.outcome.fate() == Fate::Applied);
+    requests.len() + committed.count()
 }
 
 fn reasons(history: &History) -> Vec<String> {
@@ -84,7 +105,22 @@ impl fmt::Display for Figures {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Call;
+
+    #[test]
+    fn only_requests_with_a_constrained_result_count_as_checked() {
+        let at = |invoke, call, outcome| Operation { process: 1, shard: None, invoke, complete: None, call, outcome };
+        let stale = |max_ms| Call::Read { key: "a".into(), mode: Mode::Stale { max_ms } };
+        let part = |key: &str| Call::ReadMany { keys: vec![key.into()], mode: Mode::Linearizable };
+        let operations = vec![
+            at(1, stale(500), Outcome::Found { entry: None }),
+            at(2, stale(0), Outcome::Found { entry: None }),
+            at(3, Call::read("a"), Outcome::NotApplied { reason: "x".into() }),
+            at(4, Call::Delete { key: "a".into() }, Outcome::Unknown { reason: "x".into() }),
+            at(5, part("a"), Outcome::Listed { entries: vec![] }),
+            at(5, part("b"), Outcome::Listed { entries: vec![] }),
+        ];
+        assert_eq!(Figures::of(&History { operations, ..History::default() }).checked, 2);
+    }
 
     #[test]
     fn the_longest_gap_counts_acknowledged_writes_of_all_processes() {
