@@ -17,13 +17,13 @@ use kv_client::{CasResult, Consistency, Keyspace, Timestamp};
 use kv_proto::errors::{self, ServiceError};
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::write_operation::Operation as Write;
 use tokio::time::sleep;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::language::{Language, increment};
+use crate::secured::{LoadService, load_service};
 
 /// One attempt of a unary call.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ pub struct Nodes {
     endpoints: Vec<String>,
     /// The highest version that any of them told.
     seen: AtomicU64,
-    channels: Mutex<HashMap<String, KvServiceClient<Channel>>>,
+    channels: Mutex<HashMap<String, LoadService>>,
 }
 
 impl Caller {
@@ -273,14 +273,14 @@ impl Nodes {
         self.endpoints.get(place % self.endpoints.len().max(1)).cloned().unwrap_or_default()
     }
 
-    fn service(&self, address: &str) -> Result<KvServiceClient<Channel>, String> {
+    fn service(&self, address: &str) -> Result<LoadService, String> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(service) = channels.get(address) {
             return Ok(service.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
         let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(ATTEMPT + Duration::from_millis(500));
-        let service = KvServiceClient::new(endpoint.connect_lazy());
+        let service = load_service(address, endpoint.connect_lazy());
         channels.insert(address.to_owned(), service.clone());
         Ok(service)
     }
@@ -299,7 +299,7 @@ impl From<Outcome> for Answer {
 }
 
 async fn attempt(
-    service: &mut KvServiceClient<Channel>,
+    service: &mut LoadService,
     call: &Call,
     header: pb::RequestHeader,
     cursor: Bytes,
@@ -357,7 +357,7 @@ async fn attempt(
 }
 
 async fn swapped(
-    service: &mut KvServiceClient<Channel>,
+    service: &mut LoadService,
     header: Option<pb::RequestHeader>,
     key: &str,
     expect: Option<&str>,

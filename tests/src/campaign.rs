@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use kv_checkers::figures::Figures;
+use serde_json::{Map, Value, json};
 
 use crate::runs;
 
@@ -28,6 +29,8 @@ pub struct Campaign {
     acknowledged: usize,
     unknown: usize,
     read_back: u64,
+    judged: BTreeMap<&'static str, usize>,
+    details: Map<String, Value>,
     is_told: bool,
 }
 
@@ -36,7 +39,18 @@ impl Campaign {
     #[must_use]
     pub fn new(kind: &'static str) -> Self {
         let (began, faults) = (Instant::now(), BTreeMap::new());
-        Self { kind, began, faults, operations: 0, acknowledged: 0, unknown: 0, read_back: 0, is_told: false }
+        Self {
+            kind,
+            began,
+            faults,
+            operations: 0,
+            acknowledged: 0,
+            unknown: 0,
+            read_back: 0,
+            judged: BTreeMap::new(),
+            details: Map::new(),
+            is_told: false,
+        }
     }
 
     /// A fault was injected.
@@ -46,9 +60,22 @@ impl Campaign {
 
     /// A load was judged and nothing found.
     pub fn judged(&mut self, figures: &Figures) {
-        self.operations += figures.operations;
+        self.operations += figures.checked;
         self.acknowledged += figures.acknowledged;
         self.unknown += figures.unknown;
+    }
+
+    /// Counts answered operations that only this checker judged.
+    pub fn judged_by(&mut self, checker: &'static str, operations: usize) {
+        self.operations += operations;
+        *self.judged.entry(checker).or_default() += operations;
+    }
+
+    /// Adds the fields of a JSON object to the run's line. They replace figures of the same name.
+    pub fn describe(&mut self, fields: Value) {
+        if let Value::Object(fields) = fields {
+            self.details.extend(fields);
+        }
     }
 
     /// Counts the acknowledged writes of a load without a history, and the values that the test read back and compared. No
@@ -65,15 +92,18 @@ impl Campaign {
 
     fn tell(&mut self, violations: u64) -> Result<()> {
         self.is_told = true;
-        let run = serde_json::json!({
+        let mut run = json!({
             "seconds": self.began.elapsed().as_secs(),
             "operations": self.operations,
             "acknowledged": self.acknowledged,
             "unknown": self.unknown,
             "read_back": self.read_back,
             "faults": self.faults,
-            "violations": violations,
+            "judged": self.judged,
         });
+        let found = self.details.get("violations").and_then(Value::as_u64).unwrap_or(0);
+        self.describe(json!({"violations": violations.max(found)}));
+        run.as_object_mut().context("a run is an object")?.append(&mut self.details);
         println!("{run}");
         runs::record(self.kind, run)
     }

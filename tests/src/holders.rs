@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use crate::caller::failed;
 use crate::language::Language;
 use crate::recorder::Recorder;
+use crate::secured::load_client;
 
 /// What the second one guards lies in several shards.
 const LOCKS: usize = 2;
@@ -111,7 +112,7 @@ impl Drop for Holders {
 /// A holder with a client and a thread of its own: nothing of it goes on while that sleeps, as if its process was stopped.
 fn stand_still(endpoints: Vec<String>, lock: usize, recorder: &Arc<Recorder>, stop: &AtomicBool) -> Result<()> {
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let client = Client::builder().endpoints(endpoints).build_lazy()?;
+        let client = load_client(&endpoints).build_lazy()?;
         Holder { stands_still: true, ..Holder::new(client, lock, recorder) }.run(stop).await;
         Ok(())
     })

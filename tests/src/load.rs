@@ -128,7 +128,7 @@ impl Running {
     }
 
     /// The same, and no request failed. In the long tier, none took longer than [`NOTICED_MAX`] while the machine ran.
-    pub async fn verify_unnoticed(self) -> Result<()> {
+    pub async fn verify_unnoticed(self) -> Result<Figures> {
         let (client, stalls) = (self.client.clone(), self.stalls.clone());
         let stopped = self.stop().await?;
         let took = |operation: &Operation| Some(stalls.ran(operation.invoke..operation.complete?));
@@ -136,7 +136,7 @@ impl Running {
         let (slowest, figures) = (slowest.unwrap_or_default(), stopped.verify(&client).await?);
         ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
         ensure!(!kv_tier::is_long() || slowest <= NOTICED_MAX, "a request took {slowest:?}");
-        Ok(())
+        Ok(figures)
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_checkers::equal_replicas;
 use kv_checkers::history::Replica;
 use kv_proto::pb::admin::v1::{CheckShardRequest, CheckShardResponse, Shard, ShardListing};
 
@@ -57,9 +58,17 @@ fn record(shard: &Shard, found: &CheckShardResponse, recorder: &Recorder) {
     }
 }
 
+/// Like [`record_all`], and fails if any recorded replicas differ.
+pub async fn check_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
+    record_all(cluster, recorder).await?;
+    let (_, violations) = recorder.with(|history| equal_replicas::check(history));
+    ensure!(violations.is_empty(), "replicas differ: {violations:?}");
+    Ok(())
+}
+
 /// Checks every shard until all its replicas have reported of one index. Each attempt lists the shards again, because a
 /// node may still list one that was just merged away.
-pub async fn check_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
+pub async fn record_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
     let mut checked = BTreeSet::new();
     loop {
         let next = || check_another(cluster, recorder, &checked);

@@ -8,10 +8,18 @@ use std::sync::{OnceLock, RwLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kv_client::connection::Credentials;
 use kv_client::tls::authority::{Authority, Holder};
 use kv_client::tls::connector::{Connector, Trust};
 use kv_client::tls::fingerprint::Fingerprint;
 use kv_client::tls::secret::ClusterSecret;
+use kv_client::{Client, ClientBuilder};
+use kv_proto::pb::admin::v1::RotateStorageKeysRequest;
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 /// Longer than any test runs.
 const VALID: Duration = Duration::from_secs(24 * 3600);
@@ -25,6 +33,8 @@ pub struct Secured {
     pub fingerprint: Fingerprint,
     /// Speaks to it as an operator.
     pub operator: Connector,
+    /// The API key of a storm's load, which is anonymous without one.
+    pub load_key: Option<String>,
 }
 
 impl Secured {
@@ -36,7 +46,7 @@ impl Secured {
         let own = authority.issue(Holder::Operator, &[], VALID)?;
         let fingerprint = authority.fingerprint();
         let operator = Connector::new(Trust::Cluster(vec![fingerprint]), Some(own))?;
-        Ok(Self { file: file.to_owned(), fingerprint, operator })
+        Ok(Self { file: file.to_owned(), fingerprint, operator, load_key: None })
     }
 
     /// A client that says nothing of itself.
@@ -59,4 +69,40 @@ pub fn register(address: String, secured: Secured) {
 #[must_use]
 pub fn of(address: &str) -> Option<Secured> {
     known().read().expect("nobody panics with it").get(address).cloned()
+}
+
+/// Begins a client of a storm's load. In a secure cluster it uses TLS and [`Secured::load_key`].
+pub fn load_client(endpoints: &[String]) -> ClientBuilder {
+    let builder = Client::builder().endpoints(endpoints);
+    let Some(secured) = endpoints.first().and_then(|address| of(address)) else { return builder };
+    let tls = secured.stranger().expect("the operator's connector trusts the same CA");
+    builder.tls(tls).credentials(secured.load_key.map(Credentials::bearer).unwrap_or_default())
+}
+
+/// Adds an API key, if there is one, to each call. Nodes accept it without TLS on loopback.
+#[derive(Clone, Debug)]
+pub(crate) struct Bearer(Option<String>);
+
+impl Interceptor for Bearer {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(key) = &self.0 {
+            let header = format!("Bearer {key}").parse().map_err(|_| Status::internal("the API key is not ASCII"))?;
+            request.metadata_mut().insert("authorization", header);
+        }
+        Ok(request)
+    }
+}
+
+/// A plain gRPC client of a storm's load.
+pub(crate) type LoadService = KvServiceClient<InterceptedService<Channel, Bearer>>;
+
+/// Wraps a channel to the node at this address, so that its calls carry [`Secured::load_key`].
+pub(crate) fn load_service(address: &str, channel: Channel) -> LoadService {
+    KvServiceClient::with_interceptor(channel, Bearer(of(address).and_then(|secured| secured.load_key)))
+}
+
+/// Makes all nodes start to re-encrypt their files with new keys.
+pub async fn rotate_storage_keys(operator: &Client) -> Result<()> {
+    operator.admin().latest().rotate_storage_keys(RotateStorageKeysRequest {}).await?;
+    Ok(())
 }

@@ -80,6 +80,12 @@ impl Settings {
         self
     }
 
+    /// With a secret, and with encryption at rest from the first start.
+    #[must_use]
+    pub fn encrypted(self) -> Self {
+        self.closed().line("encrypt_at_rest = true")
+    }
+
     /// With a line in every node's file, as in `flush_interval = "200ms"`.
     #[must_use]
     pub fn line(mut self, line: impl Into<String>) -> Self {

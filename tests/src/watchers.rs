@@ -17,7 +17,7 @@ use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use kv_checkers::feed_complete;
 use kv_checkers::history::{Change, Feed, History, News, Watched};
-use kv_client::{Client, Error, Event, WatchPosition};
+use kv_client::{Error, Event, WatchPosition};
 use kv_tier::limit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use self::plain::Plain;
 use crate::language::Language;
 use crate::recorder::Recorder;
+use crate::secured::load_client;
 
 /// From the end of the load until all watchers have been told of everything.
 const TOLD_WITHIN: Duration = Duration::from_secs(30);
@@ -177,7 +178,7 @@ impl Watcher {
     /// Until it is time to leave, or the watch ends.
     async fn watch(&mut self, endpoints: &[String]) -> Result<(), Error> {
         // One that knows no node yet asks the first of these.
-        let client = Client::builder().endpoints(endpoints.iter().cloned()).build_lazy()?;
+        let client = load_client(endpoints).build_lazy()?;
         let watch = client.keyspace(self.post.keyspace).watch();
         let watch = match &self.post.of {
             Watched::Key(key) => watch.key(key),

@@ -16,10 +16,11 @@ use kv_tests::load::{Load, Running};
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
-use kv_tests::{logs, wait};
+use kv_tests::{logs, secured, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
 
 const GATE_ROUNDS: u64 = 1;
 const LONG_ROUNDS: u64 = 10;
@@ -94,12 +95,12 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn start(folder: &Path) -> Result<Self> {
+    async fn start(folder: &Path, is_encrypted: bool) -> Result<Self> {
         let settings = Settings::default()
             .line("flush_interval = \"200ms\"")
             .line("log_entries_kept = 200")
             .line("log_cache = \"1MiB\"");
-        let mut cluster = Cluster::start(settings).await?;
+        let mut cluster = Cluster::start(if is_encrypted { settings.encrypted() } else { settings }).await?;
         let mut disks = Vec::new();
         for number in 1..=3 {
             let disk = BadDisk::new(&folder.join(number.to_string()))?;
@@ -182,18 +183,39 @@ impl Nodes {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_ends_by_itself_and_nothing_wrong_is_read_and_nothing_lost() -> Result<()> {
+    inject_faults(rounds(), false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: the same faults again"]
+async fn an_encrypted_node_whose_disk_fails_during_key_rotations_reads_nothing_wrong_and_loses_nothing() -> Result<()> {
+    inject_faults(rounds().div_ceil(2), true).await
+}
+
+fn rounds() -> u64 {
+    setting("BAD_DISK_ROUNDS", GATE_ROUNDS, LONG_ROUNDS)
+}
+
+async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut nodes = Nodes::start(folder.path()).await?;
+    let mut nodes = Nodes::start(folder.path(), is_encrypted).await?;
     let mut campaign = Campaign::new("disk");
     let mut number = 0;
+    let mut encrypted_faults = 0;
     let mut random = StdRng::seed_from_u64(kv_tier::seed());
     let share = choose(GATE_SHARE, 1);
-    for _ in 0..setting("BAD_DISK_ROUNDS", GATE_ROUNDS, LONG_ROUNDS) {
+    for _ in 0..rounds {
         nodes.load.progress(500).await?;
         let first = random.random_range(0..share);
         for case in CASES.into_iter().skip(first).step_by(share) {
             let (name, fault, ..) = case;
             number = number % 3 + 1;
+            if is_encrypted {
+                let client = nodes.cluster.client().await?;
+                wait::until("a key rotation", HANG_TIMEOUT, || secured::rotate_storage_keys(&client)).await?;
+                encrypted_faults += 1;
+                campaign.describe(json!({"encrypted_faults": encrypted_faults}));
+            }
             let began = std::time::Instant::now();
             let skip = random.random_range(0..5);
             nodes.meet(number, case, skip).await.with_context(|| format!("{name} on node {number}"))?;
@@ -205,8 +227,8 @@ async fn a_node_whose_disk_fails_ends_by_itself_and_nothing_wrong_is_read_and_no
     }
     let Nodes { cluster, load, .. } = nodes;
     load.stop().await?;
-    campaign.finish()?;
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
 fn put(number: u32) -> PutRequest {

@@ -283,7 +283,7 @@ async fn a_storm_breaks_no_promise_while_encryption_is_turned_on_and_keys_are_ro
     const CHANGE_INTERVAL: Duration = Duration::from_secs(7);
 
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(60));
-    println!("{schedule}");
+    let mut campaign = storm::campaign("encryption", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes).closed()).await?;
     // The storm's clients have no credentials.
     run(&cluster, "security disable", 0).await?;
@@ -306,13 +306,14 @@ async fn a_storm_breaks_no_promise_while_encryption_is_turned_on_and_keys_are_ro
         after = storm::run(&mut cluster, &schedule, Workload::of_storm(schedule.seed, schedule.length)) => after?,
         never = change => never,
     };
-    println!("{}\nturned on, then rotated, after {changes:.0?}", after.storm);
-    after.storm.passed()?;
+    println!("turned on, then rotated, after {changes:.0?}");
+    after.storm.conclude(&mut campaign)?;
     ensure!(changes.len() >= 2, "no key was rotated");
     status_with(&cluster, "/finished", json!(true)).await?;
     ensure_no_plaintext(&cluster)?;
     ensure_readable(&cluster).await?;
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
 #[tokio::test(flavor = "multi_thread")]

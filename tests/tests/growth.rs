@@ -127,7 +127,7 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
     })
     .await?;
     load.progress(100).await?;
-    load.verify_unnoticed().await?;
+    campaign.judged(&load.verify_unnoticed().await?);
     let entries = client.keyspace("default").scan().prefix("fill/").stream();
     let mut entries = std::pin::pin!(entries);
     let mut there = 0;

@@ -59,27 +59,30 @@ async fn other_languages(cluster: &Cluster) -> Result<Vec<Arc<Language>>> {
 #[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
 async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() -> Result<()> {
     let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
+    let mut campaign = storm::campaign("languages", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
     let languages = other_languages(&cluster).await?;
     let load = Workload::of_storm(kv_tier::seed(), schedule.length);
     let load = Workload { crews: 3, languages: languages.clone(), ..load };
     let after = storm::run(&mut cluster, &schedule, load).await?;
-    println!("{}", after.storm);
     languages.iter().for_each(|language| println!("{language}"));
-    after.storm.passed()?;
+    after.storm.conclude(&mut campaign)?;
     for language in &languages {
         language.finish(&LEAST).await?;
     }
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
 async fn counters_and_range_calls_are_exact_in_a_storm_in_every_language() -> Result<()> {
     let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
+    let mut campaign = storm::campaign("data-calls", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
     let mut languages = other_languages(&cluster).await?;
     languages.push(connect(&cluster, "rust").await?);
-    data_calls::run(&mut cluster, &schedule, &languages).await?;
-    cluster.finish_storm().await
+    data_calls::run(&mut cluster, &schedule, &languages, &mut campaign).await?;
+    cluster.finish_storm().await?;
+    campaign.finish()
 }

@@ -7,45 +7,42 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
 use kv_tests::nemesis::schedule::Schedule;
+use kv_tests::nemesis::variant::Variant;
 use kv_tests::nemesis::{data_calls, storm};
 use kv_tests::workload::Workload;
 
 use crate::languages;
 
-async fn weathered(schedule: Schedule) -> Result<()> {
-    println!("{schedule}");
+async fn weathered(kind: &'static str, schedule: Schedule) -> Result<()> {
     let again = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
-    let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await.context(again.clone())?;
     let load = Workload::of_storm(schedule.seed, schedule.length);
-    let after = storm::run(&mut cluster, &schedule, load).await.context(again.clone())?;
-    println!("{}", after.storm);
-    after.storm.passed().context(again)?;
-    cluster.finish_storm().await
+    Variant::Plain.run(kind, &schedule, load, None).await.context(again)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_random_storm_breaks_no_promise() -> Result<()> {
-    let length = Duration::from_secs(kv_tier::choose(30, 60));
-    weathered(Schedule::random(kv_tier::seed(), 4, length)).await
+    let length = Duration::from_secs(kv_tier::choose(30, 120));
+    weathered(Variant::Plain.kind(), Schedule::random(kv_tier::seed(), 4, length)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_worst_of_all_at_once_breaks_no_promise() -> Result<()> {
-    weathered(Schedule::parse(include_str!("../schedules/worst.txt"))?).await
+    weathered("scheduled", Schedule::parse(include_str!("../schedules/worst.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: another storm; the gate's random storm has the same fault"]
 async fn boots_with_wrong_clocks_break_no_promise() -> Result<()> {
-    weathered(Schedule::parse(include_str!("../schedules/clocks.txt"))?).await
+    weathered("scheduled", Schedule::parse(include_str!("../schedules/clocks.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));
-    println!("{schedule}");
+    let mut campaign = storm::campaign("data-calls", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
     let rust = languages::connect(&cluster, "rust").await?;
-    data_calls::run(&mut cluster, &schedule, &[rust]).await?;
-    cluster.finish_storm().await
+    data_calls::run(&mut cluster, &schedule, &[rust], &mut campaign).await?;
+    cluster.finish_storm().await?;
+    campaign.finish()
 }

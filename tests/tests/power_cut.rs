@@ -14,9 +14,12 @@ use kv_tests::campaign::{Campaign, setting};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
-use kv_tier::choose;
+use kv_tests::{secured, wait};
+use kv_tier::{HANG_TIMEOUT, choose};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+use tokio::time::sleep;
 
 const GATE_CUTS: u64 = 2;
 const LONG_CUTS: u64 = 20;
@@ -34,7 +37,16 @@ fn load() -> Load {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_of_all_disks_at_once_loses_nothing_acknowledged() -> Result<()> {
-    let mut cluster = Cluster::start(settings()).await?;
+    cut_repeatedly(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_power_cut_during_a_key_rotation_loses_nothing_acknowledged() -> Result<()> {
+    cut_repeatedly(true).await
+}
+
+async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
+    let mut cluster = Cluster::start(if is_encrypted { settings().encrypted() } else { settings() }).await?;
     if !cluster.has_mains() {
         // The harness has reported the skip.
         return cluster.discard().await;
@@ -45,6 +57,12 @@ async fn a_power_cut_of_all_disks_at_once_loses_nothing_acknowledged() -> Result
         let client = cluster.client().await?;
         let load = load().start(&client);
         load.progress(100 + random.random_range(0..choose(300_usize, 2_000))).await?;
+        if is_encrypted {
+            wait::until("a key rotation", HANG_TIMEOUT, || secured::rotate_storage_keys(&client)).await?;
+            // Between 1 ms and 4 s, so that cuts hit the change of the key file as well as the rewriting of other files.
+            sleep(Duration::from_millis(1 << random.random_range(0..=12_u32))).await;
+            campaign.describe(json!({"encrypted_faults": cut}));
+        }
         cluster.cut_power().await?;
         campaign.fault("power of all disks");
         // Fails if a node refuses its disk.
@@ -52,8 +70,8 @@ async fn a_power_cut_of_all_disks_at_once_loses_nothing_acknowledged() -> Result
         load.progress(100).await.with_context(|| format!("after cut {cut}"))?;
         campaign.judged(&load.verify().await.with_context(|| format!("after cut {cut}"))?);
     }
-    campaign.finish()?;
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
 /// The cut itself is proved: were fsync to do nothing, the same cut would show it.

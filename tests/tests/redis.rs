@@ -2,15 +2,19 @@
 //!
 //! `TEST_SEED=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
 
+mod cluster_port;
 mod large;
+mod splits;
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kv_checkers::objects::{Timed, UNKNOWN, counter, lock, queue};
+use kv_checkers::objects::{Timed, UNKNOWN, answered, counter, lock, queue};
+use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
@@ -21,12 +25,15 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use redis::{Cmd, Connection, RedisError, RedisResult, Script, cmd};
+use serde_json::json;
 
 /// The fewest operations on each object that are worth judging.
 const OPERATIONS_MIN: usize = 10;
 /// A client gives a node up sooner than that gives a command up, so that some outcomes stay unknown.
 const PATIENCE: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_secs(90);
+/// Nodes may redirect a command to each other while they disagree about its leader.
+const REDIRECTS_MAX: usize = 5;
 /// In several shards.
 const ACCOUNTS: [&str; 6] = ["ann", "bea", "cid", "dan", "eve", "fay"];
 
@@ -36,6 +43,16 @@ static RELEASE: LazyLock<Script> = LazyLock::new(|| {
 /// It does not declare its keys.
 static TRANSFER: LazyLock<Script> =
     LazyLock::new(|| Script::new("redis.call('decr', ARGV[1]) return redis.call('incr', ARGV[2])"));
+
+/// The port that clients connect to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Port {
+    Ordinary,
+    Cluster,
+}
+
+/// What a client does again and again.
+type Habit = fn(&mut Client) -> Option<()>;
 
 /// What all clients saw.
 #[derive(Default)]
@@ -47,16 +64,17 @@ struct Seen {
     sums: Mutex<Vec<i64>>,
     surprises: Mutex<Vec<String>>,
     elements: AtomicU64,
+    redirects: AtomicU64,
     is_over: AtomicBool,
 }
 
 impl Seen {
-    /// How many operations there were on the counter, the list, the stream, the lock and the accounts.
+    /// How many operations were answered on the counter, the list, the stream, the lock and the accounts.
     fn counts(&self) -> [usize; 5] {
         [
-            self.counter.lock().len(),
-            self.list.lock().len(),
-            self.stream.lock().len(),
+            answered(&self.counter.lock()),
+            answered(&self.list.lock()),
+            answered(&self.stream.lock()),
             self.lock.lock().len(),
             self.sums.lock().len(),
         ]
@@ -66,7 +84,10 @@ impl Seen {
 struct Client {
     number: u64,
     addresses: Vec<String>,
-    connection: Option<Connection>,
+    /// The node for the next command; a random one if `None`.
+    node: Option<String>,
+    connections: HashMap<String, Connection>,
+    port: Port,
     seen: Arc<Seen>,
     random: StdRng,
     timeout: Duration,
@@ -89,7 +110,9 @@ impl Client {
         Self {
             number,
             addresses: addresses.to_vec(),
-            connection: None,
+            node: None,
+            connections: HashMap::new(),
+            port: Port::Ordinary,
             seen: Arc::clone(seen),
             random: StdRng::seed_from_u64(seed.wrapping_add(number)),
             timeout: PATIENCE,
@@ -97,32 +120,56 @@ impl Client {
         }
     }
 
-    fn connect(&mut self) -> RedisResult<Connection> {
+    fn any_node(&mut self) -> String {
         let node = self.random.random_range(0..self.addresses.len());
-        let address = self.addresses.get(node).map_or("", String::as_str);
+        self.addresses.get(node).cloned().unwrap_or_default()
+    }
+
+    fn connect(&mut self) -> RedisResult<Connection> {
+        let address = self.any_node();
+        self.connect_to(&address)
+    }
+
+    fn connect_to(&self, address: &str) -> RedisResult<Connection> {
         let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(PATIENCE)?;
         connection.set_read_timeout(Some(self.timeout))?;
         Ok(connection)
     }
 
-    /// None if it was not applied; without an answer if that is not known.
-    fn ask<T>(&mut self, send: impl FnOnce(&mut Connection) -> RedisResult<T>) -> Option<Timed<Option<T>>> {
-        let Some(mut connection) = self.connection.take().or_else(|| self.connect().ok()) else {
-            thread::sleep(Duration::from_millis(50));
-            return None;
-        };
-        let invoke = now();
-        match send(&mut connection) {
-            Ok(answer) => {
-                self.connection = Some(connection);
-                Some(Timed { invoke, complete: now(), what: Some(answer) })
-            }
-            Err(error) if error.is_io_error() => Some(Timed { invoke, complete: UNKNOWN, what: None }),
-            Err(error) => {
+    /// None if it was not applied; without an answer if that is not known. On the cluster port it follows `MOVED`, and
+    /// stays with the node that answered.
+    fn ask<T>(&mut self, send: impl Fn(&mut Connection) -> RedisResult<T>) -> Option<Timed<Option<T>>> {
+        for _ in 0..=REDIRECTS_MAX {
+            let node = self.node.take().unwrap_or_else(|| self.any_node());
+            let Some(mut connection) = self.connections.remove(&node).or_else(|| self.connect_to(&node).ok()) else {
+                break;
+            };
+            let invoke = now();
+            let error = match send(&mut connection) {
+                Ok(answer) => {
+                    self.connections.insert(node.clone(), connection);
+                    self.node = Some(node);
+                    return Some(Timed { invoke, complete: now(), what: Some(answer) });
+                }
+                Err(error) if error.is_io_error() => return Some(Timed { invoke, complete: UNKNOWN, what: None }),
+                Err(error) => error,
+            };
+            self.node = self.redirect_target(&error);
+            if self.node.is_none() {
                 self.refused(&error);
-                None
+                return None;
             }
+            self.seen.redirects.fetch_add(1, Ordering::Relaxed);
+            self.connections.insert(node, connection);
         }
+        thread::sleep(Duration::from_millis(50));
+        None
+    }
+
+    /// Only a cluster port may redirect, and only to another one.
+    fn redirect_target(&self, error: &RedisError) -> Option<String> {
+        let (target, _slot) = error.redirect_node().filter(|_| self.port == Port::Cluster)?;
+        self.addresses.iter().find(|address| *address == target).cloned()
     }
 
     fn refused(&self, error: &RedisError) {
@@ -194,7 +241,7 @@ impl Client {
             Some(holder) if holder.starts_with(&format!("{}:", self.number)) => holder,
             Some(_) => return None,
         };
-        self.ask(|connection| RELEASE.key("lock").arg(own).invoke::<u8>(connection)).map(drop)
+        self.ask(|connection| RELEASE.key("lock").arg(&own).invoke::<u8>(connection)).map(drop)
     }
 
     fn bank(&mut self) -> Option<()> {
@@ -219,12 +266,12 @@ impl Client {
 }
 
 /// Starts the cluster for a schedule, and returns it with the addresses of its Redis ports.
-async fn start(schedule: &Schedule) -> Result<(Cluster, Vec<String>)> {
-    println!("{schedule}");
+async fn start(schedule: &Schedule, port: Port) -> Result<(Cluster, Vec<String>)> {
+    let setting = if port == Port::Cluster { "redis_cluster_listen" } else { "redis_listen" };
     let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
     for number in 1..=schedule.nodes {
         let address = format!("127.0.0.1:{}", free_port()?);
-        cluster.node(number).add_line(format!("redis_listen = {address:?}"))?;
+        cluster.node(number).add_line(format!("{setting} = {address:?}"))?;
         addresses.push(address);
         cluster.node_mut(number).stop().await?;
         cluster.restart(number).await?;
@@ -234,19 +281,32 @@ async fn start(schedule: &Schedule) -> Result<(Cluster, Vec<String>)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Result<()> {
+    run_storm(Port::Ordinary, Duration::from_secs(choose(15, 45))).await
+}
+
+async fn run_storm(port: Port, length: Duration) -> Result<()> {
     let seed = kv_tier::seed();
-    let schedule = Schedule::random(seed, 4, Duration::from_secs(choose(15, 45)));
-    let (mut cluster, addresses) = start(&schedule).await?;
+    let schedule = Schedule::random(seed, 4, length);
+    let mut campaign = storm::campaign(if port == Port::Cluster { "redis-cluster" } else { "redis" }, &schedule);
+    let (mut cluster, addresses) = start(&schedule, port).await?;
     let seen = Arc::new(Seen::default());
-    let client = |number| Client::new(number, &addresses, &seen, seed);
+    let client = |number| Client { port, ..Client::new(number, &addresses, &seen, seed) };
     wait::until("a stream with a group", WITHIN, || async {
         let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut client(0).connect()?);
         Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
     })
     .await?;
-    let habits: [fn(&mut Client) -> Option<()>; 5] =
+    let habits: [Habit; 5] =
         [Client::count, Client::produce, |client| client.consume().map(drop), Client::lock, Client::bank];
-    let work = |(number, habit): (u64, fn(&mut Client) -> Option<()>)| {
+    let mut habits = habits.repeat(choose(2, 3));
+    if port == Port::Cluster {
+        habits.push(Client::check_slot_map);
+        // A node needs keys to choose a split point.
+        let filler: Vec<(String, u8)> = (0..1000).map(|number| (format!("filler:{number}"), 0)).collect();
+        let fill = || async { Ok(cmd("MSET").arg(&filler).exec(&mut client(0).connect()?)?) };
+        wait::until("keys in every shard", WITHIN, fill).await?;
+    }
+    let work = |(number, habit): (u64, Habit)| {
         let mut client = client(number);
         thread::spawn(move || {
             while !client.seen.is_over.load(Ordering::Relaxed) {
@@ -255,8 +315,11 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
             }
         })
     };
-    let clients: Vec<_> = (1..).zip(habits.repeat(choose(2, 3))).map(work).collect();
-    let weathered = storm::weather(&mut cluster, &schedule).await;
+    let clients: Vec<_> = (1..).zip(habits).map(work).collect();
+    let weathered = match port {
+        Port::Ordinary => storm::weather(&mut cluster, &schedule, &mut campaign).await.map(|_| 0),
+        Port::Cluster => splits::weather(&mut cluster, &schedule, &mut campaign).await,
+    };
     if weathered.is_ok() && !is_long() {
         // If this wait fails, `judge` reports it, after any violation that explains it.
         let _ = wait::until("enough operations to judge", WITHIN, || async {
@@ -266,7 +329,8 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
         .await;
     }
     seen.is_over.store(true, Ordering::Relaxed);
-    let (faults, mut last) = (weathered?, client(0));
+    let new_shards = weathered?;
+    let mut last = client(0);
     tokio::task::block_in_place(|| {
         clients.into_iter().for_each(|client| client.join().unwrap());
         let until = Instant::now() + WITHIN;
@@ -274,15 +338,23 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
             assert!(Instant::now() < until, "the queues are not emptied");
         }
     });
-    judge(&seen, faults)?;
-    cluster.finish_storm().await
+    judge(&seen, &mut campaign)?;
+    if port == Port::Cluster {
+        let redirects = seen.redirects.load(Ordering::Relaxed);
+        campaign.describe(json!({"redirects": redirects}));
+        ensure!(redirects > 0 && new_shards > 0, "{redirects} redirects and {new_shards} splits prove too little");
+    }
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
-fn judge(seen: &Seen, faults: usize) -> Result<()> {
+fn judge(seen: &Seen, campaign: &mut Campaign) -> Result<()> {
     let done = seen.counts();
     let (counted, list, stream, held, sums) =
         (seen.counter.lock(), seen.list.lock(), seen.stream.lock(), seen.lock.lock(), seen.sums.lock());
-    println!("{faults} faults; of the counter, the list, the stream, the lock and the accounts {done:?} operations");
+    for (checker, operations) in ["counter", "queue", "queue", "lock", "account_sums"].into_iter().zip(done) {
+        campaign.judged_by(checker, operations);
+    }
     let wrong_sums = sums.iter().filter(|sum| **sum != 0).map(|sum| format!("accounts that sum to {sum}")).collect();
     let found = [
         counter::judge(&counted),

@@ -119,6 +119,6 @@ async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() ->
 
     (0..pauses.get()).for_each(|_| campaign.fault("pause"));
     campaign.read_back(written.iter().map(|(_, rounds)| rounds).sum(), read_back);
-    campaign.finish()?;
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }

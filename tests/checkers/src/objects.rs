@@ -22,6 +22,12 @@ pub struct Timed<T> {
 /// The end of an operation that was not answered.
 pub const UNKNOWN: u64 = u64::MAX;
 
+/// Counts the operations whose outcome is known.
+#[must_use]
+pub fn answered<T>(history: &[Timed<T>]) -> usize {
+    history.iter().filter(|operation| operation.complete != UNKNOWN).count()
+}
+
 #[cfg(test)]
 fn history<T: Copy>(operations: &[(u64, u64, T)]) -> Vec<Timed<T>> {
     operations.iter().map(|&(invoke, complete, what)| Timed { invoke, complete, what }).collect()

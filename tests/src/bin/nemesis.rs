@@ -6,15 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
-use kv_tests::cluster::Cluster;
 use kv_tests::nemesis::schedule::Schedule;
-use kv_tests::nemesis::storm;
+use kv_tests::nemesis::variant::Variant;
 use kv_tests::report;
-use kv_tests::runs;
-use kv_tests::workload::{self, Workload};
-use serde_json::{Value, json};
+use kv_tests::workload::Workload;
 
 #[derive(Parser)]
 #[command(about = "Lets faults loose on a cluster under load and judges what clients saw")]
@@ -36,9 +33,12 @@ enum Command {
         /// How many nodes.
         #[arg(long, default_value_t = 4)]
         nodes: usize,
-        /// How much load: so many times 24 processes, which a machine with other work may not bear.
-        #[arg(long, default_value_t = workload::CREWS)]
-        crews: usize,
+        /// The deployment that the storm hits.
+        #[arg(long, value_enum, default_value_t = Variant::Plain)]
+        variant: Variant,
+        /// The load, in crews of 24 clients. The default is the variant's full load, which needs an otherwise idle machine.
+        #[arg(long)]
+        crews: Option<usize>,
         /// A schedule instead of a drawn one.
         #[arg(long)]
         schedule: Option<PathBuf>,
@@ -72,13 +72,15 @@ fn length(minutes: f64) -> Result<Duration> {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Storm { seed, minutes, nodes, crews, schedule, history } => {
+        Command::Storm { seed, minutes, nodes, variant, crews, schedule, history } => {
             let schedule = match schedule {
                 Some(file) => Schedule::parse(&fs::read_to_string(&file)?)
                     .with_context(|| format!("reading {}", file.display()))?,
                 None => Schedule::random(seed.unwrap_or_else(kv_tier::seed), nodes, length(minutes)?),
             };
-            weather(&schedule, crews, history.as_deref()).await
+            let crews = crews.unwrap_or(variant.crews());
+            let load = Workload { crews, ..Workload::of_storm(schedule.seed, schedule.length) };
+            variant.run(variant.kind(), &schedule, load, history.as_deref()).await
         }
         Command::Schedule { seed, minutes, nodes } => {
             print!("{}", Schedule::random(seed, nodes, length(minutes)?));
@@ -86,31 +88,4 @@ async fn main() -> Result<()> {
         }
         Command::Report { folder } => report::write(&folder, &Path::new(env!("CARGO_MANIFEST_DIR")).join("..")),
     }
-}
-
-/// Lets it loose, and enters its figures also if it fails.
-async fn weather(schedule: &Schedule, crews: usize, history: Option<&Path>) -> Result<()> {
-    println!("{schedule}");
-    let mut run = json!({ "seed": schedule.seed, "nodes": schedule.nodes, "violations": 0 });
-    let ended = let_loose(schedule, crews, history, &mut run).await;
-    if ended.is_err() && run.get("violations").and_then(Value::as_u64) == Some(0) {
-        // Not served in time, a node that panicked or ended: no less than a broken promise.
-        run.as_object_mut().context("a run is an object")?.insert("violations".to_owned(), 1.into());
-    }
-    runs::record("cluster", run)?;
-    ended
-}
-
-async fn let_loose(schedule: &Schedule, crews: usize, history: Option<&Path>, run: &mut Value) -> Result<()> {
-    let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
-    let load = Workload { crews, ..Workload::of_storm(schedule.seed, schedule.length) };
-    let after = storm::run(&mut cluster, schedule, load).await?;
-    println!("{}", after.storm);
-    *run = after.storm.summary();
-    if let Some(file) = history {
-        after.history.write(std::io::BufWriter::new(fs::File::create(file)?))?;
-    }
-    after.storm.passed()?;
-    ensure!(after.storm.faults() > 0, "no fault was possible");
-    cluster.finish_storm().await
 }

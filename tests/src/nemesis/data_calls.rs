@@ -7,15 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use kv_checkers::history::News;
 use kv_checkers::objects::range::{self, Batch, Deletion, Round};
-use kv_checkers::objects::{Timed, UNKNOWN, counter};
-use kv_checkers::verdict;
+use kv_checkers::objects::{Timed, UNKNOWN, answered, counter};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_spec::driver::{BROKEN, Failure};
 use kv_tier::{HANG_TIMEOUT, is_long};
@@ -29,6 +28,7 @@ use tokio::time::{sleep, timeout};
 use super::schedule::Schedule;
 use super::storm;
 use crate::admin::Admin;
+use crate::campaign::Campaign;
 use crate::cluster::Cluster;
 use crate::language::{Language, batch, decimal, with};
 use crate::node::NodeProcess;
@@ -39,6 +39,8 @@ use crate::{replicas, wait};
 const COUNTER: &str = "~counter";
 /// The keys of a round's first write.
 const RANGE_KEYS: usize = 12;
+/// The calls of a round without its reverse scan: two writes, a count, two deletions, a scan and a watch.
+const ROUND_CALLS: usize = 7;
 /// A keyspace with this many shards is not split further.
 const SHARDS_MAX: usize = 3;
 /// Between two increments, rounds or shard changes of one task.
@@ -70,6 +72,8 @@ struct KeyspaceLoad {
     recorder: Recorder,
     is_over: AtomicBool,
     increments: Mutex<Vec<Timed<counter::Call>>>,
+    /// The calls of all rounds that were judged.
+    range_calls: AtomicUsize,
     /// A key in the middle of a range that is in use. Empty in a hash keyspace, where the node chooses.
     split_key: Mutex<String>,
     /// How often each kind of work succeeded.
@@ -77,7 +81,12 @@ struct KeyspaceLoad {
 }
 
 /// Runs the schedule under this load, and fails on a violation or if a client achieved too little to be judged.
-pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<Language>]) -> Result<()> {
+pub async fn run(
+    cluster: &mut Cluster,
+    schedule: &Schedule,
+    languages: &[Arc<Language>],
+    campaign: &mut Campaign,
+) -> Result<()> {
     let loads = [
         KeyspaceLoad::create(cluster, "hashed", KeyspaceKind::Hash).await?,
         KeyspaceLoad::create(cluster, "sorted", KeyspaceKind::Range).await?,
@@ -85,7 +94,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<La
     let addresses: Vec<String> = cluster.nodes().map(NodeProcess::address).collect();
     let work = try_join_all(loads.iter().map(|load| load.run(languages, &addresses)));
     let faults = async {
-        let faults = storm::weather(cluster, schedule).await?;
+        let faults = storm::weather(cluster, schedule, campaign).await?;
         for load in &loads {
             println!("{} during {faults} faults: {:?}", load.name, *load.tally.lock());
             // Only on the gate's busy machine does work after the storm count.
@@ -101,6 +110,8 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<La
     };
     tokio::try_join!(work, faults)?;
     for load in &loads {
+        campaign.judged_by("counter", answered(&load.increments.lock()));
+        campaign.judged_by("range", load.range_calls.load(Ordering::Relaxed));
         let violations = counter::judge(&load.increments.lock());
         ensure!(violations.is_empty(), "the counter of {}: {violations:?}", load.name);
     }
@@ -108,11 +119,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, languages: &[Arc<La
         println!("{language}");
         language.finish(&[]).await?;
     }
-    let recorder = Recorder::new(schedule.seed);
-    replicas::check_all(cluster, &recorder).await?;
-    let compared = verdict::judge(&recorder.take());
-    ensure!(compared.violations.is_empty(), "{compared}");
-    Ok(())
+    replicas::check_all(cluster, &Recorder::new(schedule.seed)).await
 }
 
 /// Returns a client's failure if a fault can explain it, and fails otherwise.
@@ -141,6 +148,7 @@ impl KeyspaceLoad {
             recorder: Recorder::new(kv_tier::seed()),
             is_over: AtomicBool::new(false),
             increments: Mutex::default(),
+            range_calls: AtomicUsize::new(0),
             split_key: Mutex::default(),
             tally: Mutex::default(),
         })
@@ -207,6 +215,7 @@ impl KeyspaceLoad {
             let write_delay = STEP_INTERVAL.mul_f64(random.random_range(0.0..1.0));
             match self.round(language, &prefix, write_delay).await {
                 Ok(round) => {
+                    self.range_calls.fetch_add(ROUND_CALLS + usize::from(round.reversed.is_some()), Ordering::Relaxed);
                     let violations = range::judge(&round);
                     ensure!(violations.is_empty(), "{violations:?} in {round:?}");
                     self.note(language.name(), if round.deletion.atomic { "atomic rounds" } else { "other rounds" });

@@ -9,12 +9,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
 use kv_proto::limits::{CLIENT_BYTES_MAX, PAGE_ENTRIES_MAX, VALUE_BYTES_MAX};
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{RequestHeader, ScanRequest};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+
+use crate::secured::{LoadService, load_service};
 
 /// Of one shard, and of nothing else in a storm.
 const PREFIX: &str = "{large}";
@@ -61,7 +62,7 @@ async fn scan_on(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> Result<usize>
             break;
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(WITHIN).timeout(WITHIN);
-        match scan(KvServiceClient::new(endpoint.connect_lazy())).await {
+        match scan(load_service(address, endpoint.connect_lazy())).await {
             Ok(entries) => {
                 ensure!(entries == ENTRIES, "{address} lists {entries} of {ENTRIES} large entries");
                 whole += 1;
@@ -74,7 +75,7 @@ async fn scan_on(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> Result<usize>
     Ok(whole)
 }
 
-async fn scan(mut kv: KvServiceClient<tonic::transport::Channel>) -> Result<usize, Status> {
+async fn scan(mut kv: LoadService) -> Result<usize, Status> {
     let header = RequestHeader { timeout_ms: 4_000, ..RequestHeader::default() };
     let page_size = i32::try_from(PAGE_ENTRIES_MAX).unwrap_or(i32::MAX);
     let mut request = ScanRequest { header: Some(header), prefix: PREFIX.into(), page_size, ..ScanRequest::default() };

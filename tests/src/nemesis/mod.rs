@@ -5,8 +5,13 @@
 //!
 //! Not here: the load (workload), the network that is broken (network).
 
+pub mod variant;
+mod secure;
+mod permissions;
+mod standby;
 pub mod data_calls;
 pub mod storm;
+mod faults;
 mod recovery;
 mod large;
 mod expiry;

@@ -3,42 +3,41 @@
 //! Invariants: after the heal every shard takes a write (in the long tier, within [`SERVES_WITHIN`]); a node that ends by
 //! itself fails the storm.
 //!
-//! Not here: what a fault does (action).
+//! Not here: injecting the faults (faults).
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
-use kv_checkers::history::{Fault, History, Watched};
+use anyhow::{Result, ensure};
+use kv_checkers::history::{History, Watched};
 use kv_checkers::verdict::{self, Verdict};
-use kv_client::Client;
-use rand::SeedableRng as _;
-use rand::rngs::StdRng;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use serde_json::json;
 
-use super::action::{self, Undo};
 use super::expiry::ExpiryCheck;
+use super::faults::Faults;
 use super::large::Reader;
-use super::recovery;
+use super::recovery::{self, Recovery};
 use super::schedule::{Kind, Schedule};
 use crate::cacher::Cacher;
+use crate::campaign::Campaign;
 use crate::cluster::Cluster;
 use crate::holders::{self, Holders};
 use crate::language::Language;
 use crate::leaseholders::Leaseholders;
 use crate::recorder::Recorder;
 use crate::replicas;
+use crate::secured;
 use crate::settings::Settings;
-use crate::wait;
 use crate::watchers::{Habit, Post, Watchers};
 use crate::workload::{self, ORDERED, Workload};
 
 /// From the end of all faults, with all processes running, until every shard takes a write.
 pub const SERVES_WITHIN: Duration = Duration::from_secs(10);
-/// What nodes may need to start after their disks and links are whole.
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The timeout of the load's requests in the long tier.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Leaders killed one after the other when the storm is over.
 const LEADER_KILLS: usize = 2;
@@ -63,7 +62,7 @@ pub struct Storm {
     /// From the end of all faults until every shard took a write.
     pub served_after: Duration,
     /// From the death of a leader, afterwards and alone, until every shard it led took a write.
-    pub leader_kills: Vec<Duration>,
+    leader_kills: Vec<Recovery>,
     /// What the checkers say.
     pub verdict: Verdict,
 }
@@ -111,11 +110,25 @@ fn posts(languages: &[Arc<Language>]) -> Vec<Post> {
     posts
 }
 
+/// Prints the schedule, and begins the record of its storm as a run of this kind.
+#[must_use]
+pub fn campaign(kind: &'static str, schedule: &Schedule) -> Campaign {
+    println!("{schedule}");
+    let mut campaign = Campaign::new(kind);
+    campaign.describe(json!({"seed": schedule.seed, "nodes": schedule.nodes, "seconds": schedule.length.as_secs()}));
+    campaign
+}
+
 /// Lets the schedule loose on the cluster under this load.
 pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
     workload::prepare(cluster.admin().await?).await?;
+    run_prepared(cluster, schedule, load).await
+}
+
+/// Like [`run`], on a cluster that already has the load's keyspaces.
+pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
     let recorder = Arc::new(Recorder::new(schedule.seed));
-    let client = cluster.client().await?;
+    let client = secured::load_client(&cluster.endpoints()).timeout(kv_tier::limit(REQUEST_TIMEOUT)).connect().await?;
     let languages = load.languages.clone();
     let watchers = Watchers::start(posts(&languages), &cluster.endpoints(), &recorder);
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
@@ -135,7 +148,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
     }
     large.finish().await?;
     expiry.finish().await?;
-    replicas::check_all(cluster, &recorder).await?;
+    replicas::record_all(cluster, &recorder).await?;
     holders.stop().await?;
     leaseholders.stop().await?;
     let mut history = load.stop(&client).await?;
@@ -158,83 +171,17 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
 }
 
 /// Lets the schedule loose on a cluster that somebody else loads, until it serves again; how many faults there were.
-pub async fn weather(cluster: &mut Cluster, schedule: &Schedule) -> Result<usize> {
+pub async fn weather(cluster: &mut Cluster, schedule: &Schedule, campaign: &mut Campaign) -> Result<usize> {
     workload::prepare(cluster.admin().await?).await?;
     let mut faults = Faults::new(schedule.seed, Arc::new(Recorder::new(schedule.seed)));
     faults.run(cluster, schedule).await?;
+    campaign.describe(json!({"faults": by_name(&faults.injected), "overlapping": faults.overlapping}));
     faults.heal(cluster).await?;
     Ok(faults.injected.values().sum())
 }
 
-struct Faults {
-    random: StdRng,
-    recorder: Arc<Recorder>,
-    injected: BTreeMap<Kind, usize>,
-    skipped: usize,
-    overlapping: usize,
-    /// By the time they are due.
-    undos: Vec<(Instant, Undo)>,
-}
-
-impl Faults {
-    fn new(seed: u64, recorder: Arc<Recorder>) -> Self {
-        let random = StdRng::seed_from_u64(seed);
-        Self { random, recorder, injected: BTreeMap::new(), skipped: 0, overlapping: 0, undos: vec![] }
-    }
-
-    async fn run(&mut self, cluster: &mut Cluster, schedule: &Schedule) -> Result<()> {
-        let began = Instant::now();
-        for step in &schedule.steps {
-            self.undo_until(cluster, began + step.at).await?;
-            sleep_until(began + step.at).await;
-            let at = self.recorder.now();
-            let done = action::begin(cluster, step, &mut self.random).await;
-            match done.with_context(|| format!("{step} at {:?}", step.at))? {
-                None => self.skipped += 1,
-                Some(undo) => {
-                    let fault = Fault { at, what: step.to_string() };
-                    self.recorder.with(|history| history.faults.push(fault));
-                    *self.injected.entry(step.kind).or_default() += 1;
-                    self.overlapping += usize::from(!self.undos.is_empty());
-                    self.undos.extend(undo.map(|undo| (Instant::now() + step.lasts, undo)));
-                    self.undos.sort_by_key(|(due, _)| *due);
-                }
-            }
-        }
-        self.undo_until(cluster, began + schedule.length).await?;
-        sleep_until(began + schedule.length).await;
-        Ok(())
-    }
-
-    async fn undo_until(&mut self, cluster: &mut Cluster, time: Instant) -> Result<()> {
-        while let Some((due, _)) = self.undos.first().filter(|(due, _)| *due <= time) {
-            sleep_until(*due).await;
-            let (_, undo) = self.undos.remove(0);
-            self.recorder.fault(format!("undo {undo:?}"));
-            action::undo(cluster, undo).await?;
-        }
-        Ok(())
-    }
-
-    /// Ends all faults, starts what is down, and measures how long it takes until every shard takes a write.
-    async fn heal(&mut self, cluster: &mut Cluster) -> Result<Duration> {
-        self.recorder.fault("heal");
-        cluster.network().context("a storm needs a network")?.rules().heal();
-        for (_, undo) in std::mem::take(&mut self.undos) {
-            action::undo(cluster, undo).await?;
-        }
-        let started = cluster.start_missing();
-        timeout_at(Instant::now() + HEALS_WITHIN, started).await.context("nodes do not start after the storm")??;
-        let healed = Instant::now();
-        let cluster = &*cluster;
-        wait::until("every shard to take a write after the storm", HEALS_WITHIN, || async {
-            // A client of its own: it has no routes yet, and no connections that hang.
-            let client: Client = cluster.client().await?;
-            workload::every_shard_serves(&client).await
-        })
-        .await?;
-        Ok(healed.elapsed())
-    }
+fn by_name(injected: &BTreeMap<Kind, usize>) -> BTreeMap<&'static str, usize> {
+    injected.iter().map(|(kind, times)| (kind.name(), *times)).collect()
 }
 
 impl Storm {
@@ -244,14 +191,18 @@ impl Storm {
         self.injected.values().sum()
     }
 
-    /// Fails unless the promise was kept, the cluster served in time and the checkers had something to judge.
-    pub fn passed(&self) -> Result<()> {
+    /// Prints and records the figures. Fails unless the promise was kept, the cluster served in time and the checkers had
+    /// something to judge.
+    pub fn conclude(&self, campaign: &mut Campaign) -> Result<()> {
+        println!("{self}");
+        campaign.describe(self.summary());
         ensure!(self.verdict.violations.is_empty(), "the promise is broken:\n{self}");
         ensure!(
             self.served_after <= kv_tier::limit(SERVES_WITHIN),
             "it served only after {:?}\n{self}",
             self.served_after
         );
+        ensure!(self.faults() > 0, "no fault was possible");
         for (property, judged) in &self.verdict.judged {
             ensure!(*judged > 0, "{property} judged nothing\n{self}");
         }
@@ -264,22 +215,19 @@ impl Storm {
     }
 
     /// Its figures for the page of a campaign.
-    #[must_use]
-    pub fn summary(&self) -> serde_json::Value {
-        let faults: BTreeMap<&str, usize> = self.injected.iter().map(|(kind, times)| (kind.name(), *times)).collect();
+    fn summary(&self) -> serde_json::Value {
         let judged: BTreeMap<&str, usize> = self.verdict.judged.iter().copied().collect();
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let undecided = self.verdict.violations.iter().filter(|violation| violation.is_undecided()).count();
-        serde_json::json!({
-            "seed": self.seed,
-            "nodes": self.nodes,
-            "seconds": self.length.as_secs(),
+        let worst =
+            |of: fn(&Recovery) -> Duration| milliseconds(self.leader_kills.iter().map(of).max().unwrap_or_default());
+        json!({
             "under_faults": self.under_faults,
             "per_second": self.rate(),
-            "operations": self.verdict.figures.operations,
+            "operations": self.verdict.figures.checked,
             "acknowledged": self.verdict.figures.acknowledged,
             "unknown": self.verdict.figures.unknown,
-            "faults": faults,
+            "faults": by_name(&self.injected),
             "skipped": self.skipped,
             "overlapping": self.overlapping,
             "judged": judged,
@@ -287,7 +235,8 @@ impl Storm {
             "undecided": undecided,
             "served_after_ms": milliseconds(self.served_after),
             "leader_kills": self.leader_kills.len(),
-            "leader_kill_ms": milliseconds(self.leader_kills.iter().max().copied().unwrap_or_default()),
+            "leader_kill_ms": worst(|kill| kill.busy_client),
+            "leader_kill_idle_client_ms": worst(|kill| kill.idle_client),
             "longest_gap_ms": milliseconds(self.verdict.figures.longest_gap),
         })
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use kv_checkers::history::{Change, News, Watched};
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
@@ -25,6 +24,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::{Notes, PAUSE, Post, text};
+use crate::secured::load_service;
 
 /// What may be on its way: so little that a node fills it while this one sleeps.
 const WINDOW_BYTES: u32 = 4 << 10;
@@ -65,7 +65,7 @@ impl Plain {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?.connect_timeout(WITHIN);
         let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
         let endpoint = endpoint.http2_keep_alive_interval(WITHIN).keep_alive_timeout(WITHIN);
-        let mut service = KvServiceClient::new(endpoint.connect().await.map_err(failed)?);
+        let mut service = load_service(address, endpoint.connect().await.map_err(failed)?);
         let keys = match &self.post.of {
             Watched::Key(key) => Keys::Key(key.clone().into()),
             Watched::Prefix(prefix) => Keys::Prefix(prefix.clone().into()),

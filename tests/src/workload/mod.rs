@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures::future::try_join_all;
 use kv_checkers::history::{Call, History, Mode, Operation, Outcome};
 use kv_client::Client;
 use kv_proto::ids::Epoch;
@@ -227,7 +228,9 @@ fn epochs(routes: &[Arc<kv_client::Routes>]) -> HashSet<(u64, Epoch)> {
 }
 
 /// Whether each shard of both keyspaces takes a write now: one that deletes nothing, so that no process finds what it did not write.
+/// The writes are concurrent, so that a recovery time is that of the slowest shard, not a sum over all shards.
 pub async fn every_shard_serves(client: &Client) -> Result<()> {
+    let mut writes = Vec::new();
     for keyspace in [client.keyspace("default"), client.keyspace(ORDERED)] {
         let routes = keyspace.routes().await?;
         for shard in routes.shards() {
@@ -235,8 +238,9 @@ pub async fn every_shard_serves(client: &Client) -> Result<()> {
             let name = |number: u32| [first.as_ref(), b"\0serves", &number.to_be_bytes()].concat();
             let mine = |key: &Vec<u8>| routes.shard_of(key).is_some_and(|of| of.shard() == shard.shard());
             let key = (0..100_000).map(name).find(mine).context("no key of a shard among 100,000")?;
-            keyspace.delete(key).await?;
+            writes.push(keyspace.delete(key).into_future());
         }
     }
+    try_join_all(writes).await?;
     Ok(())
 }

@@ -14,21 +14,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use kv_checkers::objects::counter::{self, Call};
 use kv_checkers::objects::{Timed, UNKNOWN};
-use kv_proto::pb::admin::v1::SplitShardRequest;
-use kv_tests::admin::Admin;
+use kv_tests::campaign::Campaign;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::wait;
 use rand::RngExt as _;
 use redis::{Connection, ConnectionLike as _, FromRedisValue, Pipeline, RedisResult, Value, cmd, pipe};
-use tokio::time::{sleep, timeout};
 
-use super::{Client, OPERATIONS_MIN, Seen, WITHIN, start};
+use super::{Client, OPERATIONS_MIN, Port, Seen, WITHIN, splits, start};
 
 const STORM_DURATION: Duration = Duration::from_secs(180);
 /// Longer than a node holds a command, so that its claims of "not applied" are checked too.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
-const SPLIT_INTERVAL: Duration = Duration::from_secs(10);
 /// More keys than one log entry holds.
 const KEYS: usize = 4500;
 
@@ -171,7 +168,7 @@ impl Client {
     }
 
     /// Checks the object's final state and its history. Then tears the object, as a negative control.
-    fn judge(&mut self, object: Object) -> Result<()> {
+    fn judge(&mut self, object: Object, campaign: &mut Campaign) -> Result<()> {
         self.retry(|client| client.increment(object))?;
         self.retry(|client| client.read(object))?;
         let history = self.seen.counter.lock().clone();
@@ -179,6 +176,7 @@ impl Client {
         let unknown = history.iter().filter(|call| call.complete == UNKNOWN).count();
         let reads = history.len() - writes - unknown;
         println!("{object:?}: {writes} acknowledged writes, {unknown} with an unknown outcome, {reads} reads");
+        campaign.judged_by("counter", writes + reads);
         let violations = [counter::judge(&history), self.seen.surprises.lock().clone()].concat();
         ensure!(violations.is_empty(), "{violations:#?}");
         ensure!(writes >= OPERATIONS_MIN, "too few writes to judge");
@@ -194,36 +192,13 @@ impl Client {
     }
 }
 
-/// Requests splits of the database for the length of the storm, because the schedule's few splits mostly hit other
-/// keyspaces. Returns the ids of all shards that it saw.
-async fn split_database(endpoints: Vec<String>) -> BTreeSet<u64> {
-    let deadline = Instant::now() + STORM_DURATION;
-    let mut shard_ids = BTreeSet::new();
-    for (turn, endpoint) in endpoints.iter().cycle().enumerate().take_while(|_| Instant::now() < deadline) {
-        let split = async {
-            let mut admin = Admin::to(endpoint).await?;
-            let current = database_shards(&mut admin).await?;
-            shard_ids.extend(current.iter().copied());
-            let shard_id = *current.iter().cycle().nth(turn).context("the database has no shards")?;
-            admin.service().split_shard(SplitShardRequest { shard_id, ..Default::default() }).await?;
-            anyhow::Ok(())
-        };
-        // A fault or another action may prevent this split.
-        let _ = tokio::join!(timeout(SPLIT_INTERVAL, split), sleep(SPLIT_INTERVAL));
-    }
-    shard_ids
-}
-
-async fn database_shards(admin: &mut Admin) -> Result<BTreeSet<u64>> {
-    Ok(admin.shards("redis0").await?.into_iter().filter_map(|listing| Some(listing.shard?.shard_id)).collect())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a storm of three minutes, with megabytes in each command"]
 async fn large_values_and_staged_transactions_are_atomic_in_a_storm() -> Result<()> {
     let seed = kv_tier::seed();
     let schedule = Schedule::random(seed, 4, STORM_DURATION);
-    let (mut cluster, addresses) = start(&schedule).await?;
+    let mut campaign = storm::campaign("redis-large", &schedule);
+    let (mut cluster, addresses) = start(&schedule, Port::Ordinary).await?;
     let client = |number: u64, seen: &Arc<Seen>| Client {
         timeout: REPLY_TIMEOUT,
         refusals: &["LOADING", "READONLY", "TRYAGAIN"],
@@ -233,7 +208,6 @@ async fn large_values_and_staged_transactions_are_atomic_in_a_storm() -> Result<
         Ok(cmd("GET").arg("first").exec(&mut client(0, &Arc::default()).connect()?)?)
     })
     .await?;
-    let first_shards = database_shards(&mut cluster.admin().await?).await?;
 
     let objects = OBJECTS.map(|object| (object, Arc::new(Seen::default())));
     let mut workers = Vec::new();
@@ -241,18 +215,18 @@ async fn large_values_and_staged_transactions_are_atomic_in_a_storm() -> Result<
         let client = client(number, &seen);
         workers.push(thread::spawn(move || client.work_on(object)));
     }
-    let splits = split_database(cluster.endpoints());
-    let (faults, all_shards) = tokio::join!(storm::weather(&mut cluster, &schedule), splits);
+    let weathered = splits::weather(&mut cluster, &schedule, &mut campaign).await;
     for (_, seen) in &objects {
         seen.is_over.store(true, Ordering::Relaxed);
     }
-    let new_shards = all_shards.difference(&first_shards).count();
-    println!("{} faults; {new_shards} new shards in the database", faults?);
+    let new_shards = weathered?;
     let verdicts = tokio::task::block_in_place(|| {
         workers.into_iter().for_each(|worker| worker.join().unwrap());
-        objects.map(|(object, seen)| client(0, &seen).judge(object).with_context(|| format!("{object:?}")))
+        objects
+            .map(|(object, seen)| client(0, &seen).judge(object, &mut campaign).with_context(|| format!("{object:?}")))
     });
     ensure!(verdicts.iter().all(Result::is_ok), "{verdicts:#?}");
     ensure!(new_shards > 0, "the database was never split");
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }

@@ -1,0 +1,73 @@
+//! Runs a storm from the start of its cluster to the line for docs/proof.md, in one of three variants.
+//!
+//! Not here: the storm itself (storm), and what the variants add to it (secure, standby).
+
+use std::fs::File;
+use std::io::BufWriter;
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::schedule::Schedule;
+use super::{secure, standby, storm};
+use crate::cluster::Cluster;
+use crate::workload::{self, Workload};
+
+/// The deployment that a storm hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Variant {
+    /// One insecure cluster
+    Plain,
+    /// A secure cluster with encryption at rest, key rotation and a limited role
+    Secure,
+    /// A primary and a standby cluster, both with faults; the standby is promoted at the end
+    Standby,
+}
+
+impl Variant {
+    /// The kind of run that a random storm of this variant records.
+    #[must_use]
+    pub fn kind(self) -> &'static str {
+        match self {
+            Self::Plain => "cluster",
+            Self::Secure => "secure",
+            Self::Standby => "standby",
+        }
+    }
+
+    /// The crews of its full load. Re-encryption and a second cluster need their share of the machine.
+    #[must_use]
+    pub fn crews(self) -> usize {
+        match self {
+            Self::Plain => workload::CREWS,
+            Self::Secure => workload::CREWS / 2,
+            Self::Standby => workload::CREWS / 4,
+        }
+    }
+
+    /// Runs the storm and records it as a run of `kind`, also if it fails. Writes the clients' history to a file if one is
+    /// named.
+    pub async fn run(
+        self,
+        kind: &'static str,
+        schedule: &Schedule,
+        load: Workload,
+        history: Option<&Path>,
+    ) -> Result<()> {
+        let mut campaign = storm::campaign(kind, schedule);
+        let settings = storm::settings(schedule.nodes);
+        let mut cluster = Cluster::start(if self == Self::Secure { settings.encrypted() } else { settings }).await?;
+        workload::prepare(cluster.admin().await?).await?;
+        let after = match self {
+            Self::Plain => storm::run_prepared(&mut cluster, schedule, load).await?,
+            Self::Secure => secure::run(&mut cluster, schedule, load, &mut campaign).await?,
+            Self::Standby => standby::run(&mut cluster, schedule, load, &mut campaign).await?,
+        };
+        if let Some(file) = history {
+            after.history.write(BufWriter::new(File::create(file)?))?;
+        }
+        after.storm.conclude(&mut campaign)?;
+        cluster.finish_storm().await?;
+        campaign.finish()
+    }
+}
