@@ -18,7 +18,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::{FRESH, Shape};
+use crate::plan::{FULL, Shape, WRONG_BOOTS};
 use crate::run;
 
 /// The seed of a simulated process; see libc.c.
@@ -30,6 +30,9 @@ const SEED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Between the first seeds of the campaigns of two consecutive values of `TEST_SEED`.
 const SEEDS_APART: u64 = 10_000;
+
+/// Faults can leave a workload nothing to judge in one seed, but not in so many.
+const IDLE_SEEDS: u64 = 6;
 
 /// Names a file that takes one more line for each seed of a campaign; see docs/testing/README.md.
 const RUNS: &str = "KV_SIM_RUNS";
@@ -64,7 +67,9 @@ pub(crate) fn main() -> Result<ExitCode> {
             let name = arguments.get(1).map_or("", String::as_str);
             let digit = Shape::digit(name).with_context(|| format!("there is no shape {name}"))?;
             let fresh = Campaign::fresh(number(2, 0)?, number(3, 1)?);
-            Campaign { first: fresh.first / 10 * 10 + digit, step: 10, until_failure: true, ..fresh }.run()
+            // Seeds that are not full have only the faults of their shape, and so reach its bugs sooner.
+            let first = ((fresh.first - FULL + WRONG_BOOTS) / 10) * 10 + digit;
+            Campaign { first, step: 10, until_failure: true, ..fresh }.run()
         }
         _ => bail!(USAGE),
     }
@@ -122,6 +127,8 @@ fn twice(seed: u64, ticks: u64) -> Result<ExitCode> {
 #[derive(Default)]
 struct Total {
     seeds: u64,
+    /// Seeds whose load continued after the faults.
+    extended: u64,
     sums: BTreeMap<String, u64>,
     failed: Vec<u64>,
 }
@@ -132,13 +139,24 @@ impl Total {
         if !is_clean(found) {
             self.failed.push(seed);
         }
-        for (group, prefix) in [("operations", "operations."), ("faults", "faults."), ("judged", "judged.")] {
+        self.extended += u64::from(found.get("extended") == Some(&Value::Bool(true)));
+        for (name, _) in found.get("workloads").and_then(Value::as_object).into_iter().flatten() {
+            *self.sums.entry(format!("seeds.{name}")).or_default() += 1;
+        }
+        for group in ["operations", "faults", "judged", "workloads"] {
             for (name, count) in found.get(group).and_then(Value::as_object).into_iter().flatten() {
-                *self.sums.entry(format!("{prefix}{name}")).or_default() += count.as_u64().unwrap_or_default();
+                *self.sums.entry(format!("{group}.{name}")).or_default() += count.as_u64().unwrap_or_default();
             }
         }
         let simulated = found.get("simulated_ms").and_then(Value::as_u64).unwrap_or_default();
         *self.sums.entry("simulated_ms".to_owned()).or_default() += simulated;
+    }
+
+    /// A workload that had nothing to judge in any of many seeds, and so proves nothing.
+    fn idle_workload(&self) -> Option<&str> {
+        let judged = self.group("workloads.");
+        let is_idle = |(name, seeds): &(&str, u64)| *seeds >= IDLE_SEEDS && judged.get(name) == Some(&0);
+        self.group("seeds.").into_iter().find(is_idle).map(|(name, _)| name)
     }
 
     fn has_failed(&self) -> bool {
@@ -153,16 +171,17 @@ impl Total {
 /// A run as the page of all proofs takes it.
 fn run_line(found: &Value) -> Value {
     let count = |group: &str, name: &str| found.get(group).and_then(|group| group.get(name)).and_then(Value::as_u64);
-    let operations = |name: &str| count("operations", name).unwrap_or_default();
-    let (done, not_done, unknown) = (operations("done"), operations("not_done"), operations("unknown"));
+    let workloads = found.get("workloads").and_then(Value::as_object).cloned().unwrap_or_default();
     let seconds = found.get("simulated_ms").and_then(Value::as_u64).unwrap_or_default() / 1_000;
     json!({
         "kind": "simulation",
         "seed": found.get("seed"),
         "seconds": seconds,
-        "operations": done + not_done + unknown,
+        "operations": workloads.values().filter_map(Value::as_u64).sum::<u64>(),
+        "workloads": workloads,
+        "extended": found.get("extended"),
         "acknowledged": count("judged", "monotonic_commits").unwrap_or_default(),
-        "unknown": unknown,
+        "unknown": count("operations", "unknown").unwrap_or_default(),
         "faults": found.get("faults").cloned().unwrap_or_else(|| json!({})),
         "judged": found.get("judged").cloned().unwrap_or_else(|| json!({})),
         "violations": found.get("violations").and_then(Value::as_array).map_or(1, Vec::len),
@@ -187,7 +206,7 @@ impl Campaign {
             budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: FRESH + kv_tier::seed() * SEEDS_APART,
+            first: FULL + kv_tier::seed() * SEEDS_APART,
             step: 1,
             ticks: TICKS,
             until_failure: false,
@@ -227,6 +246,9 @@ impl Campaign {
         let total = total.into_inner();
         eprintln!("simulation: {} seeds, {} failed", total.seeds, total.failed.len());
         println!("{}", self.summary(&total, began.elapsed()));
+        if let Some(name) = total.idle_workload() {
+            bail!("no operation of workload {name} succeeded in any seed");
+        }
         Ok(if total.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 
@@ -241,6 +263,8 @@ impl Campaign {
             "operations": total.group("operations."),
             "faults": total.group("faults."),
             "judged": total.group("judged."),
+            "workloads": total.group("workloads."),
+            "extended_seeds": total.extended,
             "violations": total.failed.len(),
             "failed_seeds": total.failed,
         })

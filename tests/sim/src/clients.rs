@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_checkers::history::{Call, Mode, Outcome, Versioned};
-use kv_client::admin::pb::CreateKeyspaceRequest;
+use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_client::{CasResult, Client, Consistency, Transaction};
 use kv_net::dial::{Settings, dial};
 use kv_proto::errors::{self, ServiceError};
@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::node::{PORT, name};
-use crate::plan::Plan;
+use crate::plan::{Plan, RANGE_KEYSPACE};
 use crate::times;
 use crate::world::World;
 
@@ -275,7 +275,8 @@ impl Plain {
     }
 }
 
-fn failed(error: &kv_client::Error) -> Outcome {
+/// The outcome of a request that failed.
+pub(crate) fn failed(error: &kv_client::Error) -> Outcome {
     outcome(error.outcome(), error.to_string())
 }
 
@@ -286,8 +287,22 @@ fn outcome(outcome: errors::Outcome, reason: String) -> Outcome {
     }
 }
 
-fn versioned(entry: kv_client::Entry) -> Versioned {
+/// An entry as histories record it.
+pub(crate) fn versioned(entry: kv_client::Entry) -> Versioned {
     Versioned { value: String::from_utf8_lossy(&entry.value).into_owned(), version: entry.version.0 }
+}
+
+async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> {
+    let create = CreateKeyspaceRequest {
+        name: RANGE_KEYSPACE.to_owned(),
+        kind: KeyspaceKind::Range.into(),
+        shards: 1,
+        retention_seconds: 3_600,
+        ..Default::default()
+    };
+    // An earlier attempt may have created it.
+    let _ = client.admin().create_keyspace(create).await;
+    client.keyspace(RANGE_KEYSPACE).put("live", "x").await.map(drop)
 }
 
 /// Writes and reads keys of every shard, and whatever was ever written, once each; what failed is not tried again here.
@@ -299,6 +314,9 @@ pub(crate) async fn prove(world: World) -> Result<(), kv_client::Error> {
         let create = CreateKeyspaceRequest { name, replicas, shards: world.plan.shards, ..Default::default() };
         // It may be there since the last time; without it nothing else succeeds.
         let _ = client.admin().create_keyspace(create).await;
+    }
+    if begins && world.plan.is_full() {
+        create_range_keyspace(&client).await?;
     }
     let rng = StdRng::seed_from_u64(world.plan.seed ^ 0x9e0f);
     let prover = User { number: PROVER, rng, written: 0, client, plain: None, world };

@@ -11,6 +11,7 @@
 
 mod acts;
 mod copies;
+mod required;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +28,10 @@ use turmoil::Sim;
 
 use self::acts::Act;
 use self::copies::{Copied, Use};
+use self::required::Required;
 use crate::node::{self, name};
 use crate::plan::Kind;
+use crate::workloads;
 use crate::world::World;
 
 /// How much faster a node's clocks may run, in thousandths: a fast one among slow ones, each off by a twentieth. Leases
@@ -84,6 +87,7 @@ pub(crate) struct Faults {
     down: Vec<bool>,
     act: Option<Act>,
     copied: Option<Copied>,
+    required: Option<Required>,
     /// A disk was lost for good: another one might be one too many.
     has_lost: bool,
     /// All nodes are started anew first, most of them with the newest build.
@@ -105,8 +109,9 @@ impl Faults {
             down: vec![false; world.plan.nodes],
             act: None,
             copied: None,
+            required: None,
             has_lost: false,
-            is_upgrade_due: world.plan.upgrades,
+            is_upgrade_due: world.plan.upgrades && !world.plan.is_full(),
             orders,
             counts: BTreeMap::new(),
             world: world.clone(),
@@ -122,6 +127,9 @@ impl Faults {
         }
         self.act(sim, now);
         self.copied(sim, now);
+        if self.world.plan.is_full() {
+            self.begin_required(sim, now);
+        }
         if now < self.next {
             return;
         }
@@ -133,17 +141,25 @@ impl Faults {
         let gap = self.world.plan.gap.mul_f64(self.rng.random_range(0.1..2.0));
         self.next = now + millis(gap).max(1);
         let kinds = self.world.plan.kinds.clone();
-        if let Some(kind) = kinds.choose(&mut self.rng)
-            && self.begin(sim, *kind, now)
-        {
-            *self.counts.entry(*kind).or_default() += 1;
-            self.world.state.lock().history.fault(kind.name());
-            tracing::info!(kind = kind.name(), now, "fault");
+        if let Some(kind) = kinds.choose(&mut self.rng) {
+            self.inject(sim, *kind, now);
         }
     }
 
-    /// Mends everything.
+    /// Begins a fault and records it. Returns false if it cannot happen now.
+    fn inject(&mut self, sim: &mut Sim<'_>, kind: Kind, now: u64) -> bool {
+        let has_begun = self.begin(sim, kind, now);
+        if has_begun {
+            *self.counts.entry(kind).or_default() += 1;
+            self.world.state.lock().history.fault(kind.name());
+            tracing::info!(kind = kind.name(), now, "fault");
+        }
+        has_begun
+    }
+
+    /// Mends everything. Later ticks only continue the rolling upgrade.
     pub(crate) fn heal(&mut self, sim: &mut Sim<'_>, now: u64) {
+        self.next = u64::MAX;
         for end in std::mem::take(&mut self.ends).into_values() {
             if let End::StartAll(told) = &end {
                 self.start_all(sim, told, now);
@@ -167,7 +183,9 @@ impl Faults {
 
     fn everyone(&self) -> Vec<String> {
         let plan = &self.world.plan;
-        (0..plan.nodes).map(name).chain((0..plan.clients).map(|client| format!("c{client}"))).collect()
+        let clients = (0..plan.clients).map(|client| format!("c{client}"));
+        let workloads = workloads::chosen(plan).map(|workload| workload.name.to_owned());
+        (0..plan.nodes).map(name).chain(clients).chain(workloads).collect()
     }
 
     fn after(&mut self, now: u64, range: std::ops::Range<u64>, end: End) {

@@ -1,8 +1,10 @@
 //! What clients asked and were told, as kv-checkers takes it, and what its checkers say.
 //!
-//! Invariants: times count invocations and completions in the order they happened, so comparing two is exact.
+//! Invariants: times are simulated nanoseconds, and no two events share one, so comparing two is exact.
 //!
 //! Not here: the promises (kv-checkers); what a replica may do (oracle).
+
+use std::time::Instant;
 
 use kv_checkers::history::{
     self, Call, Fate, Fault, Feed, Header, News, Operation, Outcome, Transaction, Versioned, Watched,
@@ -14,6 +16,7 @@ use kv_checkers::{feed_complete, verdict};
 pub(crate) struct History {
     recorded: history::History,
     judged: Vec<(&'static str, usize)>,
+    started: Instant,
     at: u64,
     unanswered: usize,
 }
@@ -22,12 +25,18 @@ impl History {
     pub(crate) fn new(seed: u64) -> Self {
         let header = Header { source: "simulation".to_owned(), seed, ..Header::default() };
         let recorded = history::History { header, ..history::History::default() };
-        Self { recorded, judged: Vec::new(), at: 0, unanswered: 0 }
+        Self { recorded, judged: Vec::new(), started: Instant::now(), at: 0, unanswered: 0 }
+    }
+
+    /// Moves the history's clock to the present, and at least one nanosecond on.
+    pub(crate) fn now(&mut self) -> u64 {
+        self.at = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX).max(self.at + 1);
+        self.at
     }
 
     /// Notes a request; its number is for [`History::end`].
     pub(crate) fn begin(&mut self, process: u64, call: Call) -> usize {
-        self.at += 1;
+        self.now();
         self.unanswered += 1;
         let outcome = Outcome::Unknown { reason: "no answer".to_owned() };
         let operation = Operation { process, shard: None, invoke: self.at, complete: None, call, outcome };
@@ -37,7 +46,7 @@ impl History {
 
     /// Notes its answer.
     pub(crate) fn end(&mut self, operation: usize, outcome: Outcome) {
-        self.at += 1;
+        self.now();
         self.unanswered -= 1;
         if let Some(operation) = self.recorded.operations.get_mut(operation) {
             (operation.complete, operation.outcome) = (Some(self.at), outcome);
@@ -46,7 +55,7 @@ impl History {
 
     /// Notes a transaction that is to write this; its number is for [`History::end_transaction`].
     pub(crate) fn begin_transaction(&mut self, process: u64, writes: Vec<(String, String)>) -> usize {
-        self.at += 1;
+        self.now();
         self.unanswered += 1;
         let outcome = Outcome::Unknown { reason: "no answer".to_owned() };
         let begun = Transaction { process, invoke: self.at, complete: None, reads: Vec::new(), writes, outcome };
@@ -56,7 +65,7 @@ impl History {
 
     /// Notes what the run read that was committed, and the answer.
     pub(crate) fn end_transaction(&mut self, number: usize, read: Vec<(String, Option<Versioned>)>, outcome: Outcome) {
-        self.at += 1;
+        self.now();
         self.unanswered -= 1;
         if let Some(transaction) = self.recorded.transactions.get_mut(number) {
             (transaction.complete, transaction.reads, transaction.outcome) = (Some(self.at), read, outcome);
@@ -68,6 +77,11 @@ impl History {
         self.recorded.faults.push(Fault { at: self.at, what: what.to_owned() });
     }
 
+    /// The faults so far.
+    pub(crate) fn faults(&self) -> &[Fault] {
+        &self.recorded.faults
+    }
+
     /// Begins what somebody is told who watches these keys; its number is for [`History::news`].
     pub(crate) fn feed(&mut self, process: u64, of: Watched) -> usize {
         self.recorded.feeds.push(Feed { process, of, news: Vec::new() });
@@ -76,7 +90,7 @@ impl History {
 
     /// Notes that a watch has begun which goes on after no other.
     pub(crate) fn began(&mut self, feed: usize) {
-        self.at += 1;
+        self.now();
         self.news(feed, News::Began { at: self.at });
     }
 
@@ -112,11 +126,11 @@ impl History {
         self.recorded.operations.iter().filter(|operation| operation.outcome.fate() == fate).count()
     }
 
-    /// Every broken promise. All keys must have been read at the end.
-    pub(crate) fn judge(&mut self) -> Vec<String> {
+    /// The number of judged operations, and every violation. All keys must have been read at the end.
+    pub(crate) fn judge(&mut self) -> (usize, Vec<String>) {
         let verdict = verdict::judge(&self.recorded);
         self.judged = verdict.judged;
-        verdict.violations.iter().map(ToString::to_string).collect()
+        (verdict.figures.checked, verdict.violations.iter().map(ToString::to_string).collect())
     }
 
     /// How many things each checker looked at that found any.

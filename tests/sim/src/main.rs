@@ -17,6 +17,8 @@ mod faults;
 #[cfg(kv_sim)]
 mod workloads;
 #[cfg(kv_sim)]
+mod operator;
+#[cfg(kv_sim)]
 mod watchers;
 #[cfg(kv_sim)]
 mod clients;

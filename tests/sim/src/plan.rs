@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use kv_proto::levels::{FIRST, NEWEST};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -252,9 +253,10 @@ pub(crate) struct Plan {
     pub(crate) snapshot_bytes_per_second: u64,
     /// What logs hold for replicas that catch up; without any, those that are behind get snapshots.
     pub(crate) log_bytes_held: u64,
-    /// The cluster begins at the first feature level, with nodes of which some know no other. Whoever starts again may know the
-    /// newest, or may have been taken back, until all know it.
+    /// The cluster begins at `old_level`. A node that starts may run the old build or the new one, until the level is raised.
     pub(crate) upgrades: bool,
+    /// The highest feature level that the old build supports.
+    pub(crate) old_level: u32,
     /// Nodes boot with wrong clocks, and clients check that no key expires early.
     pub(crate) wrong_boots: bool,
 }
@@ -264,10 +266,17 @@ pub(crate) struct Plan {
 const WATCHED: u64 = 1 << 48;
 
 /// Seeds from here on may boot nodes with wrong clocks. Lower seeds keep their plans.
-const WRONG_BOOTS: u64 = 1 << 49;
+pub(crate) const WRONG_BOOTS: u64 = 1 << 49;
 
-/// Seeds from here on have the workloads of the registry, and fresh ones are drawn from here. Lower seeds keep their plans.
-pub(crate) const FRESH: u64 = 1 << 50;
+/// Seeds from here on are [full](Plan::is_full), and fresh ones are drawn from here. Lower seeds keep their plans.
+pub(crate) const FULL: u64 = 1 << 50;
+
+/// The range keyspace of a full seed.
+pub(crate) const RANGE_KEYSPACE: &str = "ordered";
+
+/// The workload that needs nodes with a cluster secret.
+pub(crate) const ENCRYPTION: &str = "encryption";
+pub(crate) const ENCRYPTION_SHARE: f64 = 0.2;
 
 impl Plan {
     /// What clients use.
@@ -275,14 +284,24 @@ impl Plan {
         if self.replicas == 3 { "default" } else { "wide" }
     }
 
+    /// Whether the seed has workloads, an upgrade, splits, merges, a partition and a clock jump besides its shape.
+    pub(crate) fn is_full(&self) -> bool {
+        self.seed >= FULL
+    }
+
+    /// Whether encryption at rest is turned on during the run.
+    pub(crate) fn encrypts(&self) -> bool {
+        self.draws(ENCRYPTION, ENCRYPTION_SHARE)
+    }
+
     /// A source of randomness that depends only on the seed and the name.
     pub(crate) fn rng(&self, name: &str) -> StdRng {
         StdRng::seed_from_u64(self.seed ^ (u64::from(crc32c::crc32c(name.as_bytes())) << 32))
     }
 
-    /// Whether this seed is among the given share of fresh seeds that have the named feature.
+    /// Whether this seed is among the given share of full seeds that have the named feature.
     pub(crate) fn draws(&self, name: &str, share: f64) -> bool {
-        self.seed >= FRESH && self.rng(name).random_bool(share)
+        self.is_full() && self.rng(name).random_bool(share)
     }
 
     pub(crate) fn draw(seed: u64, ticks: u64) -> Self {
@@ -314,6 +333,7 @@ impl Plan {
             snapshot_bytes_per_second: if rng.random_bool(0.5) { rng.random_range(1..=32) << 10 } else { 64 << 20 },
             log_bytes_held: if rng.random_bool(0.3) { 0 } else { 64 << 20 },
             upgrades: rng.random_bool(0.4),
+            old_level: FIRST,
             wrong_boots: false,
         };
         if seed >= WATCHED {
@@ -325,6 +345,15 @@ impl Plan {
             seed >= WRONG_BOOTS && (shape == Shape::Clocks || shape == Shape::Any && rng.random_bool(0.5));
         if plan.wrong_boots {
             plan.kinds.push(Kind::ClockBoot);
+        }
+        if plan.is_full() {
+            plan.upgrades = true;
+            // From the previous level, most features are in use during the upgrade.
+            plan.old_level = if rng.random_bool(0.6) { NEWEST - 1 } else { rng.random_range(FIRST..NEWEST) };
+        }
+        if plan.encrypts() {
+            // A node with an empty disk needs TLS to join, which is not simulated.
+            plan.kinds.retain(|kind| *kind != Kind::OldDisk);
         }
         plan
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_checkers::history::Fate;
+use kv_net::tls::secret::ClusterSecret;
 use kv_proto::ids::ShardId;
 use serde_json::{Value, json};
 use turmoil::Sim;
@@ -18,6 +19,7 @@ use turmoil::Sim;
 use crate::clients;
 use crate::faults::{self, Faults};
 use crate::node;
+use crate::operator;
 use crate::plan::{Plan, Shape};
 use crate::times;
 use crate::watchers;
@@ -28,6 +30,8 @@ use crate::world::{Phase, World};
 const TICK: Duration = Duration::from_millis(1);
 /// A new cluster serves by then.
 const BEGIN_WITHIN: u64 = 30_000;
+/// Without faults, a full seed has had its upgrade, a split and a merge by then.
+const COMPLETE_WITHIN: u64 = 90_000;
 /// What clients ask at most before they look up: to connect, and two requests of two seconds each.
 const ANSWER_WITHIN: u64 = 6_000;
 /// A healed cluster serves every key by then.
@@ -45,6 +49,8 @@ struct Run {
     world: World,
     sim: Sim<'static>,
     now: u64,
+    /// The load had to continue after the faults, because a required change was missing.
+    is_extended: bool,
 }
 
 /// Runs a seed; what it saw, as JSON.
@@ -56,8 +62,11 @@ pub(crate) fn run(seed: u64, ticks: u64) -> Result<Value> {
     let prefix = format!("kv-sim-{}-", std::process::id());
     let folder = tempfile::Builder::new().prefix(&prefix).tempdir_in(base).context("no folder for the disks")?;
     let world = World::new(plan, folder.path());
+    if world.plan.encrypts() {
+        std::fs::write(world.secret_file(), ClusterSecret::generate()?.reveal())?;
+    }
     kv_raft::simulated::begin(Box::new(world.clone()));
-    let mut run = Run { sim: network(&world.plan), world, now: 0 };
+    let mut run = Run { sim: network(&world.plan), world, now: 0, is_extended: false };
     let (mut faults, orders) = Faults::new(&run.world);
     run.people(orders);
     run.all(&mut faults);
@@ -108,6 +117,9 @@ impl Run {
         for workload in workloads::chosen(&self.world.plan) {
             self.sim.client(workload.name, workloads::run(self.world.clone(), workload));
         }
+        if self.world.plan.is_full() {
+            self.sim.client("operator", operator::run(self.world.clone()));
+        }
         let end = self.now + self.world.plan.ticks;
         while self.now < end {
             faults.tick(&mut self.sim, self.now);
@@ -116,6 +128,9 @@ impl Run {
             }
         }
         faults.heal(&mut self.sim, self.now);
+        if self.world.plan.is_full() && !self.complete_changes(faults) {
+            return;
+        }
         self.world.state.lock().silent = true;
         self.world.state.lock().phase = Phase::Healing;
         if !self.answered() {
@@ -125,22 +140,54 @@ impl Run {
             return;
         }
         self.world.state.lock().phase = Phase::Healed;
-        let end = self.now + JUDGE_WITHIN;
-        while self.world.state.lock().workloads.len() < workloads::chosen(&self.world.plan).count() {
-            if self.now > end {
-                self.world.violated(format!("not within {JUDGE_WITHIN} ms: every workload ends"));
-            }
-            if !self.step() {
-                return;
-            }
+        if !self.finish_workloads() {
+            return;
         }
         self.agree();
         self.follow_clocks();
         self.tell();
         let mut state = self.world.state.lock();
         state.over = true;
-        let broken = state.history.judge();
+        let (operations, broken) = state.history.judge();
+        state.workloads.insert("registers", operations);
         state.oracle.violations.extend(broken);
+    }
+
+    /// Continues the load until the upgrade, a split and a merge are done. Dense faults can prevent all three.
+    fn complete_changes(&mut self, faults: &mut Faults) -> bool {
+        let end = self.now + COMPLETE_WITHIN;
+        while !self.world.state.lock().completed.has_all() {
+            self.is_extended = true;
+            if self.now > end {
+                let actions = self.world.catalog().map(|view| view.catalog().actions.last().cloned());
+                self.world.violated(format!(
+                    "not within {COMPLETE_WITHIN} ms: an upgrade, a split and a merge; last action: {actions:?}"
+                ));
+            }
+            faults.tick(&mut self.sim, self.now);
+            if !self.step() {
+                return false;
+            }
+        }
+        faults.heal(&mut self.sim, self.now);
+        true
+    }
+
+    /// Until every workload has given its verdict.
+    fn finish_workloads(&mut self) -> bool {
+        let end = self.now + JUDGE_WITHIN;
+        let world = self.world.clone();
+        for workload in workloads::chosen(&world.plan) {
+            while !world.state.lock().workloads.contains_key(workload.name) {
+                if self.now > end {
+                    world.violated(format!("not within {JUDGE_WITHIN} ms: workload {} ends", workload.name));
+                }
+                if !self.step() {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     /// One millisecond; false once something is broken.
@@ -274,7 +321,13 @@ impl Run {
             state.oracle.mix(format!("{feed:?}").as_bytes());
         }
         let (counts, history) = (state.oracle.counts, &state.history);
-        let faults: BTreeMap<&str, u64> = faults.counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();
+        let mut faults: BTreeMap<&str, u64> = faults.counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();
+        let completed = &state.completed;
+        faults.extend([
+            ("splits_done", completed.splits.len() as u64),
+            ("merges_done", completed.merges.len() as u64),
+            ("upgrades_done", u64::from(completed.is_upgraded)),
+        ]);
         let mut judged = BTreeMap::from([
             ("steps", counts.steps),
             ("applied", counts.applied),
@@ -289,6 +342,7 @@ impl Run {
             "seed": self.world.plan.seed,
             "shape": format!("{:?}", Shape::of(self.world.plan.seed)),
             "simulated_ms": self.now,
+            "extended": self.is_extended,
             "operations": {
                 "done": history.count(Fate::Applied),
                 "not_done": history.count(Fate::NotApplied),

@@ -105,7 +105,8 @@ impl Watcher {
     }
 }
 
-fn change(event: Event) -> Change {
+/// An event as histories record it.
+pub(crate) fn change(event: Event) -> Change {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match event {
         Event::Put(entry) => {

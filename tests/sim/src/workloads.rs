@@ -7,12 +7,22 @@
 //!
 //! Not here: the register clients (clients) and their watchers (watchers), which share one history.
 
+mod consumers;
+mod counters;
+mod deletes;
+mod encryption;
+mod leases;
+mod locks;
+mod ranges;
+mod reads;
+
+mod recorder;
 pub(crate) mod context;
 
 use futures::future::LocalBoxFuture;
 
 use self::context::{Context, Judgement};
-use crate::plan::Plan;
+use crate::plan::{ENCRYPTION, ENCRYPTION_SHARE, Plan};
 use crate::world::World;
 
 /// A row of the registry.
@@ -24,7 +34,17 @@ pub(crate) struct Workload {
     run: fn(Context) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
 }
 
-const ALL: &[Workload] = &[];
+const ALL: &[Workload] = &[
+    Workload { name: "deletes", share: 0.3, run: |context| Box::pin(deletes::run(context)) },
+    Workload { name: "counters", share: 0.3, run: |context| Box::pin(counters::run(context)) },
+    Workload { name: "ranges", share: 0.3, run: |context| Box::pin(ranges::run(context)) },
+    Workload { name: "snapshots", share: 0.3, run: |context| Box::pin(reads::snapshots(context)) },
+    Workload { name: "stale_reads", share: 0.3, run: |context| Box::pin(reads::stale(context)) },
+    Workload { name: "leases", share: 0.3, run: |context| Box::pin(leases::run(context)) },
+    Workload { name: "locks", share: 0.3, run: |context| Box::pin(locks::run(context)) },
+    Workload { name: "consumers", share: 0.3, run: |context| Box::pin(consumers::run(context)) },
+    Workload { name: ENCRYPTION, share: ENCRYPTION_SHARE, run: |context| Box::pin(encryption::run(context)) },
+];
 
 /// The workloads of a seed. Adding a workload does not change which of the others are chosen.
 pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static Workload> {

@@ -10,7 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kv_node::catalog::view::CatalogView;
+use kv_node::config::Config;
 use kv_node::node::NodeShared;
+use kv_node::security::keyring::Keyring;
 use kv_proto::ids::ShardId;
 use kv_proto::levels::{FIRST, NEWEST};
 use kv_raft::simulated::{Disk, Event, Write};
@@ -37,6 +40,8 @@ pub(crate) struct Seat {
     pub(crate) stopped: bool,
     /// Its process ended since the cluster needs a newer build than it was.
     too_old: bool,
+    /// The feature level of the build that it last started, in a run with an upgrade.
+    pub(crate) known_level: u32,
     /// How many times slower its disk is.
     pub(crate) disk: u32,
     /// How far its wall clock is ahead, in milliseconds.
@@ -55,12 +60,31 @@ pub(crate) enum Phase {
     Healed,
 }
 
+/// The changes that the catalog has shown as done.
+#[derive(Debug, Default)]
+pub(crate) struct Completed {
+    /// The ids of the actions.
+    pub(crate) splits: BTreeSet<u64>,
+    pub(crate) merges: BTreeSet<u64>,
+    pub(crate) is_upgraded: bool,
+}
+
+impl Completed {
+    /// Whether each kind of change has happened, as a full seed requires.
+    pub(crate) fn has_all(&self) -> bool {
+        self.is_upgraded && !self.splits.is_empty() && !self.merges.is_empty()
+    }
+}
+
 /// What may be changed while the simulation runs.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
     pub(crate) history: History,
     pub(crate) seats: Vec<Seat>,
     pub(crate) phase: Phase,
+    pub(crate) completed: Completed,
+    /// A key of the range keyspace that a workload has just used.
+    pub(crate) hot_key: Option<String>,
     /// The judged operations of each workload that has ended.
     pub(crate) workloads: BTreeMap<&'static str, usize>,
     /// Acknowledged keys whose TTL outlasts the run.
@@ -75,7 +99,7 @@ pub(crate) struct State {
     pub(crate) over: bool,
     /// The cluster has served: no node begins another one.
     pub(crate) begun: bool,
-    /// A node has noted a later feature level than the first: nobody starts a build any more that does not know it.
+    /// A node has noted a later feature level than the old one: nobody starts a build any more that does not know it.
     upgraded: bool,
     /// The data folder of each machine.
     pub(crate) folders: Vec<usize>,
@@ -102,6 +126,8 @@ impl World {
             history: History::new(plan.seed),
             seats,
             phase: Phase::Load,
+            completed: Completed::default(),
+            hot_key: None,
             workloads: BTreeMap::new(),
             lasting_keys: Vec::new(),
             now: 0,
@@ -131,11 +157,39 @@ impl World {
         }
         let running = self.running();
         let mut state = self.state.lock();
-        state.upgraded |= running.iter().any(|node| node.host.context().data().noted_level() > FIRST);
+        state.upgraded |= running.iter().any(|node| node.host.context().data().noted_level() > self.plan.old_level);
         // The first node gives the cluster the level that it knows.
         let is_first = node == 0 && !state.begun;
         let is_new = state.upgraded || (!is_first && state.rng.random_bool(0.8));
-        if is_new { NEWEST } else { FIRST }
+        let level = if is_new { NEWEST } else { self.plan.old_level };
+        if let Some(seat) = state.seats.get_mut(node) {
+            seat.known_level = level;
+        }
+        level
+    }
+
+    /// The newest catalog that a running node has.
+    pub(crate) fn catalog(&self) -> Option<Arc<CatalogView>> {
+        self.running().iter().map(|node| node.view.load_full()).max_by_key(|view| view.version())
+    }
+
+    /// The active feature level in that catalog.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.catalog().map_or(FIRST, |view| view.feature_levels().0)
+    }
+
+    /// The keyring of a node that starts. Its configuration does not name the secret, so the cluster needs no TLS.
+    pub(crate) fn keyring(&self, config: &Config) -> Result<Arc<Keyring>, String> {
+        if !self.plan.encrypts() {
+            return Ok(Arc::default());
+        }
+        let config = Config { cluster_secret_file: self.secret_file(), ..config.clone() };
+        Keyring::open(&config).map(Arc::new).map_err(|error| error.to_string())
+    }
+
+    /// The file of the cluster secret, in a run with encryption.
+    pub(crate) fn secret_file(&self) -> PathBuf {
+        self.disks.join("secret")
     }
 
     /// The node's process ended since the cluster needs a newer build: an older one is started nowhere any more.

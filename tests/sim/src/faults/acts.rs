@@ -39,8 +39,14 @@ pub(super) enum Act {
 impl Faults {
     /// The leader of a shard that clients use with all other nodes, if all run.
     fn cast(&mut self) -> Option<(usize, ShardId, Vec<usize>)> {
-        // The newest shards are theirs.
-        let (leader, shard) = self.world.leaders().into_iter().max_by_key(|(_, shard)| *shard)?;
+        let mut leaders = self.world.leaders();
+        if self.world.plan.is_full() {
+            let view = self.world.catalog()?;
+            let keyspace = view.keyspace(self.world.plan.keyspace())?.keyspace_id;
+            leaders.retain(|(_, shard)| view.shard(*shard).is_some_and(|shard| shard.keyspace().0 == keyspace));
+        }
+        // In other seeds, the newest shards are theirs.
+        let (leader, shard) = leaders.into_iter().max_by_key(|(_, shard)| *shard)?;
         let others: Vec<usize> = (0..self.down.len()).filter(|node| *node != leader).collect();
         (!self.down.contains(&true) && others.len() > 1).then_some((leader, shard, others))
     }

@@ -53,8 +53,10 @@ pub(super) struct Copied {
 impl Faults {
     /// Copies a node's disk; false if it cannot be done now.
     pub(super) fn begin_copied(&mut self, sim: &mut Sim<'_>, now: u64, machine: usize, how: Use) -> bool {
-        let is_one_too_many = how == Use::InItsPlace && self.has_lost;
-        if self.copied.is_some() || is_one_too_many || self.is_down(machine) || self.could_lead_alone(machine) {
+        // A lost node blocks the upgrade and merges until it is replaced, which takes longer than a run.
+        let is_too_early = self.world.plan.is_full() && !self.world.state.lock().completed.has_all();
+        let must_keep_disk = how == Use::InItsPlace && (self.has_lost || is_too_early);
+        if self.copied.is_some() || must_keep_disk || self.is_down(machine) || self.could_lead_alone(machine) {
             return false;
         }
         self.crash(sim, machine);

@@ -1,0 +1,49 @@
+//! The faults that every full seed has besides its random ones: a partition, a clock jump and a rolling upgrade.
+//!
+//! Not here: raising the feature level, splits and merges (operator).
+
+use kv_proto::levels::NEWEST;
+use rand::RngExt as _;
+use turmoil::Sim;
+
+use super::{End, Faults};
+use crate::plan::{Kind, Plan};
+
+/// Between the restarts of two nodes of the old build.
+const RESTART_INTERVAL_MS: u64 = 1_500;
+
+/// When these faults are due, in milliseconds of the simulation.
+pub(super) struct Required {
+    pending: Vec<(u64, Kind)>,
+    next_restart: u64,
+}
+
+impl Required {
+    fn draw(plan: &Plan, now: u64) -> Self {
+        let mut rng = plan.rng("required faults");
+        let pending = [Kind::Partition, Kind::Clock].map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind));
+        Self { pending: pending.to_vec(), next_restart: now + rng.random_range(0..=plan.ticks / 5) }
+    }
+}
+
+impl Faults {
+    /// Begins the required faults that are due. One that cannot begin stays due.
+    pub(super) fn begin_required(&mut self, sim: &mut Sim<'_>, now: u64) {
+        let mut required = self.required.take().unwrap_or_else(|| Required::draw(&self.world.plan, now));
+        required.pending.retain(|(at, kind)| now < *at || !self.inject(sim, *kind, now));
+        if now >= required.next_restart
+            && let Some(node) = self.old_node()
+        {
+            self.seat(node, |seat| seat.stop.notify_one());
+            self.after(now, 300..1_000, End::StartStopped(node));
+            required.next_restart = now + RESTART_INTERVAL_MS;
+        }
+        self.required = Some(required);
+    }
+
+    /// A node that runs the old build.
+    fn old_node(&self) -> Option<usize> {
+        let state = self.world.state.lock();
+        state.seats.iter().enumerate().position(|(node, seat)| seat.known_level < NEWEST && !self.is_down(node))
+    }
+}

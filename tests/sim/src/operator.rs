@@ -1,0 +1,89 @@
+//! The operator of a full seed: finishes the upgrade, and splits and merges shards for as long as the load runs.
+//!
+//! Invariants: a change counts once the catalog shows it as done, not when it is requested.
+//!
+//! Not here: restarting the nodes of the old build (`faults::required`).
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use kv_client::Client;
+use kv_node::catalog::view::{CatalogView, layout};
+use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
+use kv_proto::keys::{self, Layout};
+use kv_proto::levels::NEWEST;
+use kv_proto::pb::admin::v1::{ActionKind, ActionState, FinishUpgradeRequest, MergeShardsRequest, SplitShardRequest};
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom as _;
+use tokio::time::sleep;
+
+use crate::clients::connect;
+use crate::world::{Phase, World};
+
+const STEP_INTERVAL_MS: std::ops::Range<u64> = 200..1_800;
+const UPGRADE_INTERVAL: Duration = Duration::from_millis(300);
+/// A keyspace with this many shards is not split further.
+const SHARDS_MAX: usize = 3;
+
+/// Runs until the load is over.
+pub(crate) async fn run(world: World) -> turmoil::Result {
+    let client = connect(&world)?;
+    tokio::join!(upgrade(&world, &client), reshard(&world, &client));
+    Ok(())
+}
+
+async fn upgrade(world: &World, client: &Client) {
+    while world.feature_level() < NEWEST {
+        let finished = client.admin().latest().finish_upgrade(FinishUpgradeRequest {}).await;
+        tracing::info!(?finished, "upgrade");
+        sleep(UPGRADE_INTERVAL).await;
+    }
+    world.state.lock().completed.is_upgraded = true;
+}
+
+async fn reshard(world: &World, client: &Client) {
+    let mut rng = world.plan.rng("operator");
+    while world.state.lock().phase == Phase::Load {
+        if let Some(view) = world.catalog() {
+            count_actions(world, &view);
+            // Shards must be able to hibernate.
+            if !world.state.lock().silent {
+                let requested = change_a_shard(world, client, &view, &mut rng).await;
+                tracing::info!(?requested, "reshard");
+            }
+        }
+        sleep(Duration::from_millis(rng.random_range(STEP_INTERVAL_MS))).await;
+    }
+}
+
+fn count_actions(world: &World, view: &CatalogView) {
+    let done = |kind: ActionKind| {
+        let done = view.catalog().actions.iter().filter(|action| action.state() == ActionState::Done);
+        done.filter(move |action| action.kind() == kind).map(|action| action.action_id)
+    };
+    let completed = &mut world.state.lock().completed;
+    completed.splits.extend(done(ActionKind::Split));
+    completed.merges.extend(done(ActionKind::Merge));
+}
+
+/// Requests a split or a merge in a random keyspace.
+async fn change_a_shard(world: &World, client: &Client, view: &CatalogView, rng: &mut StdRng) -> Result<ActionKind> {
+    let admin = client.admin().latest();
+    let keyspaces = view.catalog().keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
+    let keyspace = keyspaces.choose(rng).context("no keyspace")?;
+    let id = KeyspaceId(keyspace.keyspace_id);
+    let shards = view.shards_of(id);
+    if let Some(left) = shards.iter().rev().skip(1).choose(rng)
+        && (shards.len() >= SHARDS_MAX || rng.random_bool(0.7))
+    {
+        admin.merge_shards(MergeShardsRequest { shard_id: left.id().0, epoch: 0 }).await?;
+        return Ok(ActionKind::Merge);
+    }
+    let hot_key = world.state.lock().hot_key.clone().filter(|_| layout(keyspace) == Layout::Range);
+    let at = Bytes::from(hot_key.unwrap_or_else(|| rng.random::<u32>().to_string()));
+    let shard = view.shard_of_key(&keys::encode(id, layout(keyspace), &at)).context("no shard holds the key")?;
+    admin.split_shard(SplitShardRequest { shard_id: shard.id().0, at, epoch: 0 }).await?;
+    Ok(ActionKind::Split)
+}

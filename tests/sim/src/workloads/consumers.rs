@@ -1,0 +1,103 @@
+//! A consumer group whose members come and go, and sometimes drop a delivery.
+//!
+//! A member acknowledges a delivery together with a receipt, a new key that lists the changes. In commit order, the
+//! receipts must hold each change once and in order: they are judged as the feed of one watcher.
+//!
+//! Not here: the rules (`kv_checkers::feed_complete`).
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures::TryStreamExt as _;
+use futures::future::try_join_all;
+use kv_checkers::feed_complete;
+use kv_checkers::history::{Change, Feed, News, Watched};
+use kv_client::{Consumer, Entry};
+use kv_proto::levels::LEASES;
+use rand::RngExt as _;
+use tokio::time::sleep;
+
+use super::context::{Context, Judgement, tolerate};
+use super::recorder::Recorder;
+use crate::watchers::change;
+
+const INPUT: &str = "consumers/input/";
+const RECEIPTS: &str = "consumers/receipts/";
+const KEYS: u32 = 8;
+const PARTS: u16 = 2;
+const MEMBERS: u64 = 2;
+const PRODUCER: u64 = MEMBERS;
+/// Shorter than many partitions.
+const LEASE: Duration = Duration::from_secs(2);
+/// A member leaves after so many deliveries.
+const DELIVERIES: std::ops::Range<u32> = 1..60;
+const RECEIPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(context: Context) -> Result<Judgement> {
+    let recorder = Recorder::new(&context, context.range_keyspace()?);
+    context.await_level(LEASES).await;
+    // The first member creates the group.
+    drop(join(&recorder).await?);
+    let began = context.now();
+    let produce = async {
+        let mut rng = context.rng(PRODUCER);
+        while context.pace(&mut rng).await {
+            recorder.put(PRODUCER, format!("{INPUT}{}", rng.random_range(0..KEYS))).await;
+        }
+        context.healed().await;
+        read_receipts(&recorder, began).await?;
+        // The checker reports the missing changes.
+        context.eventually(await_receipts(&recorder, began)).await.unwrap_or(Ok(()))
+    };
+    tokio::select! {
+        produced = produce => produced?,
+        failed = try_join_all((0..MEMBERS).map(|member| consume(&recorder, member))) => drop(failed?),
+    }
+    Ok(recorder.judge().await)
+}
+
+async fn join(recorder: &Recorder) -> Result<Consumer> {
+    recorder.context.retry(|| recorder.keyspace.consumer("group").prefix(INPUT).parts(PARTS).lease(LEASE)).await
+}
+
+/// Returns only with an error that no fault explains.
+async fn consume(recorder: &Recorder, member: u64) -> Result<()> {
+    let mut rng = recorder.context.rng(member);
+    loop {
+        let consumer = join(recorder).await?;
+        for _ in 0..rng.random_range(DELIVERIES) {
+            match consumer.next().await {
+                Ok(_) if rng.random_bool(0.05) => {}
+                Ok(mut delivery) => {
+                    let changes: Vec<Change> = delivery.events().iter().cloned().map(change).collect();
+                    let key = format!("{RECEIPTS}{}", recorder.value());
+                    let receipt = recorder.keyspace.batch().put(key, serde_json::to_string(&changes)?);
+                    delivery.acknowledge_with(receipt).await.map(drop).or_else(tolerate)?;
+                }
+                Err(error) => tolerate(error)?,
+            }
+        }
+        consumer.leave().await;
+    }
+}
+
+async fn await_receipts(recorder: &Recorder, began: u64) -> Result<()> {
+    while !feed_complete::check(&recorder.history.borrow()).1.is_empty() {
+        sleep(RECEIPT_POLL_INTERVAL).await;
+        read_receipts(recorder, began).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the history's feed with the receipts so far.
+async fn read_receipts(recorder: &Recorder, began: u64) -> Result<()> {
+    let scan = || recorder.keyspace.scan().prefix(RECEIPTS).stream().try_collect::<Vec<Entry>>();
+    let mut receipts = recorder.context.retry(scan).await?;
+    receipts.sort_by_key(|receipt| receipt.version);
+    let mut news = vec![News::Began { at: began }];
+    for receipt in receipts {
+        news.push(News::Commit { changes: serde_json::from_slice(&receipt.value)? });
+    }
+    recorder.history.borrow_mut().feeds = vec![Feed { process: 0, of: Watched::Prefix(INPUT.to_owned()), news }];
+    Ok(())
+}
