@@ -129,7 +129,7 @@ impl Kind {
     }
 }
 
-/// What a seed plays: its last digit says. Half of all seeds draw from everything; the others aim at what once broke
+/// What a seed plays: its last digit says. Four seeds in ten draw from everything; the others aim at what once broke
 /// stores like this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
