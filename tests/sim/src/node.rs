@@ -13,8 +13,9 @@ use kv_net::listen::bind;
 use kv_node::admission::Admission;
 use kv_node::config::Config;
 use kv_node::connections::port::Port;
-use kv_node::listen;
 use kv_node::listen::grpc::{Grpc, Services};
+use kv_node::listen::redis::RedisPorts;
+use kv_node::listen::{self, Listener};
 use kv_node::node::{Node, StartParts};
 use kv_node::observe::metrics::Telemetry;
 use kv_node::observe::readiness::Readiness;
@@ -30,6 +31,11 @@ use crate::world::World;
 
 /// Where all nodes listen.
 pub(crate) const PORT: u16 = 7001;
+pub(crate) const REDIS_PORT: u16 = 6379;
+
+/// The workload for which nodes serve Redis clients.
+pub(crate) const REDIS: &str = "redis";
+pub(crate) const REDIS_SHARE: f64 = 0.3;
 
 /// How often a clock that drifts is moved on.
 const DRIFT_EVERY: Duration = Duration::from_millis(5);
@@ -131,7 +137,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         log_metrics,
         admission,
         connections: telemetry.edge.connections.clone(),
-        keyring: Arc::default(),
+        keyring: world.keyring(&config)?,
         early: None,
         cancel: CancellationToken::new(),
     };
@@ -153,16 +159,32 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         Arc::clone(&seat.stop)
     };
     let server = Server::new(Arc::clone(node_running.shared()), Arc::clone(&telemetry.edge));
-    let services = Services { server, others: kv_node::services::node_routes(&node_running) };
-    let port = Port { listener, metrics: Arc::clone(&telemetry.edge), readiness, tls: Arc::default() };
-    let grpc = Grpc::start(port, services, &config).await;
+    let redis = world.plan.draws(REDIS, REDIS_SHARE).then(|| RedisPorts::new(server.clone()));
+    let mut others = kv_node::services::node_routes(&node_running);
+    if let Some(redis) = &redis {
+        others = redis.add_services(others);
+    }
+    let port = |listener| Port {
+        listener,
+        metrics: Arc::clone(&telemetry.edge),
+        readiness: Arc::clone(&readiness),
+        tls: Arc::default(),
+    };
+    let grpc = Grpc::start(port(listener), Services { server, others }, &config).await;
+    let mut listeners: Vec<&dyn Listener> = vec![&grpc];
+    if let Some(redis) = &redis {
+        let address = ([0, 0, 0, 0], REDIS_PORT).into();
+        let listener = bind(address).await.map_err(|error| error.to_string())?;
+        redis.start(&grpc, vec![(kv_redis::Port::Ordinary, address, listener)], port);
+        listeners.insert(0, redis);
+    }
     let ended = tokio::select! {
         why = node_running.failed() => return Err(why),
         _ = node_running.refused() => Ended::Refused,
         () = stop.notified() => Ended::Stopped,
     };
     let patience = config.shutdown_timeout;
-    tokio::time::timeout(patience, listen::stop(node_running, &[&grpc]))
+    tokio::time::timeout(patience, listen::stop(node_running, &listeners))
         .await
         .map_err(|_| format!("it did not stop within {patience:?}"))?;
     if matches!(ended, Ended::Stopped)

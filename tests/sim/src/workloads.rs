@@ -7,6 +7,7 @@
 //!
 //! Not here: the register clients (clients) and their watchers (watchers), which share one history.
 
+mod backups;
 mod consumers;
 mod counters;
 mod deletes;
@@ -15,13 +16,16 @@ mod leases;
 mod locks;
 mod ranges;
 mod reads;
+mod redis;
 
+mod backup_operator;
 mod recorder;
 pub(crate) mod context;
 
 use futures::future::LocalBoxFuture;
 
 use self::context::{Context, Judgement};
+use crate::node::{REDIS, REDIS_SHARE};
 use crate::plan::{ENCRYPTION, ENCRYPTION_SHARE, Plan};
 use crate::world::World;
 
@@ -43,6 +47,8 @@ const ALL: &[Workload] = &[
     Workload { name: "leases", share: 0.3, run: |context| Box::pin(leases::run(context)) },
     Workload { name: "locks", share: 0.3, run: |context| Box::pin(locks::run(context)) },
     Workload { name: "consumers", share: 0.3, run: |context| Box::pin(consumers::run(context)) },
+    Workload { name: REDIS, share: REDIS_SHARE, run: |context| Box::pin(redis::run(context)) },
+    Workload { name: "backups", share: 0.3, run: |context| Box::pin(backups::run(context)) },
     Workload { name: ENCRYPTION, share: ENCRYPTION_SHARE, run: |context| Box::pin(encryption::run(context)) },
 ];
 

@@ -1,0 +1,76 @@
+//! Redis clients: strings, collections, MULTI/EXEC, WATCH and staged writes on registers, a counter and a queue.
+//!
+//! Half of the seeds also back the database up and restore it as another. The restored registers and counter are judged
+//! as reads that lasted as long as the backup, so they must be whole and hold every write acknowledged before it.
+//!
+//! Not here: scripts, blocking commands, channels and the cluster port, which only tests with real processes cover.
+
+mod client;
+mod registers;
+mod connection;
+
+use anyhow::Result;
+use futures::future::{join, join_all};
+use kv_checkers::figures::Figures;
+use kv_checkers::history::History;
+use kv_checkers::linearizability;
+use kv_checkers::objects::{Timed, UNKNOWN, counter, queue};
+use kv_proto::levels::REDIS;
+
+use self::client::Client;
+use super::backup_operator::BackupOperator;
+use super::context::{Context, Judgement};
+
+const CLIENTS: u64 = 3;
+
+pub(super) async fn run(context: Context) -> Result<Judgement> {
+    context.await_level(REDIS).await;
+    let load = join_all((0..CLIENTS).map(|process| Client::new(&context, process, 0).run()));
+    let (mut clients, restored) = join(load, read_backup(&context)).await;
+    clients.extend(restored?);
+    context.healed().await;
+    let mut last = Client::new(&context, CLIENTS, 0);
+    last.read_all().await;
+    last.drain().await;
+    clients.push(last);
+    Ok(judge(&clients))
+}
+
+/// Returns a client that has read the restored database, with the times of the backup.
+async fn read_backup(context: &Context) -> Result<Option<Client>> {
+    if !context.world.plan.draws("redis/backup", 0.5) {
+        return Ok(None);
+    }
+    // The first command creates the database.
+    Client::new(context, CLIENTS + 1, 0).read_all().await;
+    let Some(backup) = BackupOperator::new(context, "redis0")?.back_up_and_restore("redis1").await? else {
+        return Ok(None);
+    };
+    let mut reader = Client::new(context, CLIENTS + 1, 1);
+    reader.read_all().await;
+    for read in &mut reader.registers {
+        read.invoke = backup.invoke;
+        read.complete = Some(backup.complete);
+    }
+    for read in &mut reader.counter {
+        read.invoke = backup.invoke;
+        read.complete = backup.complete;
+    }
+    Ok(Some(reader))
+}
+
+fn judge(clients: &[Client]) -> Judgement {
+    let operations = clients.iter().flat_map(|client| client.registers.clone()).collect();
+    let registers = History { operations, ..History::default() };
+    let counter: Vec<_> = clients.iter().flat_map(|client| client.counter.clone()).collect();
+    let queue: Vec<_> = clients.iter().flat_map(|client| client.queue.clone()).collect();
+    let mut violations: Vec<_> =
+        linearizability::check(&registers).violations.iter().map(ToString::to_string).collect();
+    violations.extend(counter::judge(&counter).iter().map(|why| format!("counter: {why}")));
+    violations.extend(queue::judge(&queue).iter().map(|why| format!("queue: {why}")));
+    Judgement { operations: Figures::of(&registers).checked + answered(&counter) + answered(&queue), violations }
+}
+
+fn answered<T>(history: &[Timed<T>]) -> usize {
+    history.iter().filter(|operation| operation.complete != UNKNOWN).count()
+}

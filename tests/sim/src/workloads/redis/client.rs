@@ -1,0 +1,199 @@
+//! One Redis client: its operations on the registers, a counter and a queue, and their histories.
+//!
+//! Invariants: every value and every element of the queue is written by one request.
+//!
+//! Not here: the commands of a register (`registers`).
+
+use std::time::Duration;
+
+use kv_checkers::history::{Call, Operation, Outcome, Versioned};
+use kv_checkers::objects::{Timed, UNKNOWN, counter, queue};
+use kv_resp::Reply;
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+
+use super::connection::{Connection, Failure};
+use super::registers::{REGISTERS, Register};
+use crate::workloads::context::Context;
+
+/// Outlasts an election, but leaves some outcomes unknown.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Outlasts a node's own retries, so that its claim that a command was not applied is judged.
+const LONG_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// A few elements of the queue fill a page.
+const ELEMENT_BYTES: usize = 500;
+const VALUES_PER_CLIENT: u64 = 1_000_000;
+
+pub(super) struct Client {
+    context: Context,
+    process: u64,
+    connection: Connection,
+    rng: StdRng,
+    last_value: u64,
+    pub(super) registers: Vec<Operation>,
+    pub(super) counter: Vec<Timed<counter::Call>>,
+    pub(super) queue: Vec<Timed<queue::Call>>,
+}
+
+impl Client {
+    pub(super) fn new(context: &Context, process: u64, database: u32) -> Self {
+        let timeout = if process == 0 { LONG_TIMEOUT } else { SHORT_TIMEOUT };
+        Self {
+            context: context.clone(),
+            process,
+            connection: Connection::new(&context.world, database, timeout),
+            rng: context.rng(process),
+            last_value: process * VALUES_PER_CLIENT,
+            registers: Vec::new(),
+            counter: Vec::new(),
+            queue: Vec::new(),
+        }
+    }
+
+    /// Issues random operations until the load is over.
+    pub(super) async fn run(mut self) -> Self {
+        while self.context.pace(&mut self.rng).await {
+            let register = *REGISTERS.choose(&mut self.rng).expect("there are registers");
+            let view = *register.views().choose(&mut self.rng).unwrap_or(&register);
+            match self.rng.random_range(0..16) {
+                0..=2 => _ = self.read(register).await,
+                3..=4 => _ = self.read(view).await,
+                5..=6 => self.write(register).await,
+                7..=8 => self.swap(register).await,
+                9..=10 => _ = self.compare_and_set(register).await,
+                11..=12 => self.increment().await,
+                13..=14 => self.push().await,
+                _ => _ = self.pop().await,
+            }
+        }
+        self
+    }
+
+    /// Reads every register and the counter, with retries.
+    pub(super) async fn read_all(&mut self) {
+        for register in REGISTERS {
+            while self.read(register).await.is_err() {
+                self.context.back_off().await;
+            }
+        }
+        loop {
+            if let Some(Timed { invoke, complete, what: Ok(value) }) = self.number("GET counter").await {
+                return self.counter.push(Timed { invoke, complete, what: counter::Call::Read(value.unwrap_or(0)) });
+            }
+            self.context.back_off().await;
+        }
+    }
+
+    /// Empties the queue, as its checker requires.
+    pub(super) async fn drain(&mut self) {
+        loop {
+            match self.pop().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return,
+                Err(_) => self.context.back_off().await,
+            }
+        }
+    }
+
+    fn new_value(&mut self) -> u64 {
+        self.last_value += 1;
+        self.last_value
+    }
+
+    fn record(&mut self, invoke: u64, call: Call, outcome: Outcome) {
+        let complete = Some(self.context.now());
+        self.registers.push(Operation { process: self.process, shard: None, invoke, complete, call, outcome });
+    }
+
+    async fn read(&mut self, register: Register) -> Result<Option<String>, Failure> {
+        let invoke = self.context.now();
+        let replies = self.connection.atomically(&register.read()).await?;
+        let value = register.value(&replies);
+        let entry = value.clone().map(|value| Versioned { value, version: 0 });
+        self.record(invoke, Call::read(register.name), Outcome::Found { entry });
+        Ok(value)
+    }
+
+    async fn write(&mut self, register: Register) {
+        let value = self.new_value().to_string();
+        let invoke = self.context.now();
+        let replies = self.connection.atomically(&register.write(&value)).await;
+        self.record(invoke, Call::Write { key: register.name.to_owned(), value }, outcome(&replies));
+    }
+
+    /// Reads and writes in one transaction. If it were applied twice, it would read its own value.
+    async fn swap(&mut self, register: Register) {
+        let key = register.name.to_owned();
+        let value = self.new_value().to_string();
+        let invoke = self.context.now();
+        let replies = self.connection.transaction(&[register.read(), register.write(&value)].concat()).await;
+        let call = match &replies {
+            Ok(replies) => Call::CompareAndSet { key, expect: register.value(replies), set: value },
+            Err(_) => Call::Write { key, value },
+        };
+        self.record(invoke, call, outcome(&replies));
+    }
+
+    async fn compare_and_set(&mut self, register: Register) -> Result<(), Failure> {
+        self.connection.command(&format!("WATCH {}", register.keys().join(" "))).await?;
+        // Reading several parts would take an EXEC, which ends the WATCH.
+        let view = *register.views().choose(&mut self.rng).unwrap_or(&register);
+        let expect = self.read(view).await?;
+        let set = self.new_value().to_string();
+        let invoke = self.context.now();
+        let replies = self.connection.transaction(&register.write(&set)).await;
+        self.record(invoke, Call::CompareAndSet { key: register.name.to_owned(), expect, set }, outcome(&replies));
+        Ok(())
+    }
+
+    async fn increment(&mut self) {
+        if let Some(Timed { invoke, complete, what }) = self.number("INCR counter").await {
+            self.counter.push(Timed { invoke, complete, what: counter::Call::Increment(what.ok().flatten()) });
+        }
+    }
+
+    async fn push(&mut self) {
+        let element = self.new_value();
+        let command = format!("RPUSH queue {element:0ELEMENT_BYTES$}");
+        if let Some(Timed { invoke, complete, .. }) = self.number(&command).await {
+            self.queue.push(Timed { invoke, complete, what: queue::Call::Push(element) });
+        }
+    }
+
+    async fn pop(&mut self) -> Result<Option<u64>, Failure> {
+        let Timed { invoke, complete, what } = self.number("LPOP queue").await.ok_or(Failure::NotApplied)?;
+        self.queue.push(Timed { invoke, complete, what: queue::Call::Pop(what.ok().flatten()) });
+        what
+    }
+
+    /// Sends a command whose reply is a number or null. Returns `None` if it was not applied.
+    async fn number(&mut self, command: &str) -> Option<Timed<Result<Option<u64>, Failure>>> {
+        let invoke = self.context.now();
+        let what = self.connection.command(command).await.map(|reply| number(&reply));
+        let complete = if what.is_ok() { self.context.now() } else { UNKNOWN };
+        (what != Err(Failure::NotApplied)).then_some(Timed { invoke, complete, what })
+    }
+}
+
+/// A reply that is neither null nor a number becomes a number that no client has written.
+fn number(reply: &Reply) -> Option<u64> {
+    let parsed = if let Reply::Integer(number) = reply {
+        u64::try_from(*number).ok()
+    } else if let Reply::Bulk(text) = reply {
+        String::from_utf8_lossy(text).parse().ok()
+    } else {
+        None
+    };
+    (*reply != Reply::Null).then(|| parsed.unwrap_or(u32::MAX.into()))
+}
+
+/// Returns the outcome of a write. Redis has no versions.
+fn outcome(replies: &Result<Vec<Reply>, Failure>) -> Outcome {
+    match replies {
+        Ok(_) => Outcome::Written { version: 0 },
+        Err(Failure::NotApplied) => Outcome::NotApplied { reason: "refused".to_owned() },
+        Err(Failure::Unknown) => Outcome::Unknown { reason: "no reply".to_owned() },
+    }
+}
