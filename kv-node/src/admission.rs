@@ -55,7 +55,7 @@ enum Charge {
 
 /// The memory and the threads that all compressed requests of a node share.
 #[derive(Clone, Debug)]
-pub(crate) struct DecompressionBudget {
+pub struct DecompressionBudget {
     /// A permit for each byte by which requests are expanded.
     pub(crate) bytes: Arc<Semaphore>,
     /// A permit for each blocking thread that decompresses.
@@ -66,7 +66,9 @@ impl DecompressionBudget {
     /// Leaves the other blocking threads to the disk.
     const THREADS: usize = 2;
 
-    pub(crate) fn new(bytes: usize) -> Self {
+    /// Creates a budget by which all requests together may expand.
+    #[must_use]
+    pub fn new(bytes: usize) -> Self {
         Self {
             bytes: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))),
             threads: Arc::new(Semaphore::new(Self::THREADS)),

@@ -16,6 +16,8 @@
 //!
 //! Not here: keeping a pinned snapshot readable (kv-raft's data engine).
 
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod restore;
 mod inventory;
 mod selection;

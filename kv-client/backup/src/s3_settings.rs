@@ -75,7 +75,7 @@ impl S3Settings {
         Self::read(&lookup, &|path| std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    fn read(
+    pub(crate) fn read(
         lookup: &dyn Fn(&str) -> Option<String>,
         read_file: &dyn Fn(&str) -> io::Result<String>,
     ) -> Result<Self, String> {

@@ -1,19 +1,5 @@
-//! kvctl, the command-line tool for reading and writing keys and administering a kv cluster.
-//!
-//! Invariants:
-//! - results go to standard output, and everything else to standard error;
-//! - the exit code reports the command's outcome (`io::exit`).
-//!
-//! Not here: routing and retrying requests (kv-client).
+//! The kvctl program. Its code is a library, so that the fuzz targets can link its parsers.
 
-mod cli;
-mod commands;
-mod context;
-mod io;
-mod version;
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    cli::run::main().into()
+fn main() -> std::process::ExitCode {
+    kvctl::main()
 }

@@ -8,6 +8,8 @@
 //!
 //! Not here: retrying after a failure (kvctl).
 
+#[doc(hidden)]
+pub mod fuzzing;
 mod table;
 mod reader;
 mod server;

@@ -7,7 +7,7 @@ use kv_values::errors::CommandError;
 
 /// The outcome of a command that has no regular reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// An error reply, which starts with its code.
     Error(Cow<'static, str>),
     /// No reply: the command is confirmed by pushes, or not at all.

@@ -19,7 +19,8 @@ mod relay;
 mod channels;
 mod stats;
 mod client;
-mod request;
+#[doc(hidden)] // Public for tests/fuzz.
+pub mod request;
 mod failure;
 pub mod node;
 

@@ -35,16 +35,16 @@ const TOO_LARGE: Failure = error("ERR the request exceeds the limit of 128 MiB")
 
 /// A parsed request.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Request {
+pub struct Request {
     /// The command name and its arguments. Never empty.
-    pub(crate) words: Vec<Bytes>,
+    pub words: Vec<Bytes>,
     /// The raw bytes of the request, which `words` are slices of.
-    pub(crate) frame: Bytes,
+    pub frame: Bytes,
 }
 
 /// The next item from the parser.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Decoded {
+pub enum Decoded {
     Request(Request),
     /// A request that was discarded, with the reason.
     Skipped(Failure),
@@ -53,7 +53,7 @@ pub(crate) enum Decoded {
 }
 
 #[derive(Default)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     /// The input, starting with the current request.
     buffer: BytesMut,
     /// The number of bytes of `buffer` that have been parsed.
@@ -86,7 +86,7 @@ pub(crate) fn words_of(frame: &[u8]) -> Vec<Bytes> {
 
 impl Decoder {
     /// Returns the buffer, with spare capacity for the next read.
-    pub(crate) fn read_buffer(&mut self) -> &mut BytesMut {
+    pub fn read_buffer(&mut self) -> &mut BytesMut {
         let length = self.buffer.len();
         let spare = self.buffer.capacity() - self.buffer.len();
         if self.is_large && length < READ_BYTES.start {
@@ -119,7 +119,7 @@ impl Decoder {
 
     /// Parses the next request. `is_authenticated` reports whether the client has authenticated, and is called only for
     /// large requests.
-    pub(crate) fn next(&mut self, is_authenticated: &dyn Fn() -> bool) -> Option<Decoded> {
+    pub fn next(&mut self, is_authenticated: &dyn Fn() -> bool) -> Option<Decoded> {
         self.request(is_authenticated).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
     }
 

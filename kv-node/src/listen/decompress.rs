@@ -43,7 +43,7 @@ const INLINE_BYTES_MAX: usize = 1 << 10;
 /// Replaces the body of a compressed request with an uncompressed one. Returns whether the request was compressed.
 ///
 /// `budget` is called only for a compressed request, and returns None if the caller is not authenticated.
-pub(super) fn request(
+pub fn request(
     request: &mut Request,
     budget: impl FnOnce(&Request) -> Option<DecompressionBudget>,
 ) -> Result<bool, Status> {

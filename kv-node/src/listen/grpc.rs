@@ -23,6 +23,8 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+#[doc(hidden)] // Public for tests/fuzz.
+pub use super::decompress::request as decompress_request;
 use super::{Listener, compress, decompress, gate, overdue};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};

@@ -42,7 +42,8 @@ mod directory;
 mod error;
 mod buffer;
 mod options;
-mod record;
+#[doc(hidden)] // Public for tests/fuzz.
+pub mod record;
 mod segment;
 mod cipher;
 mod file;

@@ -32,11 +32,11 @@ pub(super) const FORMAT: u32 = 2;
 /// The format of an encrypted segment.
 pub(super) const ENCRYPTED_FORMAT: u32 = 3;
 /// The alignment of all writes. It permits direct I/O, and ensures that an acknowledged block is never rewritten.
-pub(super) const BLOCK_BYTES: usize = 4096;
+pub const BLOCK_BYTES: usize = 4096;
 /// The maximum record size. A batch is far smaller, so a greater length means corruption.
 pub(super) const BYTES_MAX: usize = 256 << 20;
 /// The size of a record's header.
-pub(super) const RECORD_HEADER_BYTES: usize = 16;
+pub const RECORD_HEADER_BYTES: usize = 16;
 
 const MAGIC: &[u8; 8] = b"kv-log\r\n";
 const HEADER_BYTES: usize = 36;
@@ -134,7 +134,7 @@ fn checksum(salt: u32, sealed: &[u8]) -> u32 {
 }
 
 /// Fills the header in front of a record's payload.
-pub(super) fn seal(record: &mut [u8], sequence: u64, salt: u32) {
+pub fn seal(record: &mut [u8], sequence: u64, salt: u32) {
     let length = u32::try_from(record.len().saturating_sub(RECORD_HEADER_BYTES)).unwrap_or(u32::MAX);
     if let Some((sum, sealed)) = record.split_first_chunk_mut::<4>() {
         if let Some((header, _)) = sealed.split_first_chunk_mut::<12>() {
@@ -156,7 +156,7 @@ pub(super) struct Record {
 }
 
 /// Returns the unverified payload length and sequence number from a record's header.
-pub(super) fn claimed(header: &[u8]) -> Option<(usize, u64)> {
+pub fn claimed(header: &[u8]) -> Option<(usize, u64)> {
     let mut header = header.get(4..RECORD_HEADER_BYTES)?;
     Some((usize::try_from(header.get_u32()).ok()?, header.get_u64()))
 }
@@ -190,7 +190,7 @@ pub(super) fn continues(bytes: &Bytes, sequence: u64, salt: u32) -> bool {
 
 /// The metadata of a shard's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pointers {
+pub struct Pointers {
     /// The replica the log belongs to.
     pub(super) owner: Option<ReplicaId>,
     /// The vote.
@@ -205,7 +205,7 @@ pub(super) struct Pointers {
 
 /// A recorded operation on a shard's log.
 #[derive(Debug)]
-pub(super) enum Operation {
+pub enum Operation {
     /// Appends entries.
     Append(Entries),
     /// Rewrites existing entries at this location.
@@ -229,7 +229,7 @@ pub(super) enum Operation {
 
 /// A sequence of encoded entries.
 #[derive(Debug)]
-pub(super) struct Entries(Bytes);
+pub struct Entries(Bytes);
 
 impl Iterator for Entries {
     type Item = Result<Bytes, CodecError>;
@@ -334,7 +334,7 @@ fn pointers(bytes: &mut Bytes) -> Result<Pointers, CodecError> {
 }
 
 /// Decodes a record's next operation, or returns `None` at its end.
-pub(super) fn next_operation(bytes: &mut Bytes) -> Result<Option<(ShardId, Operation)>, CodecError> {
+pub fn next_operation(bytes: &mut Bytes) -> Result<Option<(ShardId, Operation)>, CodecError> {
     if !bytes.has_remaining() {
         return Ok(None);
     }

@@ -41,7 +41,7 @@ pub(super) async fn pack(
 }
 
 /// Returns all frames of a message.
-pub(super) fn unpack(message: ExchangeRequest) -> Result<Vec<Frame>, String> {
+pub fn unpack(message: ExchangeRequest) -> Result<Vec<Frame>, String> {
     let mut frames = message.frames;
     if let Some(CompressedFrames { zstd, bytes }) = message.compressed {
         if bytes > TRANSPORT_MESSAGE_BYTES_MAX as u64 {

@@ -18,7 +18,7 @@ use crate::types::{LeaderId, LogId, ShardRaft, Vote};
 /// An error from decoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {message}: {reason}")]
-pub(crate) struct MessageError {
+pub struct MessageError {
     message: &'static str,
     reason: String,
 }
@@ -98,7 +98,7 @@ fn commit_within_term(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
 }
 
 /// Encodes the vote, previous log id, commit and entry count, followed by the length-prefixed entries.
-pub(super) fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes {
+pub fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes {
     let head = (
         WireVote::from(&request.vote),
         request.prev_log_id.as_ref().map(WireLogId::from),
@@ -127,7 +127,7 @@ pub(super) fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes 
 const COPIED_BYTES_MAX: usize = 128 << 10;
 
 /// Undoes [`encode_append`]; entries share the body's memory.
-pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendEntriesRequest<ShardRaft>, MessageError> {
+pub fn decode_append(mut body: Bytes) -> Result<AppendEntriesRequest<ShardRaft>, MessageError> {
     const MESSAGE: &str = "append request";
     let error = |reason: String| MessageError { message: MESSAGE, reason };
     type Head = (WireVote, Option<WireLogId>, Option<WireLogId>, u32);
@@ -161,7 +161,7 @@ enum WireAppended {
     HigherVote(WireVote),
 }
 
-pub(crate) fn encode_appended(response: &AppendEntriesResponse<ShardRaft>) -> Bytes {
+pub fn encode_appended(response: &AppendEntriesResponse<ShardRaft>) -> Bytes {
     encode_part(&match response {
         AppendEntriesResponse::Success => WireAppended::Success,
         AppendEntriesResponse::PartialSuccess(id) => WireAppended::PartialSuccess(id.as_ref().map(WireLogId::from)),
@@ -170,7 +170,7 @@ pub(crate) fn encode_appended(response: &AppendEntriesResponse<ShardRaft>) -> By
     })
 }
 
-pub(super) fn decode_appended(body: &[u8]) -> Result<AppendEntriesResponse<ShardRaft>, MessageError> {
+pub fn decode_appended(body: &[u8]) -> Result<AppendEntriesResponse<ShardRaft>, MessageError> {
     Ok(match decode_whole("append response", body)? {
         WireAppended::Success => AppendEntriesResponse::Success,
         WireAppended::PartialSuccess(id) => AppendEntriesResponse::PartialSuccess(id.map(LogId::from)),
@@ -179,34 +179,34 @@ pub(super) fn decode_appended(body: &[u8]) -> Result<AppendEntriesResponse<Shard
     })
 }
 
-pub(crate) fn encode_vote_request(request: &VoteRequest<ShardRaft>) -> Bytes {
+pub fn encode_vote_request(request: &VoteRequest<ShardRaft>) -> Bytes {
     let last = request.last_log_id.as_ref().map(WireLogId::from);
     encode_part(&(WireVote::from(&request.vote), last, request.leadership_transfer))
 }
 
-pub(crate) fn decode_vote_request(body: &[u8]) -> Result<VoteRequest<ShardRaft>, MessageError> {
+pub fn decode_vote_request(body: &[u8]) -> Result<VoteRequest<ShardRaft>, MessageError> {
     let (vote, last, transfer): (WireVote, Option<WireLogId>, bool) = decode_whole("vote request", body)?;
     let mut request = VoteRequest::new(vote.into(), last.map(LogId::from));
     request.leadership_transfer = transfer;
     Ok(request)
 }
 
-pub(crate) fn encode_vote_response(response: &VoteResponse<ShardRaft>) -> Bytes {
+pub fn encode_vote_response(response: &VoteResponse<ShardRaft>) -> Bytes {
     let last = response.last_log_id.as_ref().map(WireLogId::from);
     encode_part(&(WireVote::from(&response.vote), response.vote_granted, last))
 }
 
-pub(crate) fn decode_vote_response(body: &[u8]) -> Result<VoteResponse<ShardRaft>, MessageError> {
+pub fn decode_vote_response(body: &[u8]) -> Result<VoteResponse<ShardRaft>, MessageError> {
     let (vote, granted, last): (WireVote, bool, Option<WireLogId>) = decode_whole("vote response", body)?;
     Ok(VoteResponse { vote: vote.into(), vote_granted: granted, last_log_id: last.map(LogId::from) })
 }
 
-pub(crate) fn encode_transfer(request: &TransferLeaderRequest<ShardRaft>) -> Bytes {
+pub fn encode_transfer(request: &TransferLeaderRequest<ShardRaft>) -> Bytes {
     let last = request.last_log_id().map(WireLogId::from);
     encode_part(&(WireVote::from(request.from_leader()), *request.to_node_id(), last))
 }
 
-pub(crate) fn decode_transfer(body: &[u8]) -> Result<TransferLeaderRequest<ShardRaft>, MessageError> {
+pub fn decode_transfer(body: &[u8]) -> Result<TransferLeaderRequest<ShardRaft>, MessageError> {
     let (from, to, last): (WireVote, u64, Option<WireLogId>) = decode_whole("leader transfer", body)?;
     Ok(TransferLeaderRequest::new(from.into(), to, last.map(LogId::from)))
 }
@@ -218,7 +218,7 @@ enum WireTransferred {
     LogNotFlushed { expected: Option<WireLogId>, actual: Option<WireLogId> },
 }
 
-pub(crate) fn encode_transferred(response: &TransferLeaderResponse<ShardRaft>) -> Bytes {
+pub fn encode_transferred(response: &TransferLeaderResponse<ShardRaft>) -> Bytes {
     encode_part(&match response {
         Ok(()) => WireTransferred::Accepted,
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
@@ -231,7 +231,7 @@ pub(crate) fn encode_transferred(response: &TransferLeaderResponse<ShardRaft>) -
     })
 }
 
-pub(crate) fn decode_transferred(body: &[u8]) -> Result<TransferLeaderResponse<ShardRaft>, MessageError> {
+pub fn decode_transferred(body: &[u8]) -> Result<TransferLeaderResponse<ShardRaft>, MessageError> {
     Ok(match decode_whole("leader transfer response", body)? {
         WireTransferred::Accepted => Ok(()),
         WireTransferred::VoteChanged { expected, actual } => {
@@ -246,59 +246,59 @@ pub(crate) fn decode_transferred(body: &[u8]) -> Result<TransferLeaderResponse<S
 
 /// A leader's request to hibernate, with its vote and its last log id, which is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Hibernate {
+pub struct Hibernate {
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
 }
 
-pub(crate) fn encode_hibernate(proposal: &Hibernate) -> Bytes {
+pub fn encode_hibernate(proposal: &Hibernate) -> Bytes {
     encode_part(&(WireVote::from(&proposal.vote), proposal.last.as_ref().map(WireLogId::from)))
 }
 
-pub(crate) fn decode_hibernate(body: &[u8]) -> Result<Hibernate, MessageError> {
+pub fn decode_hibernate(body: &[u8]) -> Result<Hibernate, MessageError> {
     let (vote, last): (WireVote, Option<WireLogId>) = decode_whole("hibernation", body)?;
     Ok(Hibernate { vote: vote.into(), last: last.map(LogId::from) })
 }
 
 /// A replica's checksum as of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ChecksumReport {
+pub struct ChecksumReport {
     pub(crate) index: u64,
     pub(crate) digest: u64,
 }
 
-pub(crate) fn encode_checked(checked: ChecksumReport) -> Bytes {
+pub fn encode_checked(checked: ChecksumReport) -> Bytes {
     encode_part(&checked)
 }
 
-pub(crate) fn decode_checked(body: &[u8]) -> Result<ChecksumReport, MessageError> {
+pub fn decode_checked(body: &[u8]) -> Result<ChecksumReport, MessageError> {
     decode_whole("checksum report", body)
 }
 
 /// Encodes a read index for a follower.
-pub(crate) fn encode_index(index: u64) -> Bytes {
+pub fn encode_index(index: u64) -> Bytes {
     encode_part(&index)
 }
 
-pub(crate) fn decode_index(body: &[u8]) -> Result<u64, MessageError> {
+pub fn decode_index(body: &[u8]) -> Result<u64, MessageError> {
     decode_whole("read index", body)
 }
 
 /// Encodes the response to a hibernation request or a leadership confirmation.
-pub(crate) fn encode_agreement(agreed: bool) -> Bytes {
+pub fn encode_agreement(agreed: bool) -> Bytes {
     encode_part(&agreed)
 }
 
-pub(crate) fn decode_agreement(body: &[u8]) -> Result<bool, MessageError> {
+pub fn decode_agreement(body: &[u8]) -> Result<bool, MessageError> {
     decode_whole("yes or no", body)
 }
 
 /// Encodes a vote, for a snapshot header or a leadership confirmation.
-pub(crate) fn encode_vote_alone(vote: &Vote) -> Bytes {
+pub fn encode_vote_alone(vote: &Vote) -> Bytes {
     encode_part(&WireVote::from(vote))
 }
 
-pub(crate) fn decode_vote_alone(body: &[u8]) -> Result<Vote, MessageError> {
+pub fn decode_vote_alone(body: &[u8]) -> Result<Vote, MessageError> {
     Ok(Vote::from(decode_whole::<WireVote>("vote", body)?))
 }
 

@@ -24,7 +24,8 @@ mod snapshot;
 
 mod link;
 
-mod compression;
+#[doc(hidden)] // Public for tests/fuzz.
+pub mod compression;
 
 mod handshake;
 
@@ -34,7 +35,8 @@ mod peers;
 
 mod starts;
 
-mod messages;
+#[doc(hidden)] // Public for tests/fuzz.
+pub mod messages;
 
 use std::collections::HashMap;
 use std::sync::Arc;

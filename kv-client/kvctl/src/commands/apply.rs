@@ -12,7 +12,7 @@ mod plan;
 mod change;
 mod passwords;
 mod state;
-mod manifest;
+pub(crate) mod manifest;
 mod schema;
 mod value;
 mod problem;

@@ -282,7 +282,7 @@ fn is_shared(file: &Path) -> bool {
 
 /// The password of the first line `HOST:PORT:DATABASE:USER:PASSWORD` that matches. A backslash escapes the next
 /// character.
-fn password(text: &str, wanted: [&str; 4]) -> Option<String> {
+pub(super) fn password(text: &str, wanted: [&str; 4]) -> Option<String> {
     text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let mut fields = vec![String::new()];
         let mut letters = line.chars();

@@ -13,7 +13,7 @@ use super::value::Fields;
 
 /// The content of a file.
 #[derive(Default)]
-pub(super) struct Manifest {
+pub(crate) struct Manifest {
     /// The line of each section. Only these kinds are pruned.
     pub(super) sections: BTreeMap<Kind, usize>,
     pub(super) objects: BTreeMap<ObjectId, Declaration>,
@@ -29,7 +29,7 @@ pub(super) struct Declaration {
 
 impl Manifest {
     /// Parses as much of a file as possible, and adds its errors to `problems`.
-    pub(super) fn parse(bytes: Vec<u8>, file: &Path, problems: &mut Vec<Problem>) -> Self {
+    pub(crate) fn parse(bytes: Vec<u8>, file: &Path, problems: &mut Vec<Problem>) -> Self {
         let mut manifest = Self::default();
         match tree::decode(bytes).and_then(|text| tree::parse(&text, format_of(&text, file))) {
             Ok(root) => manifest.read_sections(&root, problems),

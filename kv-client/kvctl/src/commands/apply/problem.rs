@@ -13,7 +13,7 @@ const LISTED_MAX: usize = 50;
 
 /// One reason why a file cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     line: usize,
     /// A path such as `keyspaces.orders.replicas`; empty for a syntax error.
     field: String,

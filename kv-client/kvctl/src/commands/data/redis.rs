@@ -10,7 +10,7 @@ mod check;
 pub(crate) mod import;
 
 mod server;
-mod address;
+pub(crate) mod address;
 mod printed;
 mod kind;
 mod replies;

@@ -50,7 +50,7 @@ quoted as in a batch file. Empty lines and lines that begin with # are skipped."
 
 /// One command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+pub(crate) enum Step {
     Is(Bytes, Bytes),
     Exists(Bytes),
     Absent(Bytes),
@@ -261,7 +261,7 @@ async fn run(
 }
 
 /// Parses one line. Returns `None` for empty lines and comments.
-fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
+pub(crate) fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
     let first = line.split_whitespace().next().unwrap_or_default();
     if matches!(first, "" | "put" | "del") || first.starts_with(['#', '{']) {
         return Ok(parse(line, encodings)?.map(Step::Write));

@@ -35,6 +35,7 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
 
 // The writers come first, then format detection, the readers, and their shared modules.
+pub(crate) mod fuzzing;
 mod load;
 mod collections;
 

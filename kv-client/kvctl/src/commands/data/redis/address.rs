@@ -14,7 +14,7 @@ pub(super) const PASSWORD: &str = "KV_REDIS_PASSWORD";
 const PORT: u16 = 6379;
 
 /// The address and credentials of a Redis server.
-pub(super) struct Address {
+pub(crate) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) is_secured: bool,
@@ -49,7 +49,7 @@ impl Address {
         Ok(address)
     }
 
-    fn parse(url: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(url: &str) -> Result<Self, &'static str> {
         let (is_secured, rest) = scheme(url).ok_or("does not begin with redis:// or rediss://")?;
         let (user_info, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = user_info.split_once(':').unwrap_or((user_info, ""));

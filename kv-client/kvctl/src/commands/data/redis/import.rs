@@ -15,7 +15,7 @@ mod cut_over;
 mod follow;
 mod replica;
 mod snapshot;
-mod changes;
+pub(crate) mod changes;
 mod equivalents;
 mod rebuild;
 mod deferred_expiry;

@@ -11,7 +11,7 @@ use crate::commands::data::redis::replies::{Words, words};
 
 /// The meaning of a command in the replication stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ReplicatedCommand {
+pub(crate) enum ReplicatedCommand {
     /// A command that changes no key.
     None,
     Select(u64),
@@ -26,7 +26,7 @@ pub(super) enum ReplicatedCommand {
 }
 
 /// Classifies a command and converts its name to upper case.
-pub(super) fn classify(mut words: Words) -> ReplicatedCommand {
+pub(crate) fn classify(mut words: Words) -> ReplicatedCommand {
     let Some(name) = words.first_mut() else { return ReplicatedCommand::None };
     *name = name.to_ascii_uppercase().into();
     match &*name.clone() {
@@ -56,7 +56,7 @@ fn replacing(words: Words) -> Words {
 }
 
 /// Returns the commands that replace a write, with their expiry times deferred.
-pub(super) fn rewritten(words: Words, database: u64, expiries: &mut DeferredExpiries, now_ms: u64) -> Translation {
+pub(crate) fn rewritten(words: Words, database: u64, expiries: &mut DeferredExpiries, now_ms: u64) -> Translation {
     let Translation { commands, losses } = translate(words);
     let commands = commands.into_iter().map(|words| with_deferred_expiry(words, database, expiries, now_ms)).collect();
     Translation { commands, losses }

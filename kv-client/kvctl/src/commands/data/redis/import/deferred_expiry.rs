@@ -32,7 +32,7 @@ const PAGE_HASHES: usize = 50;
 
 /// The keys that may have a shifted expiry time, by database, each with whether its fields may have one.
 #[derive(Debug, Default)]
-pub(super) struct DeferredExpiries(BTreeMap<u64, BTreeMap<Bytes, bool>>);
+pub(crate) struct DeferredExpiries(BTreeMap<u64, BTreeMap<Bytes, bool>>);
 
 impl DeferredExpiries {
     /// Records the key and returns the shifted expiry time to write.

@@ -24,8 +24,8 @@ const DELETE_ENTRIES_SCRIPT: &str = include_str!("delete_entries.lua");
 
 /// The replacement for one replicated write.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Translation {
-    pub(super) commands: Vec<Words>,
+pub(crate) struct Translation {
+    pub(crate) commands: Vec<Words>,
     /// The reason and the key of each effect that the commands do not have.
     pub(super) losses: Vec<(&'static str, Bytes)>,
 }
