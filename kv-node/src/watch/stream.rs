@@ -16,7 +16,7 @@ use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{StartWatch, UserRange, WatchRequest, WatchResponse};
+use kv_proto::pb::v1::{StartWatch, UserRange, WatchPosition, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::slot::{SLOTS, Slots};
 use kv_proto::timestamp::Timestamp;
@@ -37,6 +37,8 @@ use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
 
+/// Each part of a position that is out of order takes time linear in the number of parts.
+const UNORDERED_PARTS_MAX: usize = 256;
 /// Maximum number of watches per stream. Each uses about 1 KiB.
 const WATCHES_MAX: usize = 16_384;
 
@@ -189,8 +191,7 @@ fn begin(
     }
     // A node that forwards a watch has checked the position itself.
     let after = if header.hops == 0 { marker::accept(after, shared.cluster_id(), keyspace)? } else { after };
-    let after =
-        Positions::from_pb(&after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
+    let after = decode_position(after)?;
     let whole = if header.hops == 0 { span(&space, &selector) } else { keys::keyspace_range(space.id) };
     let from = watcher::begin(&space, &selector, known, &after);
     let is_lost = from.is_empty() && !watcher::begin(&space, &selector, known, &Positions::default()).is_empty();
@@ -217,6 +218,20 @@ fn begin(
     };
     watcher.check()?;
     Ok(spawn(watcher, from, running)?)
+}
+
+/// Decodes the position from which a client resumes, in O(n log n) time.
+fn decode_position(mut parts: Vec<WatchPosition>) -> Result<Positions, ServiceError> {
+    if parts.len() > UNORDERED_PARTS_MAX {
+        parts.sort_by(|part, other| part.start.cmp(&other.start));
+        if !parts.is_sorted_by(|part, next| !part.end.is_empty() && part.end <= next.start) {
+            return Err(ServiceError::invalid(
+                "start.after",
+                "holds overlapping ranges: send each key's latest position",
+            ));
+        }
+    }
+    Positions::from_pb(&parts).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))
 }
 
 /// Registers a watch on its stream and runs it.
@@ -253,4 +268,19 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
         feeds.metrics.watches.dec();
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Quadratic decoding would not end within the test's timeout.
+    #[test]
+    fn a_long_position_may_be_unordered_but_must_not_overlap() {
+        let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
+        let part = |start, length| WatchPosition { start: key(start), end: key(start + length), place: 1 };
+        let reversed = |count, length| decode_position((0..count).rev().map(|start| part(start, length)).collect());
+        assert!(reversed(3, 2).is_ok() && reversed(300, 2).is_err());
+        assert_eq!(reversed(200_000, 1).unwrap().iter().count(), 200_000);
+    }
 }
