@@ -118,7 +118,7 @@ fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let pattern = Pattern::new(args.take()?);
+    let pattern = Pattern::new(args.take()?)?;
     let before = db.examined_keys();
     let (_, keys) = db.scan(0, &pattern.prefix(), usize::MAX)?;
     let found = pattern.select(keys, |key| key)?;

@@ -14,6 +14,8 @@ use crate::value::{Collection, Kind};
 
 /// The work limit for an unusually long pattern. Matching may take text length × pattern length steps.
 const STEPS_MAX: usize = 1 << 28;
+/// A compiled pattern takes 32 times the memory of its text.
+const LONG_PATTERN_BYTES_MAX: usize = 1 << 20;
 
 /// The glob pattern of MATCH or KEYS.
 pub(crate) struct Pattern {
@@ -24,9 +26,12 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    pub(crate) fn new(text: &[u8]) -> Self {
+    pub(crate) fn new(text: &[u8]) -> Result<Self> {
+        if text.len() > LONG_PATTERN_BYTES_MAX {
+            return Err(error("ERR the pattern exceeds the limit of 1 MiB"));
+        }
         let excerpt = Bytes::copy_from_slice(text.get(..PATTERN_BYTES_MAX).unwrap_or(text));
-        Self { glob: Glob::new(text), bytes: text.len(), excerpt }
+        Ok(Self { glob: Glob::new(text), bytes: text.len(), excerpt })
     }
 
     /// Describes the cost of a scan of the database with this pattern.
@@ -94,7 +99,7 @@ impl<'a> Options<'a> {
                 return Err(SYNTAX);
             }
         }
-        Ok(Self { pattern: Pattern::new(pattern), count, kind, omits_values })
+        Ok(Self { pattern: Pattern::new(pattern)?, count, kind, omits_values })
     }
 }
 

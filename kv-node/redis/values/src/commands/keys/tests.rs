@@ -126,3 +126,12 @@ fn writes_tell_their_events_in_order() {
         assert_eq!(events.join(" "), expected, "{line}");
     }
 }
+
+#[test]
+fn a_pattern_that_would_compile_to_too_much_memory_is_refused() {
+    let pattern = "a".repeat((1 << 20) + 1);
+    for command in ["KEYS", "SCAN 0 MATCH", "FUNCTION LIST LIBRARYNAME"] {
+        let reply = Memory::default().run(&format!("{command} {pattern}"));
+        assert_eq!(reply, Reply::error("ERR the pattern exceeds the limit of 1 MiB"), "{command}");
+    }
+}

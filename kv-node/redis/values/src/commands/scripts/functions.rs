@@ -157,7 +157,7 @@ fn list(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let named: Vec<_> =
         libraries.iter().map(|library| (Bytes::from(library.name.to_ascii_lowercase()), library)).collect();
     let mut replies = Vec::new();
-    for (_, library) in Pattern::new(&pattern).select(named, |(name, _)| name)? {
+    for (_, library) in Pattern::new(&pattern)?.select(named, |(name, _)| name)? {
         replies.push(library_reply(library, with_code.then(|| db.library_source(library)).transpose()?));
     }
     Ok(Reply::Array(replies))
