@@ -25,6 +25,8 @@ pub const PASSWORD_CHARS_MIN: usize = 8;
 
 /// Maximum password size. Longer passwords only add hashing cost.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
+/// The highest costs of an imported password hash: KiB of memory, passes and lanes. Every login attempt pays them.
+const HASH_COSTS_MAX: [(&str, u32); 3] = [("m", 256 << 10), ("t", 64), ("p", 64)];
 
 /// The signed content of a login token.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -205,10 +207,15 @@ pub fn hash_password(password: &str) -> Option<String> {
     Some(Argon2::default().hash_password(password.as_bytes(), &salt).ok()?.to_string())
 }
 
-/// Returns whether `text` is an Argon2 password hash.
+/// Returns whether `text` is an Argon2 password hash that a node can afford to verify.
 #[must_use]
 pub fn is_password_hash(text: &str) -> bool {
-    PasswordHash::new(text).is_ok_and(|hash| hash.algorithm.as_str().starts_with("argon2"))
+    let Ok(hash) = PasswordHash::new(text) else { return false };
+    let is_affordable = HASH_COSTS_MAX.iter().all(|(cost, most)| {
+        let mut given = hash.params.iter().filter(|(name, _)| name.as_str() == *cost);
+        given.all(|(_, value)| value.decimal().is_ok_and(|value| value <= *most))
+    });
+    hash.algorithm.as_str().starts_with("argon2") && is_affordable
 }
 
 /// Verifies a password against its stored hash. An empty hash takes equally long, so that timing does not reveal which
@@ -268,5 +275,14 @@ mod tests {
         assert!(is_password_hash(&kept) && !is_password_hash("correct horse"));
         assert!(is_password("correct horse", &kept) && !is_password("correct mule", &kept));
         assert!(!is_password("", "") && !is_password("x", "damaged"));
+    }
+
+    #[test]
+    fn a_hash_that_would_exhaust_the_node_is_not_imported() {
+        let accepts = |costs| is_password_hash(&format!("$argon2id$v=19${costs}$AAAAAAAAAAA$AAAAAAAAAAAAAAAA"));
+        assert!(accepts("m=262144,t=64,p=64"));
+        for costs in ["m=4294967295,t=1,p=1", "m=8,t=4294967295,p=1", "m=8,t=1,p=4294967295", "m=8,m=262145"] {
+            assert!(!accepts(costs), "{costs}");
+        }
     }
 }
