@@ -10,6 +10,9 @@
 
 use serde::de::IgnoredAny;
 
+/// More than any line of a batch or transaction has. Each word may be scanned to the end of its line as JSON, so
+/// splitting a whole long line could take quadratic time.
+const FILE_WORDS_MAX: usize = 32;
 /// Typographic quotes, which editors substitute for ASCII quotes.
 const TYPOGRAPHIC: [char; 8] = ['“', '”', '„', '‟', '‘', '’', '‚', '‛'];
 
@@ -17,8 +20,9 @@ const TYPOGRAPHIC: [char; 8] = ['“', '”', '„', '‟', '‘', '’', '‚',
 const PLAIN: [char; 7] = ['.', '-', '_', '/', ':', '@', '+'];
 
 /// Splits a line into words, which may contain any bytes.
+/// Returns at most [`FILE_WORDS_MAX`] words.
 pub(crate) fn split_bytes(line: &str) -> Result<Vec<Vec<u8>>, String> {
-    split_with(line, |_| 0)
+    split_with(line, FILE_WORDS_MAX, |_| 0)
 }
 
 /// Splits a command line into UTF-8 words. `--option="a value"` is one word.
@@ -27,14 +31,14 @@ pub(crate) fn split(line: &str) -> Result<Vec<String>, String> {
         String::from_utf8(word)
             .map_err(|_| "use --key-encoding or --value-encoding hex for bytes that are not text".to_owned())
     };
-    split_with(line, option_name)?.into_iter().map(text).collect()
+    split_with(line, usize::MAX, option_name)?.into_iter().map(text).collect()
 }
 
 /// Splits a line. `prefix` returns the number of bytes of a word that precede its quotable part.
-fn split_with(line: &str, prefix: impl Fn(&str) -> usize) -> Result<Vec<Vec<u8>>, String> {
+fn split_with(line: &str, words_max: usize, prefix: impl Fn(&str) -> usize) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
-    while !rest.is_empty() {
+    while !rest.is_empty() && words.len() < words_max {
         let (name, from) = rest.split_at(prefix(rest));
         let mut word = name.as_bytes().to_vec();
         rest = take_word(from, &mut word)?.trim_start();
@@ -256,5 +260,10 @@ mod tests {
         for line in ["'a", "\"a", "\"a\\", r#""\q""#, r#""\xz1""#] {
             assert!(split_bytes(line).is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn a_line_of_unclosed_brackets_takes_linear_time() {
+        assert_eq!(split_bytes(&"[ ".repeat(10_000)).unwrap().len(), FILE_WORDS_MAX);
     }
 }
