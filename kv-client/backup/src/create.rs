@@ -124,7 +124,7 @@ async fn copy(
     cluster_keys: &WriteKeys,
     progress: &Progress,
 ) -> Result<(BTreeMap<String, KeyspaceBackup>, KeyCounts)> {
-    progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).sum());
+    progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add));
     let mut keyspaces = BTreeMap::new();
     let mut counts = KeyCounts::default();
     for planned in &plan.keyspaces {
@@ -168,8 +168,8 @@ fn listed(
         sealed_for: planned.sealed_for.clone(),
         backup_key_id: plan.backup_key_id,
         is_incremental,
-        entries: copied.iter().map(|(_, end)| end.entries).sum(),
-        bytes: copied.iter().map(|(_, end)| end.bytes).sum(),
+        entries: copied.iter().map(|(_, end)| end.entries).fold(0, u64::saturating_add),
+        bytes: copied.iter().map(|(_, end)| end.bytes).fold(0, u64::saturating_add),
         digest: if is_plaintext { digest.to_hex() } else { String::new() },
         position: planned.position.clone(),
         parts: copied.into_iter().map(|(part, _)| part).collect(),

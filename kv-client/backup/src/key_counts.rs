@@ -62,7 +62,7 @@ impl KeyCounts {
     /// The count of the whole backup, if it was recorded for every keyspace.
     #[must_use]
     pub fn total(&self, manifest: &Manifest) -> Option<u64> {
-        manifest.keyspaces.keys().map(|name| self.of_keyspace(name)).sum()
+        manifest.keyspaces.keys().try_fold(0, |total: u64, name| Some(total.saturating_add(self.of_keyspace(name)?)))
     }
 
     /// Encodes a manifest together with these counts.

@@ -176,13 +176,13 @@ impl Manifest {
     /// Returns the number of entries in all keyspaces.
     #[must_use]
     pub fn entries(&self) -> u64 {
-        self.keyspaces.values().map(|keyspace| keyspace.entries).sum()
+        self.keyspaces.values().map(|keyspace| keyspace.entries).fold(0, u64::saturating_add)
     }
 
     /// Returns the total size of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.keyspaces.values().map(|keyspace| keyspace.bytes).sum()
+        self.keyspaces.values().map(|keyspace| keyspace.bytes).fold(0, u64::saturating_add)
     }
 }
 

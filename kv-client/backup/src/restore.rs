@@ -190,7 +190,9 @@ pub async fn restore_with_report(
             create(client, (source.to, tenant), &source.last.settings).await?;
         }
     }
-    progress.begin(sources.iter().flat_map(|source| &source.levels).map(|(_, backup)| backup.bytes).sum());
+    progress.begin(
+        sources.iter().flat_map(|source| &source.levels).map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add),
+    );
     let mut restored = Vec::new();
     for source in &sources {
         let keyspace = client.keyspace(source.to);

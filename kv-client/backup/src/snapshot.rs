@@ -56,7 +56,7 @@ pub(crate) async fn pin_snapshot(
     keyspaces: &[PlannedKeyspace],
     bytes_per_second: Option<u64>,
 ) -> Result<(Timestamp, u64)> {
-    let bytes = keyspaces.iter().map(|planned| planned.bytes).sum();
+    let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
     let keep_ms = keep_ms(bytes, bytes_per_second, can_prolong(client).await?);
     let until_ms = now_ms() + keep_ms;
     let mut at = Timestamp(0);

@@ -50,7 +50,7 @@ pub(crate) async fn verify_decrypting<'o>(
             parts.extend(keyspace.parts.iter().map(expected));
         }
     }
-    progress.begin(chain.iter().map(Manifest::bytes).sum());
+    progress.begin(chain.iter().map(Manifest::bytes).fold(0, u64::saturating_add));
     let checks = parts.iter().map(|expected| check(target, expected, progress));
     let mut checks = stream::iter(checks).buffered(CONCURRENT_READS);
     let mut damages = Vec::new();

@@ -46,6 +46,9 @@ use crate::failpoint;
 use crate::storage::Storage;
 use crate::types::LogId;
 
+/// No log reaches this segment number, record sequence or index. Refusing higher ones prevents overflows.
+const COUNTER_MAX: u64 = u64::MAX / 2;
+
 /// A replayed segment.
 struct ReplayedSegment {
     segment: Segment,
@@ -130,6 +133,9 @@ impl Replay {
             }
             FirstBlock::Header(_) | FirstBlock::Damaged => return Err(damaged("its header is damaged".to_owned())),
         };
+        if header.number.max(header.first) > COUNTER_MAX {
+            return Err(damaged("its number or its first sequence is out of range".to_owned()));
+        }
         let last = self.segments.last().map(|last| last.segment.header.number);
         if let Some(last) = last.filter(|last| last + 1 != number) {
             return Err(OpenError::damaged(
@@ -198,6 +204,7 @@ impl Replay {
             let next = record::next_operation(&mut operations).map_err(|error| error.to_string())?;
             let Some((shard, operation)) = next else { break };
             if let Operation::Pointers(of) = operation {
+                [of.purged, of.last].into_iter().flatten().try_for_each(check_index)?;
                 pointers.insert(shard, of);
             } else {
                 self.operation(shard, operation, at).map_err(|what| format!("shard {shard}: {what}"))?;
@@ -245,9 +252,13 @@ impl Replay {
                 if start > kept.next() || start < kept.first() {
                     return Err(format!("the log is truncated at {start}, but ends at {}", kept.next()));
                 }
+                tail.map_or(Ok(()), check_index)?;
                 kept.truncate(start, tail, live);
             }
-            Operation::Purge(upto) => kept.purge(upto, live),
+            Operation::Purge(upto) => {
+                check_index(upto)?;
+                kept.purge(upto, live);
+            }
             Operation::Vote(vote) => kept.pointers.vote = Some(vote),
             Operation::Committed(committed) => kept.pointers.committed = committed,
             Operation::Owner(owner) => kept.pointers.owner = Some(owner),
@@ -315,7 +326,12 @@ fn verified(entries: Entries) -> Result<Vec<(LogId, usize)>, String> {
         if let Some((last, _)) = found.last().filter(|(last, _)| last.index + 1 != log_id.index) {
             return Err(format!("entry {} follows entry {}", log_id.index, last.index));
         }
+        check_index(log_id)?;
         found.push((log_id, bytes));
     }
     Ok(found)
+}
+
+fn check_index(LogId { index, .. }: LogId) -> Result<(), String> {
+    if index > COUNTER_MAX { Err(format!("index {index} is out of range")) } else { Ok(()) }
 }

@@ -141,7 +141,7 @@ pub struct ChainVerifier {
 impl ChainVerifier {
     /// Verifies the next line. The first line may have any number, because older files are rotated away.
     pub fn line(&mut self, text: &str) -> Option<Line> {
-        let next = self.last.as_ref().map_or(1, |(number, _)| number + 1);
+        let next = self.last.as_ref().map_or(1, |(number, _)| number.saturating_add(1));
         let Some((line, hash)) = Line::read(text) else {
             self.note(format!("line {next} was changed: its hash does not match its content"));
             // Verify the following lines as a new chain.
@@ -149,7 +149,7 @@ impl ChainVerifier {
             return None;
         };
         match &self.last {
-            Some((number, _)) if line.number != number + 1 => {
+            Some((number, _)) if Some(line.number) != number.checked_add(1) => {
                 self.note(format!("line {} follows line {number}: lines were removed or added", line.number));
             }
             Some((number, before)) if line.before != *before => {

@@ -54,7 +54,7 @@ impl AuditFiles {
     pub(super) fn append(&mut self, events: Vec<Event>, lost: u64) -> io::Result<()> {
         let file_bytes = if self.path.is_in_memory() { MEMORY_FILE_BYTES } else { FILE_BYTES };
         if self.bytes >= file_bytes {
-            self.file = name(&self.path, self.last.number + 1).open()?;
+            self.file = name(&self.path, self.last.number.saturating_add(1)).open()?;
             self.bytes = 0;
             let files = files(&self.path)?;
             let surplus = files.len().saturating_sub(FILES);
@@ -65,7 +65,7 @@ impl AuditFiles {
         let mut lost = lost;
         for event in events {
             let time_ms = event.time_ms;
-            let number = last.number + 1;
+            let number = last.number.saturating_add(1);
             let line = Line { number, node: self.node, lost: std::mem::take(&mut lost), event, before: last.hash };
             let (line, hash) = line.text();
             text.push_str(&line);

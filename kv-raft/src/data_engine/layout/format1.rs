@@ -13,15 +13,16 @@ use bincode::{Decode, Encode};
 use kv_proto::timestamp::Timestamp;
 
 use super::rows::{self, damaged};
+use crate::admin_command::bincode_config;
 use crate::data_engine::error::DataError;
 use crate::data_engine::session_clock::SessionClock;
 
 pub(crate) fn encode<T: Encode>(row: &T) -> Vec<u8> {
-    bincode::encode_to_vec(row, bincode::config::standard()).expect("encoding into a Vec cannot fail")
+    bincode::encode_to_vec(row, bincode_config()).expect("encoding into a Vec cannot fail")
 }
 
 pub(crate) fn decode<T: Decode<()>>(bytes: &[u8], what: &str) -> Result<T, DataError> {
-    match bincode::decode_from_slice(bytes, bincode::config::standard()) {
+    match bincode::decode_from_slice(bytes, bincode_config()) {
         Ok((row, read)) if read == bytes.len() => Ok(row),
         Ok(_) | Err(_) => Err(damaged(what)),
     }
