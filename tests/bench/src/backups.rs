@@ -20,8 +20,9 @@ use kv_tests::settings::Settings;
 use tokio::task::JoinSet;
 
 use crate::record::{Backups, rounded};
+use crate::smoke::Size;
 
-const KEYS: u64 = 1_000_000;
+const KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
 const BATCH: u64 = 100;
 const VALUE_BYTES: usize = 128;
 /// A keyspace with one shard and history.
@@ -30,9 +31,9 @@ const NAME: &str = "copied";
 const WRITERS: u64 = 16;
 /// Each writer's delay between writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
-const ROUND: Duration = Duration::from_secs(15);
+const ROUND: Size<Duration> = Size { full: Duration::from_secs(15), smoke: Duration::from_secs(1) };
 /// Rounds alone, during backups, and while changes are archived.
-const ROUNDS: usize = 2;
+const ROUNDS: Size<usize> = Size { full: 2, smoke: 1 };
 
 /// A task on its own thread, standing in for a separate process. Runs until it is stopped.
 struct BackgroundTask<T> {
@@ -84,15 +85,15 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let begun = Instant::now();
     let restored = restore(&client, &target, manifest, &asked, &Progress::default()).await?;
     let came_back = begun.elapsed();
-    ensure!(format!("{restored:?}").contains(&KEYS.to_string()), "{restored:?}");
+    ensure!(format!("{restored:?}").contains(&KEYS.get().to_string()), "{restored:?}");
 
     let mut alone = Vec::new();
     let mut during = Vec::new();
     let mut archived = Vec::new();
     let mut behind = Vec::new();
     write(&keyspace, Duration::from_secs(3)).await?;
-    for _ in 0..ROUNDS {
-        alone.extend(write(&keyspace, ROUND).await?);
+    for _ in 0..ROUNDS.get() {
+        alone.extend(write(&keyspace, ROUND.get()).await?);
         let of_backups = target.clone();
         let options = options.clone();
         let backups = BackgroundTask::start(endpoints.clone(), |client, stop| async move {
@@ -101,11 +102,11 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
             }
             Ok(())
         });
-        during.extend(write(&keyspace, ROUND).await?);
+        during.extend(write(&keyspace, ROUND.get()).await?);
         backups.end().await?;
         let of_archive = target.clone();
         let archiving = BackgroundTask::start(endpoints.clone(), |client, stop| follow(client, of_archive, stop));
-        archived.extend(write(&keyspace, ROUND).await?);
+        archived.extend(write(&keyspace, ROUND.get()).await?);
         behind.extend(archiving.end().await?);
     }
     client.close().await;
@@ -117,9 +118,9 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let at = |sorted: &[f64], part: usize| {
         sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
     };
-    let per_second = |took: Duration| rounded(KEYS as f64 / took.as_secs_f64());
+    let per_second = |took: Duration| rounded(KEYS.get() as f64 / took.as_secs_f64());
     let found = Backups {
-        keys: KEYS,
+        keys: KEYS.get(),
         loaded_per_second: per_second(loaded),
         copied_per_second: per_second(copied),
         restored_per_second: per_second(came_back),
@@ -138,7 +139,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
 /// Loads the keys in sequential batches, and returns the elapsed time.
 async fn load(keyspace: &Keyspace) -> Result<Duration> {
     let begun = Instant::now();
-    for first in (0..KEYS).step_by(usize::try_from(BATCH)?) {
+    for first in (0..KEYS.get()).step_by(usize::try_from(BATCH)?) {
         let keys = first..first + BATCH;
         keys.fold(keyspace.batch(), |batch, key| batch.put(format!("{key:012}"), [b'v'; VALUE_BYTES])).await?;
     }
@@ -178,7 +179,7 @@ async fn write(keyspace: &Keyspace, time: Duration) -> Result<Vec<f64>> {
         writers.spawn(async move {
             let mut took = Vec::new();
             while Instant::now() < until {
-                let number = (took.len() as u64 * 7919 + writer * 104_729) % KEYS;
+                let number = (took.len() as u64 * 7919 + writer * 104_729) % KEYS.get();
                 let begun = Instant::now();
                 keyspace.put(format!("{number:012}"), [b'w'; VALUE_BYTES]).await?;
                 took.push(begun.elapsed().as_secs_f64() * 1e3);

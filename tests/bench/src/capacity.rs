@@ -1,7 +1,7 @@
 //! Checks the CPU predictions of `kvctl capacity`: predicts from a paced load, then runs the multiplied load, and then
 //! the first load without the node that the report names.
 //!
-//! Not here: the model (kv-view); the sizing tables of docs/performance.md (`sizing`).
+//! Not here: the model (kv-view); the sizing tables of docs/sizing.md (`sizing`).
 
 use std::slice;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::footprint::usages;
 use crate::markdown::{header, line};
 use crate::record::{Prediction, whole};
 use crate::scaling::{GET, PUT, shape};
+use crate::smoke::Size;
 
 /// The name, workload and rate of each load from which a prediction is made.
 const LOADS: [(&str, &str, f64); 3] = [("puts", PUT, 200.0), ("puts", PUT, 2000.0), ("gets", GET, 600.0)];
@@ -33,8 +34,10 @@ const WARM_UP: Duration = Duration::from_secs(3);
 
 /// Runs the benchmark.
 pub(crate) async fn measure(lines: &[String], round: Duration) -> Result<Vec<Prediction>> {
+    // A node reports no CPU figure in its first seconds.
+    let round = Size { full: round, smoke: Duration::from_millis(1500) }.get();
     let mut predictions = Vec::new();
-    for (name, workload, rate) in LOADS {
+    for (name, workload, rate) in LOADS.into_iter().take(Size { full: LOADS.len(), smoke: 1 }.get()) {
         let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
         let mut cluster = Cluster::start(settings).await?;
         let target = ClusterTarget::new(cluster.client().await?.keyspace("default"), Consistency::Linearizable);

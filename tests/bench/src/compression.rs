@@ -14,8 +14,9 @@ use kv_tests::{kvctl, wait};
 
 use crate::footprint::cpu_seconds;
 use crate::markdown;
+use crate::smoke::Size;
 
-const KEYS: usize = 100_000;
+const KEYS: Size<usize> = Size { full: 100_000, smoke: 2000 };
 const SCANS: u64 = 3;
 const WRITE_PASSES: usize = 4;
 const WRITERS: usize = 8;
@@ -26,7 +27,7 @@ const MEBIBYTE: f64 = (1 << 20) as f64;
 pub(crate) async fn measure() -> Result<String> {
     let titles = ["Values", "Mode", "Appends", "Scan responses", "Replication", "Snapshot", "Writes, keys/s"];
     let mut table = markdown::header(2, &titles);
-    for (name, documents) in [("JSON", Documents::json(KEYS)), ("random", Documents::random(KEYS))] {
+    for (name, documents) in [("JSON", Documents::json(KEYS.get())), ("random", Documents::random(KEYS.get()))] {
         for mode in ["off", "auto", "eager"] {
             let setting = format!("compression = {mode:?}");
             let mut cluster = Cluster::start(with_short_log().line(&setting).breakable()).await?;
@@ -112,7 +113,7 @@ async fn throughput(documents: &Documents, setting: &str) -> Result<String> {
     for _ in 0..WRITE_PASSES {
         try_join_all(parts.iter().map(|part| part.write(&client))).await?;
     }
-    let rate = (WRITE_PASSES * KEYS) as f64 / began.elapsed().as_secs_f64();
+    let rate = (WRITE_PASSES * KEYS.get()) as f64 / began.elapsed().as_secs_f64();
     cluster.discard().await?;
     Ok(format!("{:.0},000", rate / 1000.0))
 }

@@ -6,6 +6,9 @@ use crate::markdown::{header, line, tenth};
 use crate::record::connections::{IdleConnections, Latency, ReconnectStorm};
 use crate::record::whole;
 
+/// A node's share of a million connections, on nine nodes of which three are lost.
+const MODEL_CONNECTIONS: f64 = 167_000.0;
+
 pub(crate) fn idle(rows: &[IdleConnections]) -> String {
     let titles = ["Clients", "Nodes", "Connections", "KiB each", "Idle CPU per node, %", "Get p50, µs", "Get p99, µs"];
     let mut text = header(1, &titles);
@@ -20,6 +23,17 @@ pub(crate) fn idle(rows: &[IdleConnections]) -> String {
             whole(row.latency.p99_us),
         ];
         line(&mut text, &cells);
+    }
+    text
+}
+
+/// Extrapolates the memory of each kind of client from its largest measurement on one node.
+pub(crate) fn model(rows: &[IdleConnections]) -> String {
+    let mut text = header(1, &["Clients", "Process, GiB per node", "`memory_budget` with an eighth for connections"]);
+    let kinds = rows.chunk_by(|one, other| one.clients == other.clients && one.nodes == other.nodes);
+    for row in kinds.filter_map(<[_]>::last).filter(|row| row.nodes == 1) {
+        let gib = row.connection_kib * MODEL_CONNECTIONS / f64::from(1 << 20);
+        line(&mut text, &[row.clients.clone(), tenth(gib), format!("{} GiB", (8.0 * gib).ceil())]);
     }
     text
 }

@@ -20,16 +20,19 @@ use self::clients::{ClientPlan, ClientProcess};
 use crate::footprint::{cpu_seconds, leaders};
 use crate::record::connections::{IdleConnections, Latency, ReconnectStorm};
 use crate::record::rounded;
+use crate::smoke::Size;
 
 /// The descriptors that a node keeps for storage and peers, and a few for the active client.
 const RESERVED_FILES: u64 = 5600;
 /// Linux has this many ephemeral ports for connections to one address.
 const NODE_CONNECTIONS_MAX: u64 = 28_000;
+/// Divides every number of connections.
+const DIVISOR: Size<usize> = Size { full: 1, smoke: 100 };
 const CLUSTER_NODES: usize = 7;
 /// The number of clients that connect at the same time, except in a storm.
 const CONCURRENCY: usize = 16;
 /// Covers one keepalive interval, and the time in which the allocator returns free memory.
-const IDLE_WINDOW: Duration = Duration::from_secs(10);
+const IDLE_WINDOW: Size<Duration> = Size { full: Duration::from_secs(10), smoke: Duration::from_millis(200) };
 const LATENCY_WINDOW: Duration = Duration::from_millis(500);
 const ELECTIONS: &str = "kv_elections_won_total";
 
@@ -73,7 +76,7 @@ pub(crate) async fn storms(lines: &[String]) -> Result<Vec<ReconnectStorm>> {
     let mut rows = Vec::new();
     // gRPC handshakes have a timeout, within which one client process completes only a few hundred.
     for (scenario, connections) in [(REDIS, 10_000), (STREAM, 10_000), (REDIS_TLS, 10_000), (STREAM_TLS, 300)] {
-        let row = Deployment::start(scenario, 3, lines).await?.storm(connections).await?;
+        let row = Deployment::start(scenario, 3, lines).await?.storm(connections / DIVISOR.get()).await?;
         eprintln!("  {row:?}");
         rows.push(row);
     }
@@ -100,7 +103,7 @@ async fn measure_levels(
     let mut rows = Vec::new();
     for level in levels {
         for deployment in &mut deployments {
-            deployment.grow_to(*level).await?;
+            deployment.grow_to(level / DIVISOR.get()).await?;
         }
         let windows = deployments.iter().map(Deployment::idle_cpu_percent);
         let percents = futures::future::try_join_all(windows).await?;
@@ -170,9 +173,9 @@ impl Deployment {
 
     async fn idle_cpu_percent(&self) -> Result<f64> {
         let before = cpu_seconds(&self.cluster)?;
-        sleep(IDLE_WINDOW).await;
+        sleep(IDLE_WINDOW.get()).await;
         let seconds = (cpu_seconds(&self.cluster)? - before) / self.addresses.len() as f64;
-        Ok(rounded(100.0 * seconds / IDLE_WINDOW.as_secs_f64()))
+        Ok(rounded(100.0 * seconds / IDLE_WINDOW.get().as_secs_f64()))
     }
 
     async fn sample(&mut self, node_percent: f64) -> Result<IdleConnections> {

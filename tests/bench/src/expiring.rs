@@ -15,16 +15,17 @@ use kv_tests::settings::Settings;
 use kv_tests::wait;
 
 use crate::record::{Expiring, rounded};
+use crate::smoke::Size;
 
-const KEYS: u64 = 1_000_000;
+const KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
 const BATCH: u64 = 500;
 const BATCHES_AT_ONCE: usize = 8;
 /// Long enough for loading to finish before the first key expires.
-const LIFE: Duration = Duration::from_secs(60);
+const LIFE: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(4) };
 /// The period over which the keys expire.
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(1) };
 /// Time for background work after the last key is removed.
-const SETTLE: Duration = Duration::from_secs(30);
+const SETTLE: Size<Duration> = Size { full: Duration::from_secs(30), smoke: Duration::from_millis(100) };
 /// Concurrent writers.
 const PUTS_AT_ONCE: usize = 16;
 const MEBIBYTE: f64 = 1024.0 * 1024.0;
@@ -35,29 +36,30 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let begun = Instant::now();
-    let loads = (0..KEYS / BATCH).map(|batch| {
+    let loads = (0..KEYS.get() / BATCH).map(|batch| {
         let client = client.clone();
         async move {
-            let life = (LIFE + WINDOW.mul_f64((batch * BATCH) as f64 / KEYS as f64)).saturating_sub(begun.elapsed());
+            let life = (LIFE.get() + WINDOW.get().mul_f64((batch * BATCH) as f64 / KEYS.get() as f64))
+                .saturating_sub(begun.elapsed());
             let keys = batch * BATCH..(batch + 1) * BATCH;
             let value = [b'v'; 128];
             keys.fold(client.batch(), |batch, key| batch.put_for(format!("brief/{key:010}"), value, life)).await
         }
     });
     stream::iter(loads).buffer_unordered(BATCHES_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
-    ensure!(begun.elapsed() < LIFE, "loading took {:?}, so keys expired before the measurement", begun.elapsed());
+    ensure!(begun.elapsed() < LIFE.get(), "loading took {:?}, so keys expired before the measurement", begun.elapsed());
     let loaded_mib = mebibytes(&cluster)?;
-    let before = puts(&client, begun + LIFE).await?;
-    let during = puts(&client, begun + LIFE + WINDOW).await?;
+    let before = puts(&client, begun + LIFE.get()).await?;
+    let during = puts(&client, begun + LIFE.get() + WINDOW.get()).await?;
     let ended = Instant::now();
     wait::until("all of them to be removed", Duration::from_secs(600), || async {
         let removed = cluster.counted("kv_keys_expired_total").await?;
-        ensure!(removed >= KEYS, "{removed} are");
+        ensure!(removed >= KEYS.get(), "{removed} are");
         Ok(())
     })
     .await?;
     let gone_after_seconds = rounded(ended.elapsed().as_secs_f64());
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE.get()).await;
     let left_mib = mebibytes(&cluster)?;
     client.close().await;
     cluster.discard().await?;
@@ -68,7 +70,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     let [before_p50_us, before_p99_us] = before;
     let [during_p50_us, during_p99_us] = during;
     Ok(Expiring {
-        keys: KEYS,
+        keys: KEYS.get(),
         gone_after_seconds,
         loaded_mib,
         left_mib,

@@ -17,26 +17,27 @@ use kv_tests::wait;
 
 use crate::record::{Idle, Memory, rounded};
 use crate::shapes::{KEY_BYTES, VALUE_BYTES};
+use crate::smoke::Size;
 
 /// Shards that do nothing, with a replica on each of three nodes.
-const SHARDS: u32 = 1000;
+const SHARDS: Size<u32> = Size { full: 1000, smoke: 12 };
 /// Timeout for a thousand shards to be created or to hibernate.
 const CREATED_WITHIN: Duration = Duration::from_secs(300);
 /// Timeout for a watch of all shards to start, or to deliver an event.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The period over which CPU time is measured. The kernel counts in 10 ms ticks.
-const WINDOW: Duration = Duration::from_secs(20);
+const WINDOW: Size<Duration> = Size { full: Duration::from_secs(20), smoke: Duration::from_secs(1) };
 /// Time for background work to finish after a start or a load.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE: Size<Duration> = Size { full: Duration::from_secs(5), smoke: Duration::from_millis(500) };
 /// Leaders count as balanced when none has moved for this long, which covers several rounds of the controller.
-const BALANCE_POLL_INTERVAL: Duration = Duration::from_secs(15);
+const BALANCE_POLL_INTERVAL: Size<Duration> = Size { full: Duration::from_secs(15), smoke: Duration::from_secs(1) };
 /// Time for leader balancing with a few hundred shards.
 const SPREAD_FEW: Duration = Duration::from_secs(20);
 /// Windows in which two clusters are compared, and how long each is.
 const SAMPLES: usize = 4;
 const SAMPLE_DURATION: Duration = Duration::from_secs(5);
 /// The load of the memory part.
-const MILLION: u64 = 1_000_000;
+const MEMORY_KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
 /// As many as a bulk load would use.
 const LOAD_BATCH: u64 = 500;
 const KIBIBYTE: f64 = 1024.0;
@@ -44,19 +45,19 @@ const KIBIBYTE: f64 = 1024.0;
 /// A thousand idle shards, first alone and then with a watch that covers all of them.
 pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default().shards(1) }).await?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE.get()).await;
     let empty = usages(&cluster)?;
-    create(&cluster, SHARDS).await?;
-    asleep(&cluster, SHARDS).await?;
+    create(&cluster, SHARDS.get()).await?;
+    asleep(&cluster, SHARDS.get()).await?;
     wait::until("the leaders to be balanced", CREATED_WITHIN, || async {
         let before = leaders(&cluster, "wide").await?;
-        tokio::time::sleep(BALANCE_POLL_INTERVAL).await;
+        tokio::time::sleep(BALANCE_POLL_INTERVAL.get()).await;
         ensure!(leaders(&cluster, "wide").await? == before, "leaders are still moving");
         Ok(())
     })
     .await?;
     // A leader that moved woke its shard.
-    asleep(&cluster, SHARDS).await?;
+    asleep(&cluster, SHARDS.get()).await?;
     let (node_percent, replica_kib) = idle_cost(&cluster, &empty).await?;
 
     let client = cluster.client().await?;
@@ -64,7 +65,7 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     // Keys are placed by hash, so a prefix covers every shard.
     let mut watch = keyspace.watch().prefix("key").timeout(WATCH_TIMEOUT).await?;
     let watched = async {
-        tokio::time::sleep(2 * SETTLE).await;
+        tokio::time::sleep(2 * SETTLE.get()).await;
         idle_cost(&cluster, &empty).await
     };
     let (watched_node_percent, watched_replica_kib) = tokio::select! {
@@ -77,19 +78,19 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     drop(watch);
     client.close().await;
     cluster.discard().await?;
-    Ok(Idle { shards: SHARDS, node_percent, replica_kib, watched_node_percent, watched_replica_kib })
+    Ok(Idle { shards: SHARDS.get(), node_percent, replica_kib, watched_node_percent, watched_replica_kib })
 }
 
 /// Returns each node's CPU use in percent of a core, and its memory growth since `empty` in KiB per replica.
 async fn idle_cost(cluster: &Cluster, empty: &[Usage]) -> Result<(Vec<f64>, Vec<f64>)> {
     let began = usages(cluster)?;
-    tokio::time::sleep(WINDOW).await;
+    tokio::time::sleep(WINDOW.get()).await;
     let ended = usages(cluster)?;
     let percent = |(began, ended): (&Usage, &Usage)| {
-        rounded(100.0 * (ended.processor - began.processor).as_secs_f64() / WINDOW.as_secs_f64())
+        rounded(100.0 * (ended.processor - began.processor).as_secs_f64() / WINDOW.get().as_secs_f64())
     };
     let grown = |(before, ended): (&Usage, &Usage)| {
-        rounded((kibibytes(ended.resident) - kibibytes(before.resident)) / f64::from(SHARDS))
+        rounded((kibibytes(ended.resident) - kibibytes(before.resident)) / f64::from(SHARDS.get()))
     };
     let percents: Vec<f64> = began.iter().zip(&ended).map(percent).collect();
     let replica_kib: Vec<f64> = empty.iter().zip(&ended).map(grown).collect();
@@ -162,7 +163,7 @@ async fn asleep(cluster: &Cluster, count: u32) -> Result<()> {
 pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE.get()).await;
     let pids = pids(&cluster);
     let empty = resident(&pids)?;
     let client = cluster.client().await?;
@@ -171,7 +172,7 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     kv_load::load_keys(&plan(), &target, LOAD_BATCH, |_| raise(&mut peak, resident(&pids).unwrap_or_default()))
         .await
         .context("loading a million keys")?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE.get()).await;
     let million = resident(&pids)?;
     raise(&mut peak, million.clone());
     client.close().await;
@@ -183,10 +184,10 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
 pub(crate) fn plan() -> Plan {
     Plan {
         mix: Mix::of(Workload::Put, 0),
-        chooser: Chooser::new(Distribution::Uniform, MILLION),
+        chooser: Chooser::new(Distribution::Uniform, MEMORY_KEYS.get()),
         latest: false,
         clients: 1,
-        keys: MILLION,
+        keys: MEMORY_KEYS.get(),
         key_bytes: KEY_BYTES,
         value_bytes: VALUE_BYTES,
         batch: 1,

@@ -12,9 +12,10 @@ const BUDGET_MIB: f64 = 512.0;
 /// One row of the table.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Goal {
+    /// "SUBJECT: detail". The README lists the subjects of missed goals.
     pub(crate) what: &'static str,
     pub(crate) goal: &'static str,
-    /// The result as text, or "not measured".
+    /// The result, or "not measured". A figure that has its own table appears only as a ratio.
     pub(crate) measured: String,
     /// None if not measured.
     pub(crate) met: Option<bool>,
@@ -23,42 +24,43 @@ pub(crate) struct Goal {
 /// All goals, in their order.
 pub(crate) fn goals(record: &Record) -> Vec<Goal> {
     let mut goals = vec![
-        throughput(record, "put-256", "durable put, 256 clients, 128 B: throughput", 8.0, "at least 8 x etcd"),
+        throughput(record, PUT, "puts: throughput, 256 clients", 8.0, "at least 8 x etcd"),
+        latency(record, PUT, "puts: p99, 256 clients", |sample| sample.p99_us, 1.0 / 3.0, "at most a third of etcd's"),
+        latency(record, "put-1", "puts: median, 1 client", |sample| sample.p50_us, 0.6, "at most 0.6 x etcd's"),
         latency(
             record,
-            "put-256",
-            "durable put, 256 clients, 128 B: p99",
-            |sample| sample.p99_us,
-            1.0 / 3.0,
-            "at most a third of etcd's",
-        ),
-        latency(record, "put-1", "durable put, 1 client: median", |sample| sample.p50_us, 0.6, "at most 0.6 x etcd's"),
-        throughput(record, "get-256", "linearizable get, 256 clients", 6.0, "at least 6 x etcd"),
-        throughput(record, "mixed-256", "90/10 mixed, zipfian, 256 clients", 6.0, "at least 6 x etcd"),
-        latency(
-            record,
-            "put-256",
-            "CPU time of all three nodes per put, 256 clients",
+            PUT,
+            "puts: CPU, 256 clients",
             |sample| sample.nodes_us,
             1.0 / 6.0,
             "at most a sixth of etcd's",
         ),
         group_commit(record),
+        throughput(record, GET, "linearizable gets: 256 clients", 6.0, "at least 6 x etcd"),
+        throughput(record, "mixed-256", "mixed load: 256 clients", 6.0, "at least 6 x etcd"),
         batches(record),
         gaps(record),
-        row("CPU time per put, 8 shards", "at most 1.5 x one shard", shard_cost(record.shards.as_ref(), 8, PUT, 1.5)),
-        row("CPU time per put, 64 shards", "at most 4 x one shard", shard_cost(record.shards.as_ref(), 64, PUT, 4.0)),
         row(
-            "CPU time per get, 1,000 gets/s over 300 shards",
+            "many shards: CPU per put, 8 shards",
+            "at most 1.5 x one shard",
+            shard_cost(record.shards.as_ref(), 8, PUT, 1.5),
+        ),
+        row(
+            "many shards: CPU per put, 64 shards",
+            "at most 4 x one shard",
+            shard_cost(record.shards.as_ref(), 64, PUT, 4.0),
+        ),
+        row(
+            "many shards: CPU per get, 1,000 gets/s over 300 shards",
             "at most 2 x one shard",
             shard_cost(record.light.as_ref(), 300, GET, 2.0),
         ),
         idle(
-            "1,000 idle shards on each of three nodes",
+            "idle shards: 1,000",
             record.idle.as_ref().and_then(|idle| idle_cost(&idle.node_percent, &idle.replica_kib)),
         ),
         idle(
-            "1,000 idle shards, all watched",
+            "idle shards: 1,000, all watched",
             record.idle.as_ref().and_then(|idle| idle_cost(&idle.watched_node_percent, &idle.watched_replica_kib)),
         ),
         expiry_delay(record),
@@ -70,6 +72,8 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
         empty(record),
         million(record),
         large(record),
+        row("connections: idle Redis client", "at most 2 KiB", connection_memory(record, "Redis", 2.0)),
+        row("connections: idle gRPC client", "at most 8 KiB", connection_memory(record, "gRPC", 8.0)),
     ];
     goals.extend(REDIS_GOALS.iter().map(|goal| redis_goal(record, goal)));
     goals
@@ -80,16 +84,16 @@ type RedisGoal = (&'static str, &'static str, (&'static str, Served), f64, &'sta
 
 #[rustfmt::skip]
 const REDIS_GOALS: [RedisGoal; 12] = [
-    ("Redis clients: SET", "set-256", ("set-256", Single), 1.0, "at least 1 x one Redis"),
-    ("Redis clients: GET", "get-256", ("get-256", Single), 1.0, "at least 1 x one Redis"),
+    ("Redis clients: SET", "set-256", ("set-256", Single), 1.0, "at least 1 x one Valkey"),
+    ("Redis clients: GET", "get-256", ("get-256", Single), 1.0, "at least 1 x one Valkey"),
     ("Redis clients: SET on all nodes", "set-256-spread", ("set-256", Resp), 0.8, "at least 0.8 x on the leader"),
-    ("Redis clients: pipelined SET", "set-pipelined", ("set-pipelined", Single), 0.75, "at least 0.75 x one Redis"),
+    ("Redis clients: pipelined SET", "set-pipelined", ("set-pipelined", Single), 0.75, "at least 0.75 x one Valkey"),
     ("Redis clients: pipelined SET", "set-pipelined", ("set-pipelined", Replicated), 1.0, "at least 1 x with WAIT 2"),
-    ("Redis clients: pipelined GET", "get-pipelined", ("get-pipelined", Single), 0.6, "at least 0.6 x one Redis"),
+    ("Redis clients: pipelined GET", "get-pipelined", ("get-pipelined", Single), 0.6, "at least 0.6 x one Valkey"),
     ("Redis clients: pipelined GET", "get-pipelined", ("get-pipelined", Kvrocks), 1.0, "at least 1 x Kvrocks"),
-    ("Redis clients: LPUSH", "lpush-256", ("lpush-256", Single), 0.9, "at least 0.9 x one Redis"),
-    ("Redis clients: HSET", "hset-256", ("hset-256", Single), 0.6, "at least 0.6 x one Redis"),
-    ("Redis clients: ZADD", "zadd-256", ("zadd-256", Single), 0.5, "at least 0.5 x one Redis"),
+    ("Redis clients: LPUSH", "lpush-256", ("lpush-256", Single), 0.9, "at least 0.9 x one Valkey"),
+    ("Redis clients: HSET", "hset-256", ("hset-256", Single), 0.6, "at least 0.6 x one Valkey"),
+    ("Redis clients: ZADD", "zadd-256", ("zadd-256", Single), 0.5, "at least 0.5 x one Valkey"),
     ("Redis clients: SET", "set-256", ("set-256", Grpc), 0.95, "at least 0.95 x gRPC"),
     ("Redis clients: GET", "get-256", ("get-256", Grpc), 0.95, "at least 0.95 x gRPC"),
 ];
@@ -99,20 +103,30 @@ fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>)
     Goal { what, goal, measured: measured.map_or_else(|| "not measured".to_owned(), |(text, _)| text), met }
 }
 
-/// Ratio of medians of both systems, where both were measured.
-fn ratio(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<(f64, f64, f64)> {
+/// Returns the ratio of kv's median to etcd's and the number of failed operations, if both were measured.
+fn ratio(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<(f64, u64)> {
     let Versus { kv, etcd } = record.shapes.get(shape)?;
     let ours = median(kv.iter().map(&figure));
     let theirs = median(etcd.iter().map(&figure));
-    (ours > 0.0 && theirs > 0.0).then(|| (ours / theirs, ours, theirs))
+    (ours > 0.0 && theirs > 0.0).then(|| (ours / theirs, failures(kv) + failures(etcd)))
+}
+
+/// Describes a ratio. A failed operation misses the goal.
+fn verdict(ratio: f64, is_met: bool, failed: u64) -> (String, bool) {
+    if failed == 0 { (format!("{ratio:.2} x"), is_met) } else { (format!("{ratio:.2} x, {failed} failed"), false) }
+}
+
+fn at_least(figure: f64, goal: f64) -> (String, bool) {
+    (format!("{:.2} x the goal", figure / goal), figure >= goal)
+}
+
+fn at_most(figure: f64, limit: f64) -> (String, bool) {
+    (format!("{:.2} x the limit", figure / limit), figure <= limit)
 }
 
 fn throughput(record: &Record, shape: &str, what: &'static str, least: f64, goal: &'static str) -> Goal {
     let found = ratio(record, shape, |sample| sample.per_second);
-    let text = |(ratio, ours, theirs): (f64, f64, f64)| {
-        (format!("{ratio:.2} x ({ours:.0}/s, etcd {theirs:.0}/s)"), ratio >= least)
-    };
-    row(what, goal, found.map(text))
+    row(what, goal, found.map(|(ratio, failed)| verdict(ratio, ratio >= least, failed)))
 }
 
 fn latency(
@@ -123,27 +137,22 @@ fn latency(
     most: f64,
     goal: &'static str,
 ) -> Goal {
-    let text = |(ratio, ours, theirs): (f64, f64, f64)| {
-        (format!("{ratio:.2} x ({ours:.0} us, etcd {theirs:.0} us)"), ratio <= most)
-    };
-    row(what, goal, ratio(record, shape, figure).map(text))
+    row(what, goal, ratio(record, shape, figure).map(|(ratio, failed)| verdict(ratio, ratio <= most, failed)))
 }
 
 fn group_commit(record: &Record) -> Goal {
     let limit = median(record.limits.get("rocksdb-64").into_iter().flatten().map(|limit| limit.per_second));
     let ours = record.shapes.get("put-256").map(|versus| median(versus.kv.iter().map(|sample| sample.per_second)));
-    let measured = ours
-        .filter(|_| limit > 0.0)
-        .map(|ours| (format!("{:.2} x ({ours:.0}/s, RocksDB {limit:.0}/s)", ours / limit), ours / limit >= 1.0 / 3.0));
-    row("put, 256 clients, against RocksDB's synced group commit, 64 threads", "at least a third", measured)
+    let measured = ours.filter(|_| limit > 0.0).map(|ours| verdict(ours / limit, ours / limit >= 1.0 / 3.0, 0));
+    row("puts: throughput, 256 clients", "at least a third of RocksDB's with 64 threads", measured)
 }
 
 fn batches(record: &Record) -> Goal {
     let measured = record.shapes.get("batch-1").filter(|versus| !versus.kv.is_empty()).map(|versus| {
         let keys = median(versus.kv.iter().map(|sample| sample.keys_per_second));
-        (format!("{keys:.0} keys/s"), keys >= 150_000.0)
+        at_least(keys, 150_000.0)
     });
-    row("one client with batches of 100", "at least 150,000 keys/s", measured)
+    row("batches: 100 puts, 1 client", "at least 150,000 keys/s", measured)
 }
 
 fn gaps(record: &Record) -> Goal {
@@ -154,26 +163,22 @@ fn gaps(record: &Record) -> Goal {
         let text = format!("median {middle:.0} ms, worst {worst:.0} ms ({} shards lost their leader)", gaps.len());
         (text, middle < 1000.0 && worst < 2000.0)
     });
-    let what = "leader killed under load: longest gap between acknowledged writes per shard";
+    let what = "failover: pause of writes";
     row(what, "median below 1 s, worst of 20 kills below 2 s", measured)
 }
 
 /// Compares a time in microseconds with its baseline, if both were measured.
 fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, bool)> {
     let ratio = time_us / baseline_us;
-    (time_us > 0.0 && baseline_us > 0.0)
-        .then(|| (format!("{ratio:.2} x ({time_us:.0} us against {baseline_us:.0} us)"), ratio <= ratio_max))
+    (time_us > 0.0 && baseline_us > 0.0).then(|| verdict(ratio, ratio <= ratio_max, 0))
 }
 
-/// Compares the CPU time per operation on `shards` shards with one shard. A failed operation misses the goal.
+/// Compares the CPU time per operation on `shards` shards with one shard.
 fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64) -> Option<(String, bool)> {
     let many = results?.samples(Layout::new(3, shards), load);
     let one = results?.samples(Layout::new(3, 1), load);
-    let (text, met) = relative(cpu_us(many)?, cpu_us(one)?, ratio_max)?;
-    Some(match failures(many) + failures(one) {
-        0 => (text, met),
-        failed => (format!("{text}, {failed} failed"), false),
-    })
+    let ratio = cpu_us(many)? / cpu_us(one)?;
+    Some(verdict(ratio, ratio <= ratio_max, failures(many) + failures(one)))
 }
 
 fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
@@ -183,25 +188,25 @@ fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
 fn idle_cost(node_percent: &[f64], replica_kib: &[f64]) -> Option<(String, bool)> {
     let percent = most(node_percent);
     let kib = most(replica_kib);
-    let text = format!("{percent:.2}% of a core, {kib:.0} KiB per replica (the worst node)");
+    let text = format!("{percent:.2}% of a core, {kib:.0} KiB per replica");
     (!node_percent.is_empty()).then_some((text, percent < 1.0 && kib < 200.0))
 }
 
 fn expiry_delay(record: &Record) -> Goal {
     let seconds = record.expiring.as_ref().map(|expiring| expiring.gone_after_seconds);
     let measured = seconds.map(|seconds| (format!("{seconds:.1} s"), seconds <= 15.0));
-    row("a million keys expire within a minute: removal after the last expiry", "at most 15 s", measured)
+    row("expiry: removal after the last expiry", "at most 15 s", measured)
 }
 
 fn expiry_latency(record: &Record) -> Goal {
     let measured = record.expiring.as_ref().and_then(|puts| relative(puts.during_p99_us, puts.before_p99_us, 2.0));
-    row("a million keys expire within a minute: p99 of other puts", "at most 2 x without expiry", measured)
+    row("expiry: p99 of other puts", "at most 2 x without expiry", measured)
 }
 
 fn split_pause(record: &Record) -> Goal {
     // The p99 of 100 splits is the worst split.
     let worst = record.splitting.as_ref().map(|splits| splits.moved_p99_ms.max(splits.stayed_p99_ms));
-    row("worst pause in 100 splits", "at most 50 ms", worst.map(|worst| (format!("{worst:.0} ms"), worst <= 50.0)))
+    row("splits: worst pause", "at most 50 ms", worst.map(|worst| at_most(worst, 50.0)))
 }
 
 fn two_shards(record: &Record) -> Goal {
@@ -209,36 +214,41 @@ fn two_shards(record: &Record) -> Goal {
         record.transactions.iter().find(|load| load.what == what && load.clients == 1).map_or(0.0, |load| load.p50_us)
     };
     let measured = relative(latency("two keys in two shards"), latency("put of one key"), 2.2);
-    row("transaction over two shards, 1 client: median", "at most 2.2 x a put", measured)
+    row("transactions: median over two shards, 1 client", "at most 2.2 x a put", measured)
 }
 
 fn payments(record: &Record) -> Goal {
     let load = record.transactions.iter().find(|load| load.what.starts_with("payment") && load.clients == 64);
-    let measured = load.map(|load| (format!("{:.0}/s", load.per_second), load.per_second >= 1000.0));
-    row("payments among ten accounts, 64 clients", "at least 1,000/s", measured)
+    let measured = load.map(|load| at_least(load.per_second, 1000.0));
+    row("transactions: payments among ten accounts, 64 clients", "at least 1,000/s", measured)
 }
 
 fn watched_puts(record: &Record) -> Goal {
     let puts = record.watched.as_ref().filter(|watched| watched.watches >= 10_000).map(|watched| &watched.kv);
     let measured = puts.and_then(|puts| relative(puts.watched_p99_ms * 1e3, puts.alone_p99_ms * 1e3, 1.1));
-    row("put with 10,000 watches: p99", "at most 1.1 x without watches", measured)
+    row("watches: p99 of puts", "at most 1.1 x without watches", measured)
+}
+
+fn connection_memory(record: &Record, clients: &str, limit_kib: f64) -> Option<(String, bool)> {
+    let largest = record.connections.as_ref()?.iter().rfind(|row| row.clients == clients && row.nodes == 1)?;
+    Some(at_most(largest.connection_kib, limit_kib))
 }
 
 fn empty(record: &Record) -> Goal {
     let measured = record.memory.as_ref().map(|memory| {
         let mib = most(&memory.empty_mib);
-        (format!("{mib:.0} MiB (the largest node)"), mib < 100.0)
+        (format!("{mib:.0} MiB"), mib < 100.0)
     });
-    row("idle node without data: resident memory", "below 100 MiB", measured)
+    row("memory: no data", "below 100 MiB", measured)
 }
 
 fn million(record: &Record) -> Goal {
     let measured = record.memory.as_ref().map(|memory| {
         let mib = most(&memory.million_mib);
         let peak = most(&memory.million_peak_mib);
-        (format!("{mib:.0} MiB, {peak:.0} MiB at most (the largest node)"), peak <= BUDGET_MIB)
+        (format!("{mib:.0} MiB, {peak:.0} MiB at most"), peak <= BUDGET_MIB)
     });
-    row("one million keys of 128 B: resident memory of a node", "within the budget of 512 MiB", measured)
+    row("memory: a million keys", "within the budget of 512 MiB", measured)
 }
 
 fn large(record: &Record) -> Goal {
@@ -253,12 +263,11 @@ fn large(record: &Record) -> Goal {
         (text, goes_on && large.gib >= 10 && peak <= BUDGET_MIB * 1.25)
     });
     let goal = "puts and gets keep going, memory within the budget plus 25%";
-    row("10 GiB of data with a budget of 512 MiB", goal, measured)
+    row("memory: 10 GiB of data", goal, measured)
 }
 
-/// Returns the Redis port's throughput relative to `other`, its description, and whether all commands succeeded on
-/// both.
-fn resp_ratio(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<(f64, String, bool)> {
+/// Returns the Redis port's throughput relative to `other`, and the number of failed commands.
+fn resp_ratio(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<(f64, u64)> {
     let redis = record.redis.as_ref()?;
     let both = [redis.samples(load, Resp), redis.samples(other_load, other)];
     if both.iter().any(|samples| samples.is_empty()) {
@@ -266,13 +275,15 @@ fn resp_ratio(record: &Record, load: &str, (other_load, other): (&str, Served)) 
     }
     let [ours, theirs] = both.map(|samples| median(samples.iter().map(|sample| sample.per_second)));
     let failed: u64 = both.into_iter().flatten().map(|sample| sample.failed).sum();
-    let failures = if failed > 0 { format!(", {failed} failed") } else { String::new() };
-    let ratio = if theirs > 0.0 { ours / theirs } else { 0.0 };
-    Some((ratio, format!("{ratio:.2} x ({ours:.0}/s, {} {theirs:.0}/s{failures})", other.title()), failed == 0))
+    Some((if theirs > 0.0 { ours / theirs } else { 0.0 }, failed))
 }
 
 fn redis_goal(record: &Record, &(title, load, baseline, ratio_min, goal): &RedisGoal) -> Goal {
-    row(title, goal, resp_ratio(record, load, baseline).map(|(ratio, text, clean)| (text, clean && ratio >= ratio_min)))
+    row(
+        title,
+        goal,
+        resp_ratio(record, load, baseline).map(|(ratio, failed)| verdict(ratio, ratio >= ratio_min, failed)),
+    )
 }
 
 #[cfg(test)]
@@ -290,7 +301,7 @@ mod tests {
             layout: Layout::new(3, shards),
             loads: [(PUT.to_owned(), vec![Sample { nodes_us, failed, ..Sample::default() }])].into(),
         });
-        let results = Scaling { kv: kv.into(), ..Scaling::default() };
+        let results = Scaling { kv: kv.into() };
         let met = |shards, ratio_max| shard_cost(Some(&results), shards, PUT, ratio_max).map(|(_, met)| met);
         assert_eq!(
             [met(8, 1.5), met(8, 1.4), met(64, 4.0), met(256, 4.0)],
@@ -324,7 +335,7 @@ mod tests {
         record.shapes.insert("put-256".to_owned(), Versus { kv, etcd });
         let found = goals(&record);
         assert_eq!(found[0].met, Some(true), "{found:?}");
-        assert_eq!(found[0].measured, "8.00 x (8000/s, etcd 1000/s)");
+        assert_eq!(found[0].measured, "8.00 x");
         assert_eq!(found[1].met, Some(false), "{found:?}");
         assert_eq!(found[3].met, None);
         record.shapes.get_mut("put-256").unwrap().etcd.clear();

@@ -15,6 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::footprint::{pids, raise, resident};
 use crate::record::{Large, Sample, rounded};
 use crate::shapes::KEY_BYTES;
+use crate::smoke::Size;
 
 /// Long values, so that the time goes into data rather than requests.
 const VALUE_BYTES: usize = 4096;
@@ -23,17 +24,19 @@ const GIBIBYTE: u64 = 1 << 30;
 const DISK_FACTOR: u64 = 5;
 pub(crate) const LOAD_BATCH: u64 = 64;
 /// Duration of the mixed workload after loading.
-const AFTERWARDS: Duration = Duration::from_secs(60);
+const AFTERWARDS: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(1) };
 const CLIENTS: usize = 64;
 
 /// Loads `gib`, then puts and gets at random; watches the memory all the time.
 pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
+    let data_bytes = Size { full: gib * GIBIBYTE, smoke: 8 << 20 }.get();
+    let gib = data_bytes / GIBIBYTE;
     check_disk_space(gib)?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
-    let plan = plan(gib * GIBIBYTE);
+    let plan = plan(data_bytes);
     let pids = pids(&cluster);
     let peak = Mutex::new(resident(&pids)?);
     let work = async {
@@ -89,7 +92,7 @@ pub(crate) fn plan(data_bytes: u64) -> Plan {
         page: 1,
         rate: None,
         warm_up: Duration::from_secs(2),
-        duration: AFTERWARDS,
+        duration: AFTERWARDS.get(),
         seed: 1,
     }
 }

@@ -1,38 +1,46 @@
-//! Describes the hardware, software and command line of a benchmark run.
+//! Describes the build under test and the machine that it runs on.
 //!
 //! Not here: results (record).
 
+use std::fmt;
 use std::fs;
 use std::process::Command;
 
+use anyhow::{Context as _, Result};
+use kv_tests::node::binary;
 use serde::{Deserialize, Serialize};
 
 /// The environment of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Machine {
-    pub(crate) date: String,
+    /// How kv-node was built, such as "production".
+    pub(crate) build: String,
+    /// Identifies kv-node. Empty if unknown.
+    pub(crate) binary_sha256: String,
     pub(crate) commit: String,
     pub(crate) processor: String,
     pub(crate) cores: usize,
     pub(crate) memory_gib: f64,
     pub(crate) kernel: String,
     pub(crate) file_system: String,
-    pub(crate) etcd: String,
-    /// The command-line arguments.
-    pub(crate) arguments: String,
 }
 
 impl Machine {
-    /// Detects the current environment.
-    pub(crate) fn detect() -> Self {
+    /// Detects the current environment. `commit` applies if kv-node does not know its own.
+    pub(crate) fn detect(build: &str, commit: Option<&str>) -> Result<Self> {
+        let node = binary("kv-node")?.display().to_string();
+        let version = output(&node, &["--version"]);
+        let embedded = version.split_once('+').and_then(|(_, rest)| rest.split_whitespace().next());
+        let checksum = output("sha256sum", &[&node]);
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kibibytes: f64 = field(&meminfo, "MemTotal").trim_end_matches(" kB").parse().unwrap_or_default();
         let directory = std::env::temp_dir();
-        Self {
-            date: humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string(),
-            commit: output("git", &["describe", "--always", "--dirty", "--abbrev=12"]),
+        Ok(Self {
+            build: build.to_owned(),
+            binary_sha256: checksum.split_whitespace().next().context("sha256sum failed on kv-node")?.to_owned(),
+            commit: embedded.or(commit).unwrap_or_default().to_owned(),
             processor: field(&cpuinfo, "model name"),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             memory_gib: (kibibytes / f64::from(1 << 20)).round(),
@@ -41,9 +49,26 @@ impl Machine {
                 "findmnt",
                 &["--noheadings", "--output=FSTYPE", "--target", &directory.to_string_lossy()],
             ),
-            etcd: String::new(),
-            arguments: std::env::args().skip(1).collect::<Vec<_>>().join(" "),
+        })
+    }
+
+    /// Returns whether both are known to be the same binary on the same kind of machine.
+    pub(crate) fn is_comparable(&self, other: &Self) -> bool {
+        !self.binary_sha256.is_empty()
+            && self.binary_sha256 == other.binary_sha256
+            && self.processor == other.processor
+            && self.cores == other.cores
+            && self.file_system == other.file_system
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} build", self.build)?;
+        if !self.commit.is_empty() {
+            write!(formatter, " of commit `{}`", self.commit)?;
         }
+        write!(formatter, " on {} cores of {}", self.cores, self.processor)
     }
 }
 

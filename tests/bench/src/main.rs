@@ -4,21 +4,26 @@
 //!
 //! Not here: load on an existing cluster (`kvctl bench`), correctness tests (`tests/tests`).
 
-// Modules: the command line, reports, benchmarks, then result types.
+// Modules: the run, reports, benchmarks, then result types.
 mod run;
+mod attempts;
 
 mod table;
 mod page;
+mod summary;
+mod load_tables;
 mod scale_tables;
 mod connection_tables;
 mod sizing;
-mod capacity;
-mod compression;
-mod markdown;
 mod plot;
 mod goals;
 
+mod benchmarks;
+mod cli;
+mod capacity;
+mod compression;
 mod against;
+mod security;
 mod redis;
 mod scaling;
 mod on_disk;
@@ -40,8 +45,11 @@ mod etcd;
 mod etcd_client;
 mod shapes;
 
+mod conditions;
+mod markdown;
 mod record;
 mod machine;
+mod smoke;
 
 use clap::Parser as _;
 
@@ -51,7 +59,7 @@ use clap::Parser as _;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> anyhow::Result<()> {
-    let arguments = run::Arguments::parse();
+    let arguments = cli::Arguments::parse();
     // One thread, as kvctl has: it leaves the other core to the nodes, and is cheaper than several.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(run::run(arguments))

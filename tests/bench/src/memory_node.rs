@@ -12,25 +12,30 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::footprint::{self, raise, resident};
+use crate::markdown::{header, line};
+use crate::record::{most, whole};
+use crate::smoke::Size;
 
-const STARTS: usize = 21;
+const STARTS: Size<usize> = Size { full: 21, smoke: 3 };
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
 /// The load runs in consecutive periods, whose peaks show whether memory use keeps growing.
 const PERIODS: u32 = 3;
-const PERIOD_DURATION: Duration = Duration::from_secs(20);
+const PERIOD_DURATION: Size<Duration> = Size { full: Duration::from_secs(20), smoke: Duration::from_secs(1) };
 
-/// Measures and prints the results.
-pub(crate) async fn measure() -> Result<()> {
-    first_writes().await?;
-    overwrites().await
+/// Returns the results as a Markdown table.
+pub(crate) async fn measure() -> Result<String> {
+    let mut table = header(2, &["measure", "result"]);
+    first_writes(&mut table).await?;
+    overwrites(&mut table).await?;
+    Ok(table)
 }
 
-async fn first_writes() -> Result<()> {
+async fn first_writes(table: &mut String) -> Result<()> {
     let mut grpc = Vec::new();
     let mut redis = Vec::new();
-    for _ in 0..STARTS {
+    for _ in 0..STARTS.get() {
         let start = Instant::now();
         let mut node = DevNode::start(&mut DevNode::command()?).await?;
         node.client().await?.put("key", "value").await?;
@@ -43,25 +48,27 @@ async fn first_writes() -> Result<()> {
     }
     for (protocol, mut times) in [("gRPC", grpc), ("Redis", redis)] {
         times.sort_unstable();
-        let (median, slowest) = times.get(STARTS / 2).zip(times.last()).context("no start was measured")?;
-        println!("first {protocol} write: median {median:.0?}, slowest {slowest:.0?} of {STARTS} starts");
+        let (median, slowest) = times.get(STARTS.get() / 2).zip(times.last()).context("no start was measured")?;
+        let result = format!("median {} ms, slowest {} ms", median.as_millis(), slowest.as_millis());
+        line(table, &[format!("first {protocol} write"), result]);
     }
     Ok(())
 }
 
-async fn overwrites() -> Result<()> {
+async fn overwrites(table: &mut String) -> Result<()> {
     let node = DevNode::start(&mut DevNode::command()?).await?;
     let pids = [node.process.id().context("the node has exited")?];
-    println!("empty: {:?} MiB resident", resident(&pids)?);
+    line(table, &["memory, empty", &format!("{:.0} MiB", most(&resident(&pids)?))]);
     let client = node.client().await?;
     let targets = [ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable)];
     for period in 1..=PERIODS {
         let chooser = Chooser::new(Distribution::Uniform, KEYS);
-        let plan = Plan { chooser, keys: KEYS, clients: CLIENTS, duration: PERIOD_DURATION, ..footprint::plan() };
+        let plan = Plan { chooser, keys: KEYS, clients: CLIENTS, duration: PERIOD_DURATION.get(), ..footprint::plan() };
         let mut peak = [0.0];
         let sample = |_, _| raise(&mut peak, resident(&pids).unwrap_or_default());
         let stats = kv_load::run(plan, &targets, &pids, sample).await?.all();
-        println!("period {period}: {} puts, {} failed, at most {peak:?} MiB resident", stats.done, stats.failed);
+        let result = format!("{:.0} MiB; {} puts, {} failed", most(&peak), whole(stats.done as f64), stats.failed);
+        line(table, &[format!("peak memory, period {period}"), result]);
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ use rustix::fs::{Advice, fadvise};
 use crate::footprint::{cpu_seconds, pids, resident};
 use crate::large;
 use crate::record::{OnDisk, rounded};
+use crate::smoke::Size;
 use crate::versus::{Rounds, print_sample};
 
 /// The workloads, with their names in the results.
@@ -79,7 +80,7 @@ impl Target for ReversedKeys {
 pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -> Result<OnDisk> {
     let sets_budget = lines.iter().any(|line| line.trim_start().starts_with("memory_budget"));
     ensure!(!sets_budget, "the data size follows the memory budget: pass --budget-mib instead of --set");
-    let data_mib = DATA_FACTOR * budget_mib;
+    let data_mib = Size { full: DATA_FACTOR * budget_mib, smoke: 16 }.get();
     large::check_disk_space(data_mib.div_ceil(1024))?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let mut cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;

@@ -1,4 +1,4 @@
-//! Benchmark results, as saved in docs/bench/latest.json. A run replaces only the results that it measured.
+//! Benchmark results, as saved in docs/bench/latest.json.
 //!
 //! Not here: evaluating results (goals).
 
@@ -15,11 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 
+/// By workload: one sample a round.
+pub(crate) type LoadSamples = BTreeMap<String, Vec<Sample>>;
+
 /// Everything measured.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Record {
-    /// The contributing runs, oldest first.
+    /// One for each benchmark that has results.
     pub(crate) runs: Vec<Run>,
     /// Load shapes on both systems, by the shape's name.
     pub(crate) shapes: BTreeMap<String, Versus>,
@@ -43,15 +46,38 @@ pub(crate) struct Record {
     pub(crate) nodes: Option<Scaling>,
     pub(crate) light: Option<Scaling>,
     pub(crate) on_disk: Option<OnDisk>,
+    /// Each cluster's title and samples. The first is the baseline.
+    pub(crate) security: Option<Vec<(String, LoadSamples)>>,
+    /// Results that are kept only as Markdown, by benchmark.
+    pub(crate) tables: BTreeMap<String, String>,
 }
 
-/// A run's environment and benchmarks.
+/// The circumstances of one benchmark's results.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Run {
+    pub(crate) benchmark: String,
+    pub(crate) date: String,
     pub(crate) machine: Machine,
-    /// The benchmarks that no later run has replaced.
-    pub(crate) parts: Vec<String>,
+    /// The number of rounds and their seconds.
+    pub(crate) rounds: Option<(u64, f64)>,
+    /// The version of etcd, if it took part.
+    pub(crate) etcd: String,
+    /// Failed operations, in all rounds and systems.
+    pub(crate) failed: u64,
+    pub(crate) conditions: Option<Conditions>,
+    /// The factor on the limits for disturbances with which the run was published.
+    pub(crate) tolerance: f64,
+}
+
+/// The state of the machine during a run. Percentages are of all CPUs.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Conditions {
+    pub(crate) steal_percent: f64,
+    pub(crate) others_percent: f64,
+    /// The time of a fixed computation: the mean of before and after the run.
+    pub(crate) calibration_us: f64,
 }
 
 /// One shape on both systems: one sample a round.
@@ -287,8 +313,6 @@ pub(crate) struct Layout {
 pub(crate) struct Scaling {
     /// The first layout is the baseline.
     pub(crate) kv: Vec<LayoutSamples>,
-    /// By workload: one sample a round. Empty if etcd was skipped.
-    pub(crate) etcd: BTreeMap<String, Vec<Sample>>,
 }
 
 /// One layout's results.
@@ -296,8 +320,7 @@ pub(crate) struct Scaling {
 #[serde(deny_unknown_fields)]
 pub(crate) struct LayoutSamples {
     pub(crate) layout: Layout,
-    /// By workload: one sample a round.
-    pub(crate) loads: BTreeMap<String, Vec<Sample>>,
+    pub(crate) loads: LoadSamples,
 }
 
 /// Results with a data set of ten times the memory budget.
@@ -314,8 +337,7 @@ pub(crate) struct OnDisk {
     pub(crate) written_mib: f64,
     /// The mean node's SST files after loading.
     pub(crate) stored_mib: f64,
-    /// By workload: one sample a round.
-    pub(crate) loads: BTreeMap<String, Vec<Sample>>,
+    pub(crate) loads: LoadSamples,
     /// Peak resident memory by node, before the replacement.
     pub(crate) peak_mib: Vec<f64>,
     /// From the start of an empty node until it is a voter of every shard.
@@ -342,16 +364,49 @@ impl Scaling {
     }
 }
 
+impl Run {
+    pub(crate) fn starting_now(benchmark: &str, machine: &Machine) -> Self {
+        let date = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
+        Self { benchmark: benchmark.to_owned(), date, machine: machine.clone(), ..Self::default() }
+    }
+
+    pub(crate) fn day(&self) -> &str {
+        self.date.split('T').next().unwrap_or_default()
+    }
+}
+
 impl Record {
+    pub(crate) fn run(&self, benchmark: &str) -> Option<&Run> {
+        self.runs.iter().find(|run| run.benchmark == benchmark)
+    }
+
+    /// Returns the rounds of each workload on each system.
+    pub(crate) fn series(&self) -> impl Iterator<Item = &Vec<Sample>> {
+        let layouts = [&self.shards, &self.nodes, &self.light].into_iter().flatten().flat_map(|scaling| &scaling.kv);
+        layouts
+            .flat_map(|layout| layout.loads.values())
+            .chain(self.shapes.values().flat_map(|versus| [&versus.kv, &versus.etcd]))
+            .chain(self.security.iter().flatten().flat_map(|(_, loads)| loads.values()))
+            .chain(self.redis.iter().flat_map(|redis| redis.loads.values()).flat_map(BTreeMap::values))
+            .chain(self.on_disk.iter().flat_map(|disk| disk.loads.values()))
+    }
+
+    /// Returns the mean deviation of a round's throughput from its median, for the median series. One erratic series
+    /// is a property of its system, whereas a disturbance affects most of them.
+    pub(crate) fn spread_percent(&self) -> f64 {
+        median(self.series().filter_map(|samples| {
+            let usual = median(samples.iter().map(|sample| sample.per_second));
+            let deviations: f64 = samples.iter().map(|sample| (sample.per_second - usual).abs()).sum();
+            (usual > 0.0).then(|| 100.0 * deviations / usual / samples.len() as f64)
+        }))
+    }
+
     /// Merges in the results of a later run.
     pub(crate) fn update(&mut self, measured: Self) {
-        for later in measured.runs {
-            for run in &mut self.runs {
-                run.parts.retain(|part| !later.parts.contains(part));
-            }
-            self.runs.push(later);
-        }
-        self.runs.retain(|run| !run.parts.is_empty());
+        self.runs.retain(|run| measured.run(&run.benchmark).is_none());
+        self.runs.extend(measured.runs);
+        self.tables.extend(measured.tables);
+        self.security = measured.security.or(self.security.take());
         self.shapes.extend(measured.shapes);
         self.limits.extend(measured.limits);
         if !measured.failover.is_empty() {
@@ -416,17 +471,6 @@ impl Served {
             Self::Kvrocks => "kvrocks",
         }
     }
-
-    /// Returns the name for tables.
-    pub(crate) fn title(self) -> &'static str {
-        match self {
-            Self::Resp => "kv",
-            Self::Grpc => "kv over gRPC",
-            Self::Single => "one Redis",
-            Self::Replicated => "Redis with two replicas",
-            Self::Kvrocks => "one Kvrocks",
-        }
-    }
 }
 
 impl From<&Report> for Sample {
@@ -450,6 +494,11 @@ impl From<&Report> for Sample {
 /// Returns the median CPU time of all nodes per operation, if it was measured.
 pub(crate) fn cpu_us(samples: &[Sample]) -> Option<f64> {
     Some(median(samples.iter().map(|sample| sample.nodes_us))).filter(|cost| *cost > 0.0)
+}
+
+/// Returns the median keys per second, if it was measured.
+pub(crate) fn rate(samples: &[Sample]) -> Option<f64> {
+    Some(median(samples.iter().map(|sample| sample.keys_per_second))).filter(|rate| *rate > 0.0)
 }
 
 /// Returns the number of operations that failed in all rounds.
@@ -510,17 +559,14 @@ mod tests {
     fn a_part_is_of_the_last_run_that_measured_it() {
         let run = |commit: &str, parts: &[&str]| {
             let machine = Machine { commit: commit.to_owned(), ..Machine::default() };
-            Record {
-                runs: vec![Run { machine, parts: parts.iter().map(|part| (*part).to_owned()).collect() }],
-                ..Record::default()
-            }
+            Record { runs: parts.iter().map(|part| Run::starting_now(part, &machine)).collect(), ..Record::default() }
         };
         let mut kept = Record::default();
         for (commit, parts) in [("a", vec!["put-1", "idle"]), ("b", vec!["large"]), ("c", vec!["idle", "large"])] {
             kept.update(run(commit, &parts));
         }
-        let stand: Vec<_> = kept.runs.iter().map(|run| (run.machine.commit.as_str(), run.parts.join(" "))).collect();
-        assert_eq!(stand, [("a", "put-1".to_owned()), ("c", "idle large".to_owned())]);
+        let stand: Vec<_> = kept.runs.iter().map(|run| (run.machine.commit.as_str(), run.benchmark.as_str())).collect();
+        assert_eq!(stand, [("a", "put-1"), ("c", "idle"), ("c", "large")]);
     }
 
     #[test]

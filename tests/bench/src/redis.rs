@@ -16,11 +16,12 @@ use self::connection::Connection;
 use self::generator::RespTarget;
 use self::loads::{Command, LIST, LOADS, Load};
 use self::servers::{Peers, Servers};
+use crate::conditions::settle;
 use crate::footprint::pids;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
 use crate::shapes::{Keyspace, SHAPES, Shape};
-use crate::versus::{self, Rounds, SETTLE};
+use crate::versus::{self, Rounds};
 
 /// Database 0.
 const KEYSPACE: &str = "redis0";
@@ -39,7 +40,7 @@ struct Systems<'o> {
 
 /// Runs the benchmark. All systems stay up and receive load in turn.
 pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> Result<Redis> {
-    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let mut ours = KvCluster::start(settings, Guard::Insecure).await?;
     let found = compare(&mut ours, rounds, peers).await;
     ours.cluster.discard().await?;
@@ -106,13 +107,9 @@ impl Systems<'_> {
 
     /// Runs one round of a load on each system that takes it; every other round goes through them backwards.
     async fn round(&self, load: &Load, rounds: Rounds, round: u64, found: &mut Redis) -> Result<()> {
-        let mut order = Served::ALL;
-        if round % 2 == 1 {
-            order.reverse();
-        }
-        for served in order {
+        for served in versus::turns(Served::ALL, round) {
             let sample = self.sample(served, load, rounds, round).await;
-            if let Some(sample) = sample.with_context(|| format!("{} on {}", load.name, served.title()))? {
+            if let Some(sample) = sample.with_context(|| format!("{} on {}", load.name, served.name()))? {
                 found.loads.entry(load.name.to_owned()).or_default().entry(served).or_default().push(sample);
             }
         }
@@ -130,7 +127,7 @@ impl Systems<'_> {
             // Every round begins with an empty list.
             Connection::open(target.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
         }
-        tokio::time::sleep(SETTLE).await;
+        settle().await?;
         let report = generator::run(load, &target, rounds, round).await?;
         Ok(Some(versus::print_sample(served.name(), load.name, &report)))
     }

@@ -1,41 +1,42 @@
-//! Generates the tables of measurements with many shards, many nodes and much data.
+//! Generates the tables of measurements with many shards, many nodes, security and much data.
 //!
 //! Not here: computed figures (sizing), writing the page (page).
 
 use crate::markdown::{header, line, tenth};
 use crate::on_disk::LOADS;
-use crate::record::{Idle, OnDisk, Sample, Scaling, cpu_us, failures, median, most, whole};
+use crate::record::{Layout, LoadSamples, OnDisk, Sample, Scaling, cpu_us, failures, median, most, rate, whole};
 use crate::scaling::{GET, MIXED, PUT};
 
-/// Returns a row for each workload and system, with its CPU time relative to the first layout.
 pub(crate) fn scaling(results: &Scaling) -> String {
-    let mut text = header(2, &["load", "system", "/s", "p50", "p99", "CPU", "CPU range", "failed", "relative CPU"]);
-    for (load, title) in [(PUT, "put"), (GET, "get"), (MIXED, "mixed")] {
-        let baseline = results.kv.first().and_then(|first| cpu_us(results.samples(first.layout, load)));
-        let kv = results.kv.iter().map(|system| (system.layout.to_string(), &system.loads));
-        for (system, loads) in kv.chain([("etcd, 3 members".to_owned(), &results.etcd)]) {
-            let Some(samples) = loads.get(load) else { continue };
-            let relative = cpu_us(samples).zip(baseline).map(|(cost, baseline)| format!("{:.1} x", cost / baseline));
-            let mut cells = vec![title.to_owned(), system];
-            cells.extend(sample_cells(samples));
-            cells.push(relative.unwrap_or_default());
-            line(&mut text, &cells);
-        }
-    }
-    text
+    let clusters: Vec<_> = results.kv.iter().map(|one| (one.layout.to_string(), one.loads.clone())).collect();
+    let repeats_baseline = results.kv.first().is_some_and(|first| first.layout == Layout::new(3, 1));
+    comparison(&clusters, [(PUT, "puts/s"), (GET, "gets/s"), (MIXED, "mixed/s")], repeats_baseline)
 }
 
-/// Returns the cost of idle shards on the worst node.
-pub(crate) fn idle(results: &Idle) -> String {
-    let mut text = header(1, &["idle shards", "% of a core", "KiB per replica"]);
-    for (title, percent, kib) in [
-        ("not watched", &results.node_percent, &results.replica_kib),
-        ("all watched", &results.watched_node_percent, &results.watched_replica_kib),
-    ] {
-        if !percent.is_empty() {
-            let title = format!("{}, {title}", whole(f64::from(results.shards)));
-            line(&mut text, &[title, format!("{:.2}", most(percent)), whole(most(kib))]);
+pub(crate) fn security(clusters: &[(String, LoadSamples)]) -> String {
+    comparison(clusters, crate::security::LOADS, true)
+}
+
+/// Returns each cluster's throughput and CPU time, with their ratios to the first cluster. A baseline that repeats the
+/// comparison with etcd shows no figures of its own.
+fn comparison(clusters: &[(String, LoadSamples)], loads: [(&str, &str); 3], repeats_baseline: bool) -> String {
+    let titles = loads.map(|(_, title)| [title, "CPU"]);
+    let mut text = header(1, &[["cluster"].as_slice(), titles.as_flattened()].concat());
+    for (index, (title, samples)) in clusters.iter().enumerate() {
+        let cell = |load: &str, figure: fn(&[Sample]) -> Option<f64>, show: fn(f64) -> String| {
+            let value = figure(samples.get(load)?)?;
+            let baseline = figure(clusters.first()?.1.get(load)?)?;
+            Some(match index {
+                0 if repeats_baseline => "(1 x)".to_owned(),
+                0 => show(value),
+                _ => format!("{} ({:.2} x)", show(value), value / baseline),
+            })
+        };
+        let mut cells = vec![title.clone()];
+        for (load, _) in loads {
+            cells.extend([cell(load, rate, whole), cell(load, cpu_us, tenth)].map(Option::unwrap_or_default));
         }
+        line(&mut text, &cells);
     }
     text
 }

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use kv_load::{Chooser, Distribution, Mix, Plan, Workload};
 
+use crate::smoke::Size;
+
 /// Keys that are loaded before and drawn from.
-pub(crate) const KEYS: u64 = 100_000;
+pub(crate) const KEYS: Size<u64> = Size { full: 100_000, smoke: 2000 };
 /// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 16;
 /// Bytes of a value.
@@ -22,7 +24,7 @@ const READS: u32 = 90;
 /// The kv keyspace that a workload uses. etcd has only one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Keyspace {
-    /// The default keyspace, with the default shard count.
+    /// The default keyspace.
     Default,
     /// One with [`SPREAD_SHARDS`].
     Spread,
@@ -46,7 +48,7 @@ pub(crate) struct Shape {
     /// The name in tables.
     pub(crate) title: &'static str,
     workload: Workload,
-    clients: usize,
+    pub(crate) clients: usize,
     distribution: Distribution,
     /// Whether any replica may answer reads.
     pub(crate) stale: bool,
@@ -110,6 +112,11 @@ pub(crate) const SHAPES: [Shape; 16] = [
 ];
 
 impl Shape {
+    /// Whether it belongs to the standard set. The others run only if `--only` names them.
+    pub(crate) fn is_published(&self) -> bool {
+        self.quick || matches!(self.name, "get-1" | "stale-256" | "put-1-awake")
+    }
+
     /// Whether it writes nothing.
     pub(crate) fn only_reads(&self) -> bool {
         self.workload == Workload::Get
@@ -119,10 +126,10 @@ impl Shape {
     pub(crate) fn plan(&self, warm_up: Duration, duration: Duration, round: u64) -> Plan {
         Plan {
             mix: Mix::of(self.workload, READS),
-            chooser: Chooser::new(self.distribution, KEYS),
+            chooser: Chooser::new(self.distribution, KEYS.get()),
             latest: self.workload.reads_latest(),
             clients: self.clients,
-            keys: KEYS,
+            keys: KEYS.get(),
             key_bytes: KEY_BYTES,
             value_bytes: VALUE_BYTES,
             batch: BATCH,

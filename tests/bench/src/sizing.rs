@@ -1,4 +1,4 @@
-//! The sizing model of docs/performance.md: extrapolates the saved results to clusters that were not measured.
+//! The sizing model of docs/sizing.md: extrapolates the saved results to clusters that were not measured.
 //!
 //! Invariants: a table is generated only if all of its inputs were measured; results have two significant digits.
 //!
@@ -99,7 +99,7 @@ mod tests {
             layout,
             loads: [(PUT.to_owned(), samples(put_us)), (GET.to_owned(), samples(10.0))].into(),
         });
-        Scaling { kv: kv.into(), ..Scaling::default() }
+        Scaling { kv: kv.into() }
     }
 
     fn disk() -> OnDisk {

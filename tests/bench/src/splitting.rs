@@ -13,9 +13,10 @@ use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 
 use crate::record::{Splitting, rounded};
+use crate::smoke::Size;
 
 /// The number of splits.
-const SPLITS: u64 = 100;
+const SPLITS: Size<u64> = Size { full: 100, smoke: 3 };
 /// The number of slowest splits that are printed.
 const SLOWEST_REPORTED: usize = 3;
 /// Keys between two split points.
@@ -51,7 +52,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     }
     let mut shard_id = client.keyspace("cut").routes().await?.shards().first().context("it has a shard")?.shard().0;
     let mut cuts = Vec::new();
-    for number in 1..=SPLITS {
+    for number in 1..=SPLITS.get() {
         round.store(number, Ordering::Relaxed);
         tokio::time::sleep(SPLIT_INTERVAL).await;
         let begun = Instant::now();
@@ -90,7 +91,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
         sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no splits were recorded")
     };
     let found = Splitting {
-        cuts: SPLITS,
+        cuts: SPLITS.get(),
         writes_per_second: rounded(
             writes.len() as f64 / cuts.first().context("no splits were recorded")?.0.elapsed().as_secs_f64(),
         ),

@@ -4,18 +4,14 @@
 
 use crate::goals::Goal;
 
-/// One line a goal.
+/// Returns a line for each measured goal.
 pub(crate) fn text(goals: &[Goal]) -> String {
     let width = |of: fn(&Goal) -> usize| goals.iter().map(of).max().unwrap_or(0);
     let what = width(|goal| goal.what.chars().count());
     let goal = width(|goal| goal.goal.chars().count());
     let line = |row: &Goal| {
-        let met = match row.met {
-            Some(true) => "met",
-            Some(false) => "NOT MET",
-            None => "-",
-        };
+        let met = if row.met == Some(true) { "met" } else { "MISSED" };
         format!("{:<what$}  {:<goal$}  {met:<7}  {}", row.what, row.goal, row.measured)
     };
-    goals.iter().map(line).collect::<Vec<_>>().join("\n")
+    goals.iter().filter(|goal| goal.met.is_some()).map(line).collect::<Vec<_>>().join("\n")
 }

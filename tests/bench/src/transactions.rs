@@ -16,14 +16,15 @@ use rand::RngExt as _;
 use tokio::task::JoinSet;
 
 use crate::record::{Transactions, rounded};
+use crate::smoke::Size;
 
 const SHARDS: u32 = 8;
 /// Keys to choose from in each shard.
 const KEYS: usize = 1000;
 const VALUE: &str = "a value of thirty-two characters";
 const ACCOUNTS: u64 = 10;
-const WARM_UP: Duration = Duration::from_millis(500);
-const DURATION: Duration = Duration::from_secs(3);
+const WARM_UP: Size<Duration> = Size { full: Duration::from_millis(500), smoke: Duration::from_millis(100) };
+const DURATION: Size<Duration> = Size { full: Duration::from_secs(3), smoke: Duration::from_millis(400) };
 /// The delay between snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -173,14 +174,14 @@ where
     F: Future<Output = Result<u64, Error>> + Send,
 {
     eprintln!("  {what}, {clients} clients");
-    let begin = Instant::now() + WARM_UP;
+    let begin = Instant::now() + WARM_UP.get();
     let mut working = JoinSet::new();
     for _ in 0..clients {
         let one = one.clone();
         working.spawn(async move {
             let mut took = Vec::new();
             let mut runs = 0;
-            while begin.elapsed() < DURATION {
+            while begin.elapsed() < DURATION.get() {
                 let begun = Instant::now();
                 let ran = one().await?;
                 if begun >= begin {
@@ -208,7 +209,7 @@ where
     let row = Transactions {
         what: what.to_owned(),
         clients,
-        per_second: rounded(took.len() as f64 / DURATION.as_secs_f64()),
+        per_second: rounded(took.len() as f64 / DURATION.get().as_secs_f64()),
         p50_us: micros(0.5),
         p99_us: micros(0.99),
         runs: rounded(runs as f64 / count),

@@ -2,23 +2,25 @@
 //!
 //! Not here: workload definitions (shapes), evaluating results (goals).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
 use kv_load::{Plan, Report, Target};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_tests::node::NodeProcess;
+use kv_tests::settings::Settings;
 
 use crate::awake::Awake;
+use crate::conditions::settle;
 use crate::etcd::{Etcd, Spread};
-use crate::ours::KvCluster;
-use crate::record::{Record, Sample};
+use crate::ours::{Guard, KvCluster};
+use crate::record::{Sample, Versus, rate};
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
 
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
-pub(crate) const LOAD_BATCH: u64 = 100;
-/// The delay between measurements, so that one system's pending writes do not slow the other.
-pub(crate) const SETTLE: Duration = Duration::from_millis(500);
+const LOAD_BATCH: u64 = 100;
+
 /// The number and duration of rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rounds {
@@ -27,52 +29,83 @@ pub(crate) struct Rounds {
     pub(crate) duration: Duration,
 }
 
-/// The systems of a run; without etcd only our own is measured.
-pub(crate) struct Systems {
-    pub(crate) kv: KvCluster,
-    pub(crate) etcd: Option<(Etcd, Spread)>,
+/// A system's turn in each round of a workload.
+#[derive(Clone, Copy)]
+enum Contender<'a> {
+    Kv,
+    Etcd(&'a Etcd, Spread),
 }
 
-impl Systems {
-    /// Preloads a kv keyspace, creating it if necessary. For the default keyspace, also preloads etcd.
-    pub(crate) async fn load(&self, keyspace: Keyspace, plan: &Plan) -> Result<()> {
-        load(&self.kv, keyspace, plan).await?;
-        if let (Keyspace::Default, Some((etcd, spread))) = (keyspace, &self.etcd) {
-            for target in etcd.targets(*spread, false).await?.iter().take(1) {
-                kv_load::load_keys(plan, target, LOAD_BATCH, |_| ()).await?;
+/// Returns the systems in the order of a round. Every other round goes backwards.
+pub(crate) fn turns<T>(systems: impl IntoIterator<Item = T>, round: u64) -> Vec<T> {
+    let mut turns: Vec<T> = systems.into_iter().collect();
+    if round % 2 == 1 {
+        turns.reverse();
+    }
+    turns
+}
+
+/// Measures the workloads on a new kv cluster and on etcd. etcd's result is that of the fastest of `spreads`.
+pub(crate) async fn compare(
+    lines: &[String],
+    shapes: &[Shape],
+    rounds: Rounds,
+    etcd: Option<&Etcd>,
+    spreads: &[Spread],
+) -> Result<BTreeMap<String, Versus>> {
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
+    let kv = KvCluster::start(settings, Guard::Insecure).await?;
+    for keyspace in [Keyspace::Default, Keyspace::Spread] {
+        let Some(shape) = shapes.iter().find(|shape| shape.keyspace == keyspace) else { continue };
+        let plan = shape.plan(rounds.warm_up, rounds.duration, 0);
+        load(&kv, keyspace, &plan).await?;
+        if let (Keyspace::Default, Some(etcd)) = (keyspace, etcd)
+            && let Some(leader) = etcd.targets(Spread::Leader, false).await?.first()
+        {
+            kv_load::load_keys(&plan, leader, LOAD_BATCH, |_| ()).await?;
+        }
+    }
+    let mut workloads: Vec<_> = shapes.iter().map(|shape| (shape, contenders(shape, etcd, spreads))).collect();
+    for round in 0..rounds.count {
+        eprintln!("round {} of {}", round + 1, rounds.count);
+        for (shape, contenders) in &mut workloads {
+            let _awake = shape.awake.then(Awake::keep).transpose()?;
+            for (contender, samples) in turns(contenders, round) {
+                let plan = shape.plan(rounds.warm_up, rounds.duration, round);
+                samples.push(match *contender {
+                    Contender::Kv => measure_kv("kv", &kv, shape, plan).await?,
+                    Contender::Etcd(etcd, spread) => measure_etcd(etcd, spread, shape, plan).await?,
+                });
             }
         }
-        Ok(())
     }
+    kv.cluster.discard().await?;
+    let mut results = BTreeMap::new();
+    for (shape, contenders) in workloads {
+        let mut series = contenders.into_iter().map(|(_, samples)| samples);
+        let kv = series.next().unwrap_or_default();
+        let fastest = series.reduce(|best, next| if rate(&next) > rate(&best) { next } else { best });
+        results.insert(shape.name.to_owned(), Versus { kv, etcd: fastest.unwrap_or_default() });
+    }
+    Ok(results)
+}
 
-    /// Runs one round of a shape on each system; every other round begins with the other one.
-    pub(crate) async fn round(&self, shape: &Shape, rounds: Rounds, round: u64, record: &mut Record) -> Result<()> {
-        let _awake = shape.awake.then(Awake::keep).transpose()?;
-        let plan = || shape.plan(rounds.warm_up, rounds.duration, round);
-        let etcd_first = round % 2 == 1;
-        if etcd_first {
-            self.etcd(shape, plan(), record).await?;
-        }
-        let sample = measure_kv("kv", &self.kv, shape, plan()).await?;
-        record.shapes.entry(shape.name.to_owned()).or_default().kv.push(sample);
-        if !etcd_first {
-            self.etcd(shape, plan(), record).await?;
-        }
-        Ok(())
+/// Returns kv and then etcd with each spread that makes a difference, all without samples yet.
+fn contenders<'a>(shape: &Shape, etcd: Option<&'a Etcd>, spreads: &[Spread]) -> Vec<(Contender<'a>, Vec<Sample>)> {
+    let mut contenders = vec![(Contender::Kv, Vec::new())];
+    if let (Keyspace::Default, Some(etcd)) = (shape.keyspace, etcd) {
+        let count = if shape.clients == 1 || shape.stale { 1 } else { spreads.len() };
+        contenders.extend(spreads.iter().take(count).map(|spread| (Contender::Etcd(etcd, *spread), Vec::new())));
     }
+    contenders
+}
 
-    /// Measures etcd, except for three-shard workloads, which would repeat an earlier measurement.
-    async fn etcd(&self, shape: &Shape, plan: Plan, record: &mut Record) -> Result<()> {
-        if let (Keyspace::Default, Some((etcd, spread))) = (shape.keyspace, &self.etcd) {
-            if shape.only_reads() {
-                etcd.calm().await?;
-            }
-            let targets = etcd.targets(*spread, shape.stale).await?;
-            let sample = measure("etcd", shape, plan, &targets, &etcd.pids()).await?;
-            record.shapes.entry(shape.name.to_owned()).or_default().etcd.push(sample);
-        }
-        Ok(())
+async fn measure_etcd(etcd: &Etcd, spread: Spread, shape: &Shape, plan: Plan) -> Result<Sample> {
+    if shape.only_reads() {
+        etcd.calm().await?;
     }
+    let name = if spread == Spread::Leader { "etcd leader" } else { "etcd" };
+    measure(name, shape, plan, &etcd.targets(spread, shape.stale).await?, &etcd.pids()).await
 }
 
 /// Writes all keys to a keyspace of a cluster of ours, which is created if it is not there.
@@ -93,7 +126,7 @@ pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan
 }
 
 async fn measure<T: Target>(system: &str, shape: &Shape, plan: Plan, targets: &[T], pids: &[u32]) -> Result<Sample> {
-    tokio::time::sleep(SETTLE).await;
+    settle().await?;
     let report = kv_load::run(plan, targets, pids, |_, _| ()).await?;
     Ok(print_sample(system, shape.name, &report))
 }
@@ -105,7 +138,7 @@ pub(crate) fn print_sample(system: &str, load: &str, report: &Report) -> Sample 
     }
     let sample = Sample::from(report);
     eprintln!(
-        "  {load:<16} {system:<7} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  nodes {:>6.1} us  client {:>5.1} us",
+        "  {load:<16} {system:<11} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  nodes {:>6.1} us  client {:>5.1} us",
         sample.keys_per_second, sample.p50_us, sample.p99_us, sample.nodes_us, sample.own_us
     );
     sample

@@ -60,7 +60,7 @@ struct Client {
 /// Writes every key, field or member once, and waits until `replicas` replicas have it.
 pub(super) async fn fill(address: &str, replicas: usize, command: Command) -> Result<()> {
     let mut client = Client::open(address, replicas, pool(0), 0).await?;
-    for first in (0..KEYS).step_by(FILL_KEYS) {
+    for first in (0..KEYS.get()).step_by(FILL_KEYS) {
         // One command for many keys, because Kvrocks syncs after each command of a pipeline.
         let mut words: Vec<&[u8]> = match command {
             Command::Set => vec![b"MSET"],
@@ -68,7 +68,8 @@ pub(super) async fn fill(address: &str, replicas: usize, command: Command) -> Re
             Command::SetScore => vec![b"ZADD", SORTED_SET.as_bytes()],
             Command::Get | Command::Push => return Ok(()),
         };
-        let offsets = (first..KEYS).take(FILL_KEYS).map(|number| (number, client.random.random_range(0..POOL_BYTES)));
+        let offsets =
+            (first..KEYS.get()).take(FILL_KEYS).map(|number| (number, client.random.random_range(0..POOL_BYTES)));
         let items: Vec<_> = offsets.map(|(number, at)| (key(number), key(at as u64), at)).collect();
         for (key, [_, score @ ..], at) in &items {
             let value = client.pool.get(*at..at + VALUE_BYTES).unwrap_or_default();
@@ -103,7 +104,7 @@ pub(super) async fn run(load: &Load, target: &RespTarget, rounds: Rounds, round:
     }
     let kind = if load.command == Command::Get { Kind::Get } else { Kind::Put };
     let results = [(kind, std::mem::take(&mut *shared.stats()))].into();
-    Ok(Report { seconds: rounds.duration.as_secs_f64(), results, cost, unsent: 0, keys: KEYS })
+    Ok(Report { seconds: rounds.duration.as_secs_f64(), results, cost, unsent: 0, keys: KEYS.get() })
 }
 
 /// Returns the CPU time used during the measurement period.
@@ -148,7 +149,7 @@ impl Client {
         let mut sent = Instant::now();
         while sent < shared.end {
             for _ in 0..pipeline {
-                let number = self.random.random_range(0..KEYS);
+                let number = self.random.random_range(0..KEYS.get());
                 self.push(command, number);
             }
             let failed = self.exchange(command, pipeline).await?;
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn the_keys_are_those_that_go_over_grpc() {
-        for number in [0, 42, KEYS - 1] {
+        for number in [0, 42, KEYS.get() - 1] {
             assert_eq!(key(number).as_slice(), &*kv_load::key(number, KEY_BYTES));
         }
     }

@@ -1,0 +1,190 @@
+//! The list of benchmarks: selects them by the command line, and runs one of them once.
+//!
+//! Not here: repeating and publishing (run).
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use self::Group::{Optional, Standalone, Standard};
+use crate::awake::Awake;
+use crate::cli::Arguments;
+use crate::etcd::{Etcd, Spread};
+use crate::machine::Machine;
+use crate::record::{Record, Run};
+use crate::redis::servers::{Peers, Program};
+use crate::shapes::{SHAPES, Shape};
+use crate::smoke::Size;
+use crate::versus::Rounds;
+use crate::watched::Extent;
+use crate::{
+    backups, capacity, compression, connections, expiring, failover, footprint, large, limits, memory_node, on_disk,
+    redis, scaling, security, splitting, transactions, versus, watched,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// Runs by default.
+    Standard,
+    /// Runs on request, and is published together with the standard set of the same build.
+    Optional,
+    /// Runs on request. Its results stand on a page of their own, which names their build.
+    Standalone,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Benchmark {
+    pub(crate) name: &'static str,
+    pub(crate) group: Group,
+    /// An estimate for two cores.
+    pub(crate) expected_duration: Duration,
+    /// The default number of rounds and their seconds, if the benchmark has rounds.
+    rounds: Option<(u64, f64)>,
+    pub(crate) title: &'static str,
+}
+
+const fn row(
+    name: &'static str,
+    group: Group,
+    seconds: u64,
+    rounds: Option<(u64, f64)>,
+    title: &'static str,
+) -> Benchmark {
+    Benchmark { name, group, expected_duration: Duration::from_secs(seconds), rounds, title }
+}
+
+/// In the order in which they run and are repeated: the README's figures come first.
+#[rustfmt::skip]
+pub(crate) const BENCHMARKS: [Benchmark; 22] = [
+    row("etcd", Standard, 310, Some((5, 2.0)), "puts, gets, a mix and batches on kv and on etcd"),
+    row("shards", Standard, 135, Some((3, 2.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
+    row("security", Standard, 165, Some((5, 1.5)), "insecure, secure and encrypted clusters"),
+    row("redis", Standard, 250, Some((3, 1.5)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
+    row("failover", Standard, 110, None, "the leader is killed under load, 20 times"),
+    row("transactions", Standard, 55, None, "single-shard, cross-shard and contended transactions, and snapshots"),
+    row("nodes", Standard, 95, Some((3, 1.5)), "puts, gets and a mix on 3, 6 and 9 nodes"),
+    row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
+    row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),
+    row("splits", Standard, 35, None, "100 shard splits under load"),
+    row("backups", Standard, 140, None, "backup and restore speed, and put latency during backups and archiving"),
+    row("watches", Standard, 75, Some((3, 4.0)), "puts with 10,000 open watches, some of them stalled"),
+    row("expiry", Standard, 165, None, "a million keys that expire within a minute"),
+    row("memory", Standard, 25, None, "nodes without data, then with a million keys"),
+    row("idle", Standard, 120, None, "1,000 idle shards on each of three nodes, without and with a watch"),
+    row("connections", Standard, 150, None, "idle Redis and gRPC connections, up to the file limit"),
+    row("reconnects", Standard, 45, None, "10,000 clients connect to the new leader at once after a failover"),
+    row("on-disk", Standard, 145, Some((3, 2.0)), "ten times more data than memory, and replacing a node"),
+    row("capacity", Standalone, 215, Some((1, 4.0)), "the predictions of kvctl capacity, compared with real loads"),
+    row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
+    row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
+    row("large", Optional, 900, None, "10 GiB of data; needs 50 GiB of disk"),
+];
+
+pub(crate) fn is_standalone(name: &str) -> bool {
+    BENCHMARKS.iter().any(|benchmark| benchmark.name == name && benchmark.group == Standalone)
+}
+
+/// Returns the benchmarks that the command line selects. The name of a workload selects `etcd`.
+pub(crate) fn selected(arguments: &Arguments) -> Result<Vec<Benchmark>> {
+    for name in &arguments.only {
+        let mut known = BENCHMARKS.iter().map(|benchmark| benchmark.name).chain(SHAPES.map(|shape| shape.name));
+        ensure!(known.any(|known| known == name), "unknown benchmark {name:?}: see --list");
+    }
+    let names_workload = SHAPES.iter().any(|shape| arguments.names(shape.name));
+    ensure!(!names_workload || arguments.publish.is_none(), "single workloads cannot be published: use --only etcd");
+    let is_selected = |benchmark: &Benchmark| match benchmark.name {
+        name if arguments.compression => name == "compression",
+        name if !arguments.only.is_empty() => arguments.names(name) || (name == "etcd" && names_workload),
+        name if arguments.quick => matches!(name, "etcd" | "limits"),
+        _ => arguments.all || benchmark.group == Standard,
+    };
+    Ok(BENCHMARKS.into_iter().filter(is_selected).collect())
+}
+
+impl Benchmark {
+    /// Runs the benchmark on new clusters. Returns its results and the description of the run.
+    pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<(Record, Run)> {
+        let lines = &arguments.lines;
+        let (count, seconds) = Size { full: self.rounds.unwrap_or_default(), smoke: (1, 0.4) }.get();
+        let rounds = arguments.rounds(if arguments.quick { 3 } else { count }, seconds)?;
+        let mut run = Run::starting_now(self.name, machine);
+        run.rounds = self.rounds.map(|_| (rounds.count, rounds.duration.as_secs_f64()));
+        let mut record = Record::default();
+        match self.name {
+            "etcd" => {
+                let etcd = start_etcd(arguments, &mut run).await?;
+                let spreads = arguments.etcd_connections.map_or(vec![Spread::Members, Spread::Leader], |one| vec![one]);
+                record.shapes = versus::compare(lines, &shapes(arguments)?, rounds, etcd.as_ref(), &spreads).await?;
+            }
+            "shards" => record.shards = Some(scaling::SHARDS.measure(lines, rounds).await?),
+            "security" => record.security = Some(security::measure(lines, rounds).await?),
+            "redis" => {
+                let peers = Peers {
+                    redis: Program::find(&arguments.redis, "--redis").await?,
+                    kvrocks: Program::find(&arguments.kvrocks, "--kvrocks").await?,
+                };
+                record.redis = Some(redis::measure(lines, rounds, &peers).await?);
+            }
+            "failover" => {
+                record.failover = failover::measure(lines, Size { full: arguments.kills, smoke: 2 }.get()).await?;
+            }
+            "transactions" => record.transactions = transactions::measure(lines).await?,
+            "nodes" => record.nodes = Some(scaling::NODES.measure(lines, rounds).await?),
+            "light" => record.light = Some(scaling::LIGHT.measure(lines, rounds).await?),
+            "limits" => {
+                for _ in 0..rounds.count {
+                    limits::round(rounds.duration, &mut record).await?;
+                }
+            }
+            "splits" => record.splitting = Some(splitting::measure(lines).await?),
+            "backups" => record.backups = Some(backups::measure(lines).await?),
+            "watches" => {
+                let etcd = start_etcd(arguments, &mut run).await?;
+                let streams = Size { full: arguments.streams, smoke: 10 }.get();
+                let extent = Extent { streams, rounds: rounds.count, round: rounds.duration };
+                record.watched = Some(watched::measure(lines, extent, etcd.as_ref()).await?);
+            }
+            "expiry" => record.expiring = Some(expiring::measure(lines).await?),
+            "memory" => record.memory = Some(footprint::memory(lines).await?),
+            "idle" => record.idle = Some(footprint::idle(lines).await?),
+            "connections" => record.connections = Some(connections::idle(lines).await?),
+            "reconnects" => record.reconnects = Some(connections::storms(lines).await?),
+            "on-disk" => record.on_disk = Some(on_disk::measure(lines, arguments.budget_mib, rounds).await?),
+            "capacity" => record.capacity = Some(capacity::measure(lines, rounds.duration).await?),
+            "dev" => record.tables = [(self.name.to_owned(), memory_node::measure().await?)].into(),
+            "compression" => record.tables = [(self.name.to_owned(), compression::measure().await?)].into(),
+            "large" => record.large = Some(large::measure(lines, arguments.gib).await?),
+            name => bail!("the benchmark {name} is listed, but not implemented"),
+        }
+        Ok((record, run))
+    }
+}
+
+/// Returns the selected workloads. One that this machine cannot run is skipped, or is an error if `--only` names it.
+fn shapes(arguments: &Arguments) -> Result<Vec<Shape>> {
+    let takes_defaults = arguments.only.is_empty() || arguments.names("etcd");
+    let is_default = |shape: &Shape| takes_defaults && if arguments.quick { shape.quick } else { shape.is_published() };
+    let mut shapes: Vec<_> =
+        SHAPES.into_iter().filter(|shape| is_default(shape) || arguments.names(shape.name)).collect();
+    if shapes.iter().any(|shape| shape.awake)
+        && let Err(error) = Awake::keep().context("cannot disable CPU sleep states")
+    {
+        if !takes_defaults {
+            return Err(error);
+        }
+        eprintln!("skipping the workloads with CPU sleep off: {error:#}");
+        shapes.retain(|shape| !shape.awake);
+    }
+    Ok(shapes)
+}
+
+/// Starts etcd unless it is skipped, and notes its version.
+async fn start_etcd(arguments: &Arguments, run: &mut Run) -> Result<Option<Etcd>> {
+    if arguments.etcd == "none" {
+        return Ok(None);
+    }
+    let etcd = Etcd::start(Path::new(&arguments.etcd)).await?;
+    run.etcd = etcd.version().await?;
+    Ok(Some(etcd))
+}
