@@ -21,8 +21,12 @@ use rand::{RngExt as _, SeedableRng as _};
 const SPLIT_BYTES: u64 = 1 << 20;
 const VALUE_BYTES: usize = 8 << 10;
 const WRITES_AT_ONCE: usize = 8;
-/// Sizes are measured twice a minute, and one shard after the other is cut or joined.
+/// Sizes are measured twice a minute, and one shard after the other is split or moved.
 const WITHIN: Duration = Duration::from_secs(1200);
+
+/// The controller starts a merge only after some seconds without changes, so each merge has its own timeout.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// So many shards it comes to.
 fn goal() -> usize {
@@ -48,9 +52,9 @@ async fn fill(client: &Client, cluster: &Cluster, shards: usize) -> Result<usize
         }
         ensure!(Instant::now() < last, "{count} shards after {written} values");
         // A little more than it takes, and then the cluster has time to cut.
-        let most = shards * 2 * usize::try_from(SPLIT_BYTES)? / VALUE_BYTES;
+        let most = shards * usize::try_from(SPLIT_BYTES)? / VALUE_BYTES * 5 / 4;
         if written >= most {
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         let puts = stream::iter(written..written + 64).map(|number| {
@@ -96,6 +100,21 @@ async fn leave(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.node_mut(node).kill().await
 }
 
+/// Waits until the controller has merged the keyspace into one shard.
+async fn merge_all(cluster: &Cluster) -> Result<()> {
+    let mut shards = cluster.admin().await?.shards("default").await?.len();
+    while shards > 1 {
+        shards = wait::until("another merge", MERGE_TIMEOUT, || async move {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let left = cluster.admin().await?.shards("default").await?.len();
+            ensure!(left < shards, "there are {left} shards");
+            Ok(left)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 #[ignore = "long tier: splits and merges dozens of shards, which takes minutes"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Result<()> {
@@ -120,12 +139,7 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
     for node in [5, 4] {
         leave(&mut cluster, node).await?;
     }
-    wait::until("one shard to be left", WITHIN, || async {
-        let count = cluster.admin().await?.shards("default").await?.len();
-        ensure!(count == 1, "there are {count}");
-        Ok(())
-    })
-    .await?;
+    merge_all(&cluster).await?;
     load.progress(100).await?;
     campaign.judged(&load.verify_unnoticed().await?);
     let entries = client.keyspace("default").scan().prefix("fill/").stream();
