@@ -191,6 +191,8 @@ mod tests {
         let three = |at| [write(at, format!("a{at}"), mebibyte), write(at, format!("b{at}"), mebibyte / 2)];
         let large: Vec<_> = (1..=4).flat_map(three).collect();
         assert_eq!(cut(large), [(4, Some(2)), (4, Some(4))]);
+        let uneven = vec![write(1, "a", 3 * mebibyte), write(2, "b", 1), write(2, "c", mebibyte)];
+        assert_eq!(cut(uneven), [(1, Some(1)), (2, Some(2))], "only part of the second commit fits the first batch");
         assert_eq!(cut(Vec::new()), []);
     }
 
