@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -86,15 +87,15 @@ pub fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIRECTORY").required(true).help("An existing directory");
     let directory = directory.value_parser(clap::value_parser!(PathBuf));
     let command = command.subcommand(Command::new("man").about("Write man pages into a directory").arg(directory));
-    SETTINGS.iter().fold(command, |command, setting| command.arg(argument(setting)))
+    // clap needs names that live as long as the process.
+    static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| SETTINGS.iter().map(|setting| setting.flag()).collect());
+    command.args(SETTINGS.iter().zip(FLAGS.iter()).map(|(setting, flag)| argument(setting, flag)))
 }
 
-fn argument(setting: &Setting) -> Arg {
+fn argument(setting: &Setting, flag: &'static str) -> Arg {
     let shown = (setting.show)(&Config::default());
     let default = if shown.is_empty() { String::new() } else { format!(" [default: {shown}]") };
     let help = format!("{}{default} [env: {}]", setting.help, setting.variable());
-    // Leaked: clap wants names that live as long as the process, and there are few.
-    let flag: &'static str = setting.flag().leak();
     let argument = Arg::new(setting.key).long(flag).value_name(setting.value).help(help).global(true);
     if setting.switch {
         argument.num_args(0..=1).default_missing_value("true").require_equals(true)
