@@ -5,6 +5,7 @@
 //! Not here: the tests themselves (`tests/tests`, one file per theme).
 
 pub mod report;
+pub mod soak;
 pub mod nemesis;
 pub mod lying;
 pub mod campaign;
@@ -18,6 +19,7 @@ pub mod load;
 pub mod documents;
 pub mod idle_clients;
 pub mod stalls;
+pub mod rolling;
 pub mod replicas;
 pub mod cluster;
 pub mod settings;

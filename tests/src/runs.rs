@@ -1,12 +1,12 @@
 //! The figures of proofs, one line of JSON a run, for the page of the last campaign.
 //!
-//! Invariants: without the folder nothing is written, so that a test does the same whether a campaign runs it or not.
+//! Invariants: without the folder [`record`] writes nothing, so that a test does the same whether a campaign runs it or not.
 //!
 //! Not here: what the page makes of them (report).
 
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -22,4 +22,11 @@ pub fn record(kind: &str, mut run: Value) -> Result<()> {
     let file = OpenOptions::new().create(true).append(true).open(&path);
     let mut file = file.with_context(|| format!("opening {}", path.display()))?;
     Ok(writeln!(file, "{run}")?)
+}
+
+/// Atomically replaces a file with these runs, for a program that updates its figures while it runs.
+pub(crate) fn replace(file: &Path, runs: &[Value]) -> Result<()> {
+    let unfinished = file.with_extension("new");
+    fs::write(&unfinished, runs.iter().map(|run| run.to_string() + "\n").collect::<String>())?;
+    Ok(fs::rename(unfinished, file)?)
 }

@@ -1,45 +1,16 @@
-//! `kvctl upgrade run` against real nodes. The restart command only prints the node's address, and the test then
-//! restarts that node, as `systemctl --no-block` would.
+//! `kvctl upgrade run` against real nodes.
 //!
 //! Not here: replication between builds, and rollback (`upgrade`).
 
-use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use kv_proto::levels::NEWEST;
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
+use kv_tests::rolling::{RESTART, run};
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, released, wait};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-
-const RESTART: &str = r#"echo "restart $NODE_ADDRESS""#;
-
-/// Runs the upgrade, which must end with `code`. Returns the numbers of the restarted nodes, and kvctl's messages.
-async fn run(cluster: &mut Cluster, restart: &str, options: &[&str], code: i32) -> Result<(Vec<usize>, String)> {
-    let mut command = kvctl::command(&cluster.endpoints(), options)?;
-    command.args(["upgrade", "run", "--restart", restart]).args(options);
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let mut lines = BufReader::new(child.stderr.take().context("no pipe")?).lines();
-    let mut restarted = Vec::new();
-    let mut messages = Vec::new();
-    while let Some(line) = lines.next_line().await? {
-        if let Some(address) = line.strip_prefix("restart ") {
-            let number = cluster.nodes().find(|node| node.advertised() == address).context("unknown node")?.number();
-            let node = cluster.node_mut(number);
-            node.stop().await?;
-            node.set_binaries(None);
-            node.start().await?;
-            restarted.push(number);
-        }
-        messages.push(line);
-    }
-    let status = child.wait().await?;
-    ensure!(status.code() == Some(code), "{options:?} ended with {status}: {messages:#?}");
-    restarted.sort_unstable();
-    Ok((restarted, messages.join("\n")))
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_is_restarted_once_and_no_request_fails() -> Result<()> {

@@ -1,0 +1,86 @@
+//! Counts the requests and the seconds that one protocol served.
+//!
+//! A request is served if it succeeds within its timeout, measured from the time at which it was due. A second is served
+//! if all requests that were due in it are.
+//!
+//! Not here: when requests are due (load).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+/// A second in which a request took longer counts as slow, whether or not it was served.
+const SLOW_LATENCY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Availability {
+    pub(super) requests: u64,
+    pub(super) failed: u64,
+    seconds: u64,
+    failed_seconds: BTreeSet<u64>,
+    slow_seconds: BTreeSet<u64>,
+    slowest: Duration,
+}
+
+/// How one request ended. Times count from the start of the load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Completion {
+    pub(super) due: Duration,
+    pub(super) ended: Duration,
+    pub(super) timeout: Duration,
+    pub(super) is_success: bool,
+}
+
+impl Availability {
+    /// Counts a request. Returns whether it is the first of its second that was not served.
+    pub(super) fn add(&mut self, request: Completion) -> bool {
+        let second = request.due.as_secs();
+        let latency = request.ended.saturating_sub(request.due);
+        self.requests += 1;
+        self.seconds = self.seconds.max(second + 1);
+        self.slowest = self.slowest.max(latency);
+        if latency > SLOW_LATENCY {
+            self.slow_seconds.insert(second);
+        }
+        if request.is_success && latency <= request.timeout {
+            return false;
+        }
+        self.failed += 1;
+        self.failed_seconds.insert(second)
+    }
+
+    pub(super) fn summary(&self, protocol: &str) -> Value {
+        json!({
+            "kind": "soak-protocol",
+            "name": protocol,
+            "requests": self.requests,
+            "requests_served": self.requests - self.failed,
+            "seconds": self.seconds,
+            "seconds_served": self.seconds - self.failed_seconds.len() as u64,
+            "seconds_slow": self.slow_seconds.len(),
+            "slowest_ms": self.slowest.as_millis() as u64,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_or_failed_request_spoils_the_second_in_which_it_was_due() {
+        let mut availability = Availability::default();
+        let requests =
+            [(0, 5000, true), (1000, 1001, true), (1500, 6501, true), (2000, 2001, false), (2500, 2501, false)];
+        for (due, ended, is_success) in requests {
+            let [due, ended, timeout] = [due, ended, 5000].map(Duration::from_millis);
+            availability.add(Completion { due, ended, timeout, is_success });
+        }
+        let expected = json!({
+            "kind": "soak-protocol", "name": "gRPC", "requests": 5, "requests_served": 2,
+            "seconds": 3, "seconds_served": 1, "seconds_slow": 2, "slowest_ms": 5001,
+        });
+        assert_eq!(availability.summary("gRPC"), expected);
+    }
+}

@@ -1,0 +1,142 @@
+//! The soak: hours of a paced gRPC and Redis load on three nodes, through an upgrade, kills and routine operations.
+//!
+//! Invariants: once the load runs, no failed step ends the soak; the result file is rewritten after every sample, so an
+//! interrupted soak keeps its figures.
+//!
+//! Not here: overlapping faults at full load (nemesis). docs/testing/soak.md defines the figures.
+
+pub mod leaks;
+mod memcheck;
+mod steps;
+mod schedule;
+mod load;
+mod grpc;
+mod redis;
+mod redis_pool;
+mod round;
+mod expiry;
+mod tally;
+mod availability;
+mod resources;
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use self::load::{Load, Pace};
+use self::resources::{RESOURCES, Sample};
+use self::tally::Tally;
+use crate::cluster::Cluster;
+use crate::recorder::Recorder;
+use crate::settings::Settings;
+use crate::{replicas, runs};
+
+/// The default timeout of kv-client and of redis-py.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Small caches fill during the warm-up. With the default sizes, their slow growth would look like a leak for hours.
+const SMALL_CACHES: [&str; 3] = ["log_cache = \"16MiB\"", "data_cache = \"8MiB\"", "data_write_buffer = \"16MiB\""];
+
+/// The parameters of a soak.
+#[derive(Debug)]
+pub struct Soak {
+    /// How long the load runs, unless the last step ends later.
+    pub length: Duration,
+    /// The directory with the kv-node that the cluster starts with.
+    pub upgrade_from: PathBuf,
+    /// Requests per second of each protocol.
+    pub rate: u32,
+    /// The directory for `soak.jsonl`, `samples.csv` and the histories with violations.
+    pub output: PathBuf,
+}
+
+/// Runs a soak. It fails on a violation or a failed step; the report compares its figures with the goals.
+pub async fn run(soak: &Soak) -> Result<()> {
+    fs::create_dir_all(&soak.output)?;
+    let mut csv = File::create(soak.output.join("samples.csv"))?;
+    writeln!(csv, "{}", Sample::COLUMNS)?;
+    let settings = Settings { binaries: Some(soak.upgrade_from.clone()), ..Settings::default() };
+    let mut cluster = Cluster::start(SMALL_CACHES.into_iter().fold(settings.shards(2), Settings::line)).await?;
+    let redis_addresses = cluster.enable_redis_ports().await?;
+    let pace = Pace { rate: soak.rate, timeout: REQUEST_TIMEOUT };
+    let load = Load::start(&cluster, redis_addresses, pace, &soak.output).await?;
+    let tally = Arc::clone(&load.tally);
+    let mut monitor = Monitor { soak, tally: &tally, csv, samples: Vec::new(), next_progress: PROGRESS_INTERVAL };
+    for (due, step) in schedule::of_length(soak.length) {
+        monitor.watch_until(&mut cluster, due).await;
+        steps::run(&mut cluster, step, &tally).await;
+    }
+    monitor.watch_until(&mut cluster, soak.length).await;
+    load.stop().await;
+    tally.attempt("comparing the replicas", replicas::check_all(&cluster, &Recorder::new(0)).await);
+    // Otherwise the cluster keeps its data and logs.
+    if tally.is_clean() {
+        tally.attempt("stopping the cluster", cluster.finish_storm().await);
+    }
+    monitor.save()?.iter().for_each(|run| println!("{run}"));
+    ensure!(tally.is_clean(), "the soak failed: {tally}");
+    Ok(())
+}
+
+/// Samples the nodes between steps, prints the progress and saves the result.
+struct Monitor<'s> {
+    soak: &'s Soak,
+    tally: &'s Tally,
+    csv: File,
+    samples: Vec<Sample>,
+    next_progress: Duration,
+}
+
+impl Monitor<'_> {
+    async fn watch_until(&mut self, cluster: &mut Cluster, end: Duration) {
+        loop {
+            steps::revive(cluster, self.tally).await;
+            let sampled = self.sample(cluster);
+            self.tally.attempt("sampling", sampled);
+            sleep(SAMPLE_INTERVAL.min(end.saturating_sub(self.tally.elapsed()))).await;
+            if self.tally.elapsed() >= end {
+                return;
+            }
+        }
+    }
+
+    fn sample(&mut self, cluster: &Cluster) -> Result<()> {
+        let now = self.tally.elapsed();
+        let mut progress = self.tally.to_string();
+        for node in cluster.nodes().filter(|node| node.is_started()) {
+            let sample = Sample::of(node, now.as_secs())?;
+            writeln!(self.csv, "{}", sample.row())?;
+            progress.push_str(&format!("\n          {sample}"));
+            self.samples.push(sample);
+        }
+        if now >= self.next_progress {
+            self.next_progress = now + PROGRESS_INTERVAL;
+            self.tally.print(&progress);
+        }
+        self.save().map(drop)
+    }
+
+    /// Replaces the result file, and returns its runs.
+    fn save(&self) -> Result<Vec<Value>> {
+        let mut runs = vec![self.tally.summary("soak")];
+        runs.extend(self.tally.availability());
+        for resource in &RESOURCES {
+            runs.extend(resource.trends(&self.samples).into_iter().map(|trend| {
+                json!({
+                    "kind": "soak-resource", "name": resource.name, "node": trend.node, "seconds": trend.seconds,
+                    "early": trend.early, "late": trend.late, "peak": trend.peak, "flat": u8::from(trend.is_flat),
+                })
+            }));
+        }
+        runs::replace(&self.soak.output.join("soak.jsonl"), &runs)?;
+        Ok(runs)
+    }
+}

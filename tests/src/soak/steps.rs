@@ -1,0 +1,91 @@
+//! Carries out the steps of a soak, with the tools that an operator would use.
+//!
+//! Invariants: a step that fails or hangs is counted, and the run continues.
+//!
+//! Not here: when steps are due (schedule).
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_proto::levels::NEWEST;
+use kv_tier::HANG_TIMEOUT;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::grpc;
+use super::schedule::Step;
+use super::tally::Tally;
+use crate::admin::Admin;
+use crate::cluster::Cluster;
+use crate::{kvctl, rolling, wait};
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub(super) async fn run(cluster: &mut Cluster, step: Step, tally: &Tally) {
+    tally.print(&format!("{step:?}"));
+    let began = Instant::now();
+    let result = timeout(STEP_TIMEOUT, carry_out(cluster, step, tally)).await.unwrap_or_else(|late| Err(late.into()));
+    if tally.attempt(step.name(), result) {
+        tally.completed_step(step.name());
+        tally.print(&format!("the {} took {:.1?}", step.name(), began.elapsed()));
+    }
+}
+
+/// Starts the nodes that a failed step left stopped, and those that exited by themselves, which is a violation.
+pub(super) async fn revive(cluster: &mut Cluster, tally: &Tally) {
+    for number in 1..=cluster.nodes().count() {
+        let node = cluster.node_mut(number);
+        if let Ok(Some(status)) = node.end_within(Duration::ZERO).await {
+            tally.violation(&format!("node {number} exited with {status}; its log is {}", node.log().display()));
+        }
+        if !node.is_started() {
+            tally.attempt("starting a stopped node", node.start().await);
+        }
+    }
+}
+
+async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<()> {
+    match step {
+        Step::Upgrade => upgrade(cluster).await,
+        Step::RollingRestart => restart_nodes(cluster, &["--all"]).await,
+        Step::Kill { node, downtime } => {
+            let status = Admin::to(&cluster.node(node).address()).await?.node_status().await?;
+            let is_leader = status.replicas.iter().any(|replica| replica.role == "leader" && !replica.hibernated);
+            cluster.node_mut(node).kill().await?;
+            tally.fault(if is_leader { "kill-leader" } else { "kill" });
+            sleep(downtime).await;
+            cluster.restart(node).await
+        }
+        Step::Split(keyspace) => {
+            let at = if keyspace == grpc::KEYSPACE { grpc::SPLIT_KEY } else { "" };
+            cluster.admin().await?.cut(first_shard(cluster, keyspace).await?, at).await.map(drop)
+        }
+        Step::Merge(keyspace) => cluster.admin().await?.join(first_shard(cluster, keyspace).await?).await,
+        Step::Backup => {
+            let target = tempfile::tempdir()?;
+            for command in ["create", "verify"] {
+                kvctl::expect(&cluster.endpoints(), &["backup", command, &target.path().to_string_lossy()], 0).await?;
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
+    cluster.admin().await?.shard_ids(keyspace).await?.first().copied().context("the keyspace has no shard")
+}
+
+async fn upgrade(cluster: &mut Cluster) -> Result<()> {
+    restart_nodes(cluster, &[]).await?;
+    wait::until("the newest feature level", HANG_TIMEOUT, || async {
+        let level = cluster.admin().await?.catalog().await?.feature_level;
+        ensure!(level == NEWEST, "the level is {level}");
+        Ok(())
+    })
+    .await
+}
+
+async fn restart_nodes(cluster: &mut Cluster, options: &[&str]) -> Result<()> {
+    let (restarted, messages) = rolling::run(cluster, rolling::RESTART, options, 0).await?;
+    ensure!(restarted.len() == cluster.nodes().count(), "only the nodes {restarted:?} were restarted: {messages}");
+    Ok(())
+}
