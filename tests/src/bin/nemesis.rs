@@ -3,7 +3,7 @@
 //! Not here: what a storm is (kv-tests, nemesis).
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -86,6 +86,6 @@ async fn main() -> Result<()> {
             print!("{}", Schedule::random(seed, nodes, length(minutes)?));
             Ok(())
         }
-        Command::Report { folder } => report::write(&folder, &Path::new(env!("CARGO_MANIFEST_DIR")).join("..")),
+        Command::Report { folder } => report::write(&folder, &folder.join("../..")),
     }
 }

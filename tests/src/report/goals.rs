@@ -1,264 +1,350 @@
 //! The goals of the long tier, beside what its runs reached.
 //!
-//! A goal reads the runs of one kind from its own parts only, because the part `cluster` runs short versions of the same
-//! tests. It is not met if one of its parts failed or never ran, or if any part found a violation in a run of its kind.
+//! A goal reads the runs of its own part only, because the part `cluster` runs short versions of the same tests. It is not
+//! met if that part failed or is unfinished, or if any attempt of any part found a violation in a run of its kinds.
 //!
-//! Not here: adding up (sums), the rest of the page (report).
+//! Not here: adding up (sums), the rest of the page (sections).
 
-use std::fmt::Write as _;
-
+use super::kinds::STORMS;
 use super::parts::{self, Outcome, Part};
-use super::sums::{NEGATIVE_CONTROL, Sum};
-use super::text::{counted, named, number};
+use super::sums::{NEGATIVE_CONTROL, Run, Sum};
+use super::text::{self, counted, list, named, number, percent, seconds, yes_or_no};
+
+/// The storms that measure recovery with only one cluster on the machine.
+const TIMED_STORMS: &[&str] = &["cluster", "secure", "scheduled"];
+
+/// A goal's figures, and whether they reach its target.
+type Reached = (String, bool);
 
 struct Goal {
     name: &'static str,
     target: &'static str,
-    /// The parts that show it.
-    parts: &'static [&'static str],
-    /// The kind of run that shows it.
-    kind: &'static str,
-    /// The figures, and whether they reach the target.
-    reached: fn(&Sum) -> (String, bool),
+    /// The part that shows it.
+    part: &'static str,
+    /// The kinds of runs that show it.
+    kinds: &'static [&'static str],
+    reached: fn(&Sum<'_>) -> Reached,
 }
 
-const GOALS: [Goal; 14] = [
+const GOALS: &[Goal] = &[
     Goal {
         name: "simulation",
-        target: "200 fresh seeds of 30,000 ticks, 0 violations",
-        parts: &["simulation"],
-        kind: "simulation",
+        target: "200 fresh seeds, with splits, merges and upgrades",
+        part: "simulation",
+        kinds: &["simulation"],
         reached: |sum| {
-            let hours = sum.total("seconds") as f64 / 3600.0;
-            (format!("{}, {hours:.2} simulated hours, {}", counted(sum.runs, "seed"), violations(sum)), sum.runs >= 200)
+            let [splits, merges, upgrades] =
+                ["splits_done", "merges_done", "upgrades_done"].map(|name| sum.entry("faults", name));
+            let (changes, has_all) = all_occur(&[(splits, "split"), (merges, "merge"), (upgrades, "upgrade")]);
+            (
+                format!("{}; recorded as complete: {changes}", counted(sum.count(), "seed")),
+                has_all && sum.count() >= 200,
+            )
         },
     },
     Goal {
-        name: "real cluster",
-        target: "10 storms of 2 minutes, 3 to 5 nodes, 200 faults of 16 kinds, some overlapping, 0 violations",
-        parts: &["storms"],
-        kind: "cluster",
+        name: "storms",
+        target: "10 storms, 20 minutes in total, 3 to 5 nodes, 200 faults of 16 kinds, some overlapping",
+        part: "storms",
+        kinds: STORMS,
         reached: |sum| {
-            let (few, many) = sum.bounds("nodes").unwrap_or_default();
+            let kinds = sum.counts("faults").len();
             let figure = format!(
-                "{}, {} s in total, {few} to {many} nodes, {} of {} kinds, {} overlapping, {}",
-                counted(sum.runs, "storm"),
-                number(sum.total("seconds")),
+                "{}, {} to {} nodes, {} of {kinds} kinds, {} overlapping",
+                listed(&[(sum.count(), "storm"), (sum.total("seconds") / 60, "minute")]),
+                sum.least("nodes"),
+                sum.most("nodes"),
                 counted(sum.faults(), "fault"),
-                sum.faults.len(),
-                number(sum.total("overlapping")),
-                violations(sum)
+                number(sum.total("overlapping"))
             );
-            let enough =
-                sum.runs >= 10 && sum.total("seconds") >= 1200 && sum.faults() >= 200 && sum.faults.len() >= 16;
-            (figure, enough && few <= 3 && many >= 5)
+            let is_long = sum.count() >= 10 && sum.total("seconds") >= 1200 && sum.faults() >= 200;
+            let is_varied = kinds >= 16 && sum.least("nodes") <= 3 && sum.most("nodes") >= 5;
+            (figure, is_long && is_varied && sum.total("overlapping") > 0)
         },
+    },
+    Goal {
+        name: "secure storms",
+        target: "keys rotate and forbidden requests are refused during faults",
+        part: "storms",
+        kinds: &["secure"],
+        reached: |sum| storm_variant(sum, &[("rotations", "key rotation"), ("denied", "refused request")]),
+    },
+    Goal {
+        name: "Redis Cluster storms",
+        target: "clients follow redirects during faults",
+        part: "storms",
+        kinds: &["redis-cluster"],
+        reached: |sum| storm_variant(sum, &[("redirects", "redirect")]),
+    },
+    Goal {
+        name: "standby storms",
+        target: "the standby stays consistent and is promoted",
+        part: "storms",
+        kinds: &["standby"],
+        reached: |sum| storm_variant(sum, &[("standby_states", "checked state"), ("promotions", "promotion")]),
     },
     Goal {
         name: "load during faults",
-        target: "2,000 operations/s, a million checked, none undecided",
-        parts: &["storms"],
-        kind: "cluster",
+        target: "2,000 requests/s at full load; a million operations checked in all storms, none undecided",
+        part: "storms",
+        kinds: STORMS,
         reached: |sum| {
-            // A summary line gives the mean itself.
-            let mean = match sum.bounds("mean_per_second") {
-                Some((mean, _)) => mean,
-                None => sum.total("under_faults") / sum.total("seconds").max(1),
-            };
-            let (slowest, _) = sum.bounds("per_second").unwrap_or_default();
-            let (operations, undecided) = (sum.total("operations"), sum.total("undecided"));
+            let full = sum.of_kind("cluster");
+            let mean = full.total("under_faults") / full.total("seconds").max(1);
+            let [operations, undecided] = ["operations", "undecided"].map(|name| sum.total(name));
             let figure = format!(
                 "{}/s (slowest storm {}/s), {} checked, {undecided} undecided",
                 number(mean),
-                number(slowest),
+                number(full.least("per_second")),
                 number(operations)
             );
             (figure, mean >= 2000 && operations >= 1_000_000 && undecided == 0)
         },
     },
     Goal {
-        name: "power cuts",
-        target: "20 power cuts of the whole cluster, 0 acknowledged writes lost",
-        parts: &["disks"],
-        kind: "power-cut",
-        reached: |sum| {
-            let (cuts, writes) = (counted(sum.faults(), "cut"), counted(sum.total("acknowledged"), "write"));
-            (format!("{cuts}, {writes} acknowledged, {}", violations(sum)), sum.faults() >= 20)
-        },
-    },
-    Goal {
-        name: "disk faults",
-        target: "10 each of EIO, ENOSPC, torn writes, bit rot and slow syncs, 0 wrong values",
-        parts: &["disks"],
-        kind: "disk",
-        reached: |sum| {
-            let enough = ["eio", "enospc", "torn", "rot", "slow"].iter().all(|fault| times(sum, fault) >= 10);
-            let counts: String = sum.faults.iter().map(|(name, count)| format!("{name} {count}, ")).collect();
-            (format!("{counts}{}", violations(sum)), enough)
-        },
-    },
-    Goal {
         name: "clock faults",
-        target: "jumps of 600 s in both directions, 5% drift, 0 stale reads, equal replicas",
-        parts: &["storms"],
-        kind: "cluster",
+        target: "jumps of 600 s in both directions and 5% drift leave replicas equal",
+        part: "storms",
+        kinds: STORMS,
         reached: |sum| {
-            let (jumps, drifts) = (times(sum, "clock-jump"), times(sum, "clock-drift"));
-            let compared = sum.judged.get("equal_replicas").copied().unwrap_or_default();
-            let figure = format!(
-                "{}, {} of drift, {} of replicas compared, {}",
-                counted(jumps, "jump"),
-                counted(drifts, "period"),
-                counted(compared, "pair"),
-                violations(sum)
-            );
-            (figure, jumps > 0 && drifts > 0 && compared > 0)
-        },
-    },
-    Goal {
-        name: "failpoints",
-        target: "70 failpoints, each hit with a crash and with a delay",
-        parts: &["failpoints"],
-        kind: "failpoints",
-        reached: |sum| {
-            let hit =
-                |how: &str| sum.faults.iter().filter(|(name, count)| name.starts_with(how) && **count > 0).count();
-            let (crash, sleep) = (hit("crash "), hit("sleep "));
-            (format!("{crash} with a crash, {sleep} with a delay, {}", violations(sum)), crash >= 70 && sleep >= 70)
+            let [jumps, drifts] = ["clock-jump", "clock-drift"].map(|name| sum.entry("faults", name));
+            all_occur(&[
+                (jumps, "jump"),
+                (drifts, "drift"),
+                (sum.entry("judged", "equal_replicas"), "replica comparison"),
+            ])
         },
     },
     Goal {
         name: "recovery from a leader kill",
         target: "writes succeed within 3 s",
-        parts: &["storms"],
-        kind: "cluster",
+        part: "storms",
+        kinds: TIMED_STORMS,
         reached: |sum| {
-            let (_, worst) = sum.bounds("leader_kill_ms").unwrap_or_default();
-            (format!("worst of {}: {}", sum.total("leader_kills"), seconds(worst)), worst > 0 && worst <= 3000)
+            let [worst, idle] = ["leader_kill_ms", "leader_kill_idle_client_ms"].map(|name| sum.most(name));
+            let idle = if idle > 0 { format!(" ({} for an idle client)", seconds(idle)) } else { String::new() };
+            (format!("worst of {}: {}{idle}", sum.total("leader_kills"), seconds(worst)), (1..=3000).contains(&worst))
         },
     },
     Goal {
         name: "recovery from a storm",
         target: "writes succeed within 10 s after the faults end",
-        parts: &["storms"],
-        kind: "cluster",
+        part: "storms",
+        kinds: TIMED_STORMS,
         reached: |sum| {
-            let (_, worst) = sum.bounds("served_after_ms").unwrap_or_default();
-            (format!("worst of {}: {}", sum.runs, seconds(worst)), worst > 0 && worst <= 10_000)
-        },
-    },
-    Goal {
-        name: "saturation",
-        target: "10 minutes at full load with constant log purges and snapshots, 0 panics",
-        parts: &["disks"],
-        kind: "saturation",
-        reached: |sum| {
-            let figure = format!(
-                "{} s, {} acknowledged, {} read back, {}",
-                number(sum.total("seconds")),
-                counted(sum.total("acknowledged"), "write"),
-                counted(sum.total("read_back"), "value"),
-                violations(sum)
-            );
-            (figure, sum.total("seconds") >= 600)
-        },
-    },
-    Goal {
-        name: "mutants",
-        target: "12 known bugs reintroduced, all caught",
-        parts: &["mutants-1", "mutants-2", "mutants-3"],
-        kind: "mutants",
-        reached: |sum| {
-            let (bugs, tried, caught) = (sum.judged.len(), sum.total("mutants"), sum.total("caught"));
-            (format!("{caught} of {tried} caught, {bugs} distinct"), bugs >= 12 && caught == tried)
+            let worst = sum.most("served_after_ms");
+            (format!("worst of {}: {}", sum.count(), seconds(worst)), (1..=10_000).contains(&worst))
         },
     },
     Goal {
         name: "negative control",
         target: "the checkers detect a deliberately faulty server within a minute",
-        parts: &["storms"],
-        kind: NEGATIVE_CONTROL,
+        part: "storms",
+        kinds: &[NEGATIVE_CONTROL],
         reached: |sum| {
-            let (_, worst) = sum.bounds("found_ms").unwrap_or_default();
-            let figure = format!("{} of {} detected, worst {}", sum.total("found"), sum.runs, seconds(worst));
-            (figure, sum.total("found") == sum.runs && worst <= 60_000)
+            let worst = sum.most("found_ms");
+            let figure = format!("{} of {} detected, worst {}", sum.total("found"), sum.count(), seconds(worst));
+            (figure, sum.total("found") == sum.count() && worst <= 60_000)
         },
     },
     Goal {
-        name: "fuzzing",
-        target: "100 million inputs over 6 targets, 0 panics",
-        parts: &["fuzz"],
-        kind: "fuzz",
+        name: "power cuts",
+        target: "20 power cuts of the whole cluster lose no acknowledged write",
+        part: "disks",
+        kinds: &["power-cut"],
         reached: |sum| {
-            let (inputs, targets) = (sum.total("inputs"), sum.judged.len());
-            let figure = format!("{} over {targets} targets, {}", counted(inputs, "input"), violations(sum));
-            (figure, inputs >= 100_000_000 && targets >= 6)
+            let writes = counted(sum.total("acknowledged"), "write");
+            (
+                format!(
+                    "{} ({} with encryption), {writes}",
+                    counted(sum.faults(), "cut"),
+                    sum.total("encrypted_faults")
+                ),
+                sum.faults() >= 20,
+            )
+        },
+    },
+    Goal {
+        name: "disk faults",
+        target: "10 each of EIO, ENOSPC, torn writes, bit rot and slow syncs",
+        part: "disks",
+        kinds: &["disk"],
+        reached: |sum| {
+            let is_enough = ["eio", "enospc", "torn", "rot", "slow"].iter().all(|name| sum.entry("faults", name) >= 10);
+            let counts: Vec<String> =
+                sum.counts("faults").iter().map(|(name, count)| format!("{name} {count}")).collect();
+            (format!("{} ({} with encryption)", counts.join(", "), sum.total("encrypted_faults")), is_enough)
+        },
+    },
+    Goal {
+        name: "saturation",
+        target: "10 minutes at full load with constant log purges and snapshots",
+        part: "disks",
+        kinds: &["saturation"],
+        reached: |sum| {
+            let minutes = sum.total("seconds") / 60;
+            (listed(&[(minutes, "minute"), (sum.total("acknowledged"), "write")]), minutes >= 10)
+        },
+    },
+    Goal {
+        name: "failpoints",
+        target: "70 failpoints, each hit with a crash and with a delay",
+        part: "failpoints",
+        kinds: &["failpoints"],
+        reached: |sum| {
+            let faults = sum.counts("faults");
+            let [crash, sleep] =
+                ["crash ", "sleep "].map(|how| faults.keys().filter(|name| name.starts_with(how)).count());
+            (format!("{crash} with a crash, {sleep} with a delay"), crash >= 70 && sleep >= 70)
         },
     },
     Goal {
         name: "overload",
-        target: "10,000 idle connections and 64 MiB messages: a normal client is served within 1 s, memory is bounded",
-        parts: &["cluster"],
-        kind: "overload",
+        target: "10,000 idle connections and 64 MiB messages: a normal client waits at most 1 s, memory is bounded",
+        part: "cluster",
+        kinds: &["overload"],
         reached: |sum| {
-            let (silent, _) = sum.bounds("silent").unwrap_or_default();
-            let (_, slowest) = sum.bounds("slowest_ms").unwrap_or_default();
-            let (_, grown) = sum.bounds("grown_mebibytes").unwrap_or_default();
-            let connections = counted(silent, "connection");
+            let [slowest, grown] = ["slowest_ms", "grown_mebibytes"].map(|name| sum.most(name));
+            let connections = counted(sum.least("silent"), "connection");
             let figure = format!("{connections}, slowest request {slowest} ms, memory grew by {grown} MiB");
-            (figure, silent >= 10_000 && slowest <= 1000)
+            (figure, sum.least("silent") >= 10_000 && slowest <= 1000)
+        },
+    },
+    Goal {
+        name: "soak",
+        target: "2 hours with a kill every 10 minutes, rolling restarts, splits, backups and an upgrade",
+        part: "soak",
+        kinds: &["soak"],
+        reached: |sum| {
+            let minutes = sum.total("seconds") / 60;
+            let steps = ["kill", "rolling restart", "split", "merge", "backup", "upgrade"];
+            let (steps, has_all) = all_occur(&steps.map(|name| (sum.entry("steps", name), name)));
+            (format!("{}, {steps}", counted(minutes, "minute")), has_all && minutes >= 120 && sum.faults() >= 12)
+        },
+    },
+    Goal {
+        name: "requests served in the soak",
+        target: "99.99% within their default timeout",
+        part: "soak",
+        kinds: &["soak-protocol"],
+        reached: |sum| served(sum, "requests", 10_000),
+    },
+    Goal {
+        name: "seconds served in the soak",
+        target: "99.9% without a failed request",
+        part: "soak",
+        kinds: &["soak-protocol"],
+        reached: |sum| served(sum, "seconds", 1000),
+    },
+    Goal {
+        name: "flat resources in the soak",
+        target: "memory, open files and disk do not grow after the warm-up",
+        part: "soak",
+        kinds: &["soak-resource"],
+        reached: |sum| {
+            let states = ["memory", "open files", "disk"].map(|name| {
+                let trends = sum.only(|run| run.text("name") == name);
+                let state = match (trends.count(), trends.least("flat")) {
+                    (0, _) => "undecided",
+                    (_, 0) => "growing",
+                    _ => "flat",
+                };
+                format!("{name} {state}")
+            });
+            (states.join(", "), states.iter().all(|state| state.ends_with("flat")))
+        },
+    },
+    Goal {
+        name: "leaks",
+        target: "a node under Valgrind loses no memory; planted leaks of Rust and RocksDB are found",
+        part: "leaks",
+        kinds: &["leaks", "memcheck"],
+        reached: |sum| {
+            let [lost, allocations, errors] =
+                ["lost_bytes", "allocations", "memory_errors"].map(|name| sum.entry("checked", name));
+            let is_sensitive = ["rust_leaks", "rocksdb_leaks"].iter().all(|name| sum.entry("control", name) > 0);
+            let figure = listed(&[(allocations, "allocation"), (lost, "lost byte"), (errors, "memory error")]);
+            let control = if is_sensitive { "found" } else { "not found" };
+            (format!("{figure}; planted leaks {control}"), is_sensitive && lost + errors == 0)
+        },
+    },
+    Goal {
+        name: "fuzzing",
+        target: "5 minutes for every target",
+        part: "fuzz",
+        kinds: &["fuzz"],
+        reached: |sum| {
+            let figure = listed(&[(sum.count(), "target"), (sum.total("inputs"), "input")]);
+            (format!("{figure}, at least {} s each", sum.least("seconds")), sum.least("seconds") >= 300)
+        },
+    },
+    Goal {
+        name: "mutants",
+        target: "every mutant is caught",
+        part: "mutants",
+        kinds: &["mutants"],
+        reached: |sum| {
+            (format!("{} of {} caught", sum.total("caught"), sum.count()), sum.total("caught") == sum.count())
         },
     },
 ];
 
-fn violations(sum: &Sum) -> String {
-    counted(sum.total("violations"), "violation")
+/// "1 seed, 2 splits".
+fn listed(counts: &[(u64, &str)]) -> String {
+    Vec::from_iter(counts.iter().map(|(count, noun)| counted(*count, noun))).join(", ")
 }
 
-fn times(sum: &Sum, fault: &str) -> u64 {
-    sum.faults.get(fault).copied().unwrap_or_default()
+fn all_occur(counts: &[(u64, &str)]) -> Reached {
+    (listed(counts), counts.iter().all(|(count, _)| *count > 0))
 }
 
-fn seconds(milliseconds: u64) -> String {
-    format!("{:.1} s", milliseconds as f64 / 1000.0)
+/// `events` are the fields that show that the variant's feature was used, each with its noun.
+fn storm_variant(sum: &Sum<'_>, events: &[(&str, &str)]) -> Reached {
+    let mut counts = vec![(sum.count(), "storm")];
+    counts.extend(events.iter().map(|(field, noun)| (sum.total(field), *noun)));
+    all_occur(&counts)
+}
+
+/// Reached if each protocol failed to serve at most one in so many requests or seconds.
+fn served(protocols: &Sum<'_>, unit: &str, one_in: u64) -> Reached {
+    let is_reached = |run: &&Run| (run.count(unit) - run.count(&format!("{unit}_served"))) * one_in <= run.count(unit);
+    (format!("{} {unit}", served_shares(protocols, unit)), protocols.runs.iter().all(is_reached))
+}
+
+/// "99.000% of Redis and 98.000% of gRPC", for `requests` or `seconds`.
+pub(super) fn served_shares(protocols: &Sum<'_>, unit: &str) -> String {
+    let share = |run: &Run| percent(run.count(&format!("{unit}_served")), run.count(unit), 3);
+    list(&Vec::from_iter(protocols.runs.iter().map(|run| format!("{} of {}", share(run), run.text("name")))))
 }
 
 impl Goal {
-    /// The cells "reached" and "met".
-    fn cells(&self, all: &[Part]) -> (String, String) {
-        let own: Vec<&Part> = all.iter().filter(|part| self.parts.contains(&part.name.as_str())).collect();
-        let sum = Sum::of(own.iter().flat_map(|part| &part.runs).filter(|run| run.kind == self.kind));
-        let (figure, is_reached) = if sum.runs > 0 { (self.reached)(&sum) } else { ("not run".to_owned(), false) };
-        let failed: Vec<&str> =
-            own.iter().filter(|part| part.result == Outcome::Failed).map(|part| part.name.as_str()).collect();
-        let violated: Vec<&str> =
-            all.iter().filter(|part| self.is_violated_in(part)).map(|part| part.name.as_str()).collect();
-        let missing = parts::never_run(all, self.parts);
-        let met = if !failed.is_empty() {
-            format!("**no**: {} failed", named("part", &failed))
-        } else if !violated.is_empty() {
-            format!("**no**: violations in {}", named("part", &violated))
-        } else if sum.runs > 0 && !missing.is_empty() {
-            format!("**no**: {} never ran", named("part", &missing))
-        } else if is_reached {
-            "yes".to_owned()
-        } else {
-            "**no**".to_owned()
+    /// The goal's figures, followed by the reason if they do not count; `None` if it has no runs.
+    fn judge(&self, all: &[Part]) -> Option<Reached> {
+        let is_relevant = |run: &Run| self.kinds.contains(&run.kind.as_str());
+        let own = all.iter().find(|part| part.name == self.part)?;
+        let sum = Some(parts::runs([own]).only(is_relevant)).filter(|sum| sum.count() > 0)?;
+        let (figure, is_reached) = (self.reached)(&sum);
+        let violated = parts::names(all, |part| Sum::of(&part.runs).only(is_relevant).total("violations") > 0);
+        let objection = match own.result {
+            _ if !violated.is_empty() => format!("violations in {}", named("part", &violated)),
+            Outcome::Failed => format!("part {} failed", self.part),
+            Outcome::Unfinished => format!("part {} is unfinished", self.part),
+            Outcome::Passed | Outcome::Incomplete => return Some((figure, is_reached)),
         };
-        (figure, met)
+        Some((format!("{figure}; {objection}"), false))
     }
+}
 
-    fn is_violated_in(&self, part: &Part) -> bool {
-        Sum::of(part.runs.iter().filter(|run| run.kind == self.kind)).total("violations") > 0
-    }
+/// The names of the goals that have runs and are not met.
+pub(super) fn missed(parts: &[Part]) -> Vec<&'static str> {
+    GOALS.iter().filter(|goal| matches!(goal.judge(parts), Some((_, false)))).map(|goal| goal.name).collect()
 }
 
 /// The table of goals.
 pub(super) fn table(parts: &[Part]) -> String {
-    let mut table = "| goal | target | reached | met |\n|---|---|---|---|\n".to_owned();
-    for goal in &GOALS {
-        let (figure, met) = goal.cells(parts);
-        let _ = writeln!(table, "| {} | {} | {figure} | {met} |", goal.name, goal.target);
-    }
-    table
+    let rows = GOALS.iter().map(|goal| {
+        let (figure, is_met) = goal.judge(parts).unwrap_or_else(|| ("not run".to_owned(), false));
+        [goal.name.to_owned(), goal.target.to_owned(), figure, yes_or_no(is_met)]
+    });
+    text::table(["goal", "target, without a violation", "reached", "met"], rows)
 }

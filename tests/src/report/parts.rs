@@ -11,10 +11,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
-use super::sums::Run;
+use super::sums::{Run, Sum};
 
 /// All parts, in the order of the page.
-pub(super) const NAMES: [&str; 11] = [
+pub(super) const NAMES: [&str; 12] = [
     "cluster",
     "storms",
     "disks",
@@ -22,10 +22,11 @@ pub(super) const NAMES: [&str; 11] = [
     "simulation",
     "outside",
     "servers",
-    "mutants-1",
-    "mutants-2",
-    "mutants-3",
+    "mutants",
     "fuzz",
+    "coverage",
+    "leaks",
+    "soak",
 ];
 
 /// How a part ended.
@@ -36,6 +37,8 @@ pub(super) enum Outcome {
     Failed,
     /// Nothing failed, but something could not run.
     Incomplete,
+    /// It was interrupted before a stage failed.
+    Unfinished,
 }
 
 /// The last result of one part.
@@ -44,17 +47,32 @@ pub(super) struct Part {
     #[serde(rename = "part")]
     pub(super) name: String,
     pub(super) commit: String,
+    /// A hash of all files except documentation and results.
+    #[serde(default)]
+    code: String,
+    #[serde(default)]
+    pub(super) seed: String,
     pub(super) date: String,
     pub(super) seconds: u64,
     pub(super) result: Outcome,
     pub(super) failed_steps: String,
     pub(super) not_run: String,
+    /// The failed and interrupted attempts on the same code.
+    #[serde(default)]
+    pub(super) earlier: String,
     pub(super) machine: String,
-    /// The features that the result covers and lacks, for a result that is much older than the product. Optional.
+    /// A caveat for a result that is much older than the product.
     #[serde(default)]
     pub(super) scope: String,
     #[serde(skip)]
     pub(super) runs: Vec<Run>,
+}
+
+impl Part {
+    /// Equal for parts that tested the same code.
+    pub(super) fn version(&self) -> &str {
+        if self.code.is_empty() { &self.commit } else { &self.code }
+    }
 }
 
 /// Reads the parts that have a result, in the order of [`NAMES`].
@@ -85,13 +103,18 @@ fn read_part(file: &Path) -> Result<Part> {
     let runs = file.with_extension("jsonl");
     let runs = if runs.is_file() { fs::read_to_string(runs)? } else { String::new() };
     for line in runs.lines().filter(|line| !line.trim().is_empty()) {
-        let run = Run::parse(line, &part.commit).with_context(|| format!("the run {line}"))?;
+        let run = serde_json::from_str(line).with_context(|| format!("the run {line}"))?;
         part.runs.push(run);
     }
     Ok(part)
 }
 
-/// Those of `names` that have no result.
-pub(super) fn never_run<'n>(parts: &[Part], names: &[&'n str]) -> Vec<&'n str> {
-    names.iter().copied().filter(|name| parts.iter().all(|part| part.name != *name)).collect()
+/// The runs whose figures count.
+pub(super) fn runs<'p>(parts: impl IntoIterator<Item = &'p Part>) -> Sum<'p> {
+    Sum::of(parts.into_iter().flat_map(|part| &part.runs).filter(|run| !run.superseded))
+}
+
+/// The names of the parts that meet a condition.
+pub(super) fn names(parts: &[Part], is_wanted: impl Fn(&Part) -> bool) -> Vec<&str> {
+    parts.iter().filter(|part| is_wanted(part)).map(|part| part.name.as_str()).collect()
 }

@@ -1,130 +1,108 @@
 //! Runs, and their figures added up.
 //!
-//! A run is one line of JSON. `operations` counts only operations that a checker verified from a history; a test without a
-//! history reports `acknowledged` and `read_back`.
+//! A run is one line of JSON, with the fields that docs/testing/README.md lists.
 //!
-//! A line with `runs` summarises that many runs: its counts are totals, its times and rates are the worst, and an array
-//! lists several values of one figure (`"nodes":[3,5]`).
-//!
-//! Not here: which runs are added up for what (report, goals).
+//! Not here: which runs are added up for what (goals, sections).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The kind of run that tests the checkers against a deliberately faulty server. Its operations say nothing of the product.
 pub(super) const NEGATIVE_CONTROL: &str = "negative-control";
 
 /// One line of a part's runs.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
 pub(super) struct Run {
     pub(super) kind: String,
-    commit: String,
+    /// Its stage was repeated, so only its violations count.
+    #[serde(default)]
+    pub(super) superseded: bool,
+    #[serde(flatten)]
     fields: Map<String, Value>,
 }
 
 impl Run {
-    /// Parses a line. The run has the commit of its part unless it names its own.
-    pub(super) fn parse(line: &str, part_commit: &str) -> Result<Self> {
-        let fields: Map<String, Value> = serde_json::from_str(line)?;
-        let kind = fields.get("kind").and_then(Value::as_str).context("it has no kind")?.to_owned();
-        let commit = fields.get("commit").and_then(Value::as_str).unwrap_or(part_commit).to_owned();
-        Ok(Self { kind, commit, fields })
-    }
-
-    /// Whether a checker verified a history of the product in this run.
+    /// Whether a checker judged operations of the product in this run.
     pub(super) fn is_judged(&self) -> bool {
-        self.kind != NEGATIVE_CONTROL && self.count("operations").is_some_and(|operations| operations > 0)
+        self.kind != NEGATIVE_CONTROL && self.count("operations") > 0
     }
 
-    fn count(&self, name: &str) -> Option<u64> {
-        self.fields.get(name).and_then(Value::as_u64)
+    /// A figure; 0 if the run lacks it.
+    pub(super) fn count(&self, name: &str) -> u64 {
+        self.fields.get(name).and_then(Value::as_u64).unwrap_or_default()
+    }
+
+    pub(super) fn text(&self, name: &str) -> &str {
+        self.fields.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 }
 
-/// Several runs added up.
+/// Several runs. A figure that none of them has is 0.
 #[derive(Debug, Default)]
-pub(super) struct Sum {
-    pub(super) runs: u64,
-    pub(super) commits: BTreeSet<String>,
-    pub(super) seeds: Vec<u64>,
-    figures: BTreeMap<String, Figure>,
-    pub(super) faults: BTreeMap<String, u64>,
-    pub(super) judged: BTreeMap<String, u64>,
+pub(super) struct Sum<'r> {
+    pub(super) runs: Vec<&'r Run>,
 }
 
-/// The values that runs reported under one name.
-#[derive(Clone, Copy, Debug)]
-struct Figure {
-    total: u64,
-    least: u64,
-    most: u64,
-}
+impl<'r> Sum<'r> {
+    pub(super) fn of(runs: impl IntoIterator<Item = &'r Run>) -> Self {
+        Self { runs: runs.into_iter().collect() }
+    }
 
-impl Sum {
-    pub(super) fn of<'r>(runs: impl IntoIterator<Item = &'r Run>) -> Self {
-        let mut sum = Self::default();
-        for run in runs {
-            sum.add(run);
+    pub(super) fn only(&self, is_wanted: impl Fn(&Run) -> bool) -> Self {
+        Self::of(self.runs.iter().copied().filter(|run| is_wanted(run)))
+    }
+
+    pub(super) fn of_kind(&self, kind: &str) -> Self {
+        self.only(|run| run.kind == kind)
+    }
+
+    pub(super) fn grouped(&self, key: impl Fn(&'r Run) -> &'r str) -> BTreeMap<&'r str, Self> {
+        let mut groups: BTreeMap<&str, Self> = BTreeMap::new();
+        for &run in &self.runs {
+            groups.entry(key(run)).or_default().runs.push(run);
         }
-        sum
+        groups
     }
 
-    fn add(&mut self, run: &Run) {
-        self.runs += run.count("runs").unwrap_or(1);
-        self.commits.insert(run.commit.clone());
-        for (name, value) in &run.fields {
-            let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            let numbers = values.iter().filter_map(Value::as_u64);
-            match name.as_str() {
-                "seed" => self.seeds.extend(numbers),
-                "faults" => add_all(&mut self.faults, value),
-                "judged" => add_all(&mut self.judged, value),
-                _ => numbers.for_each(|number| self.note(name, number)),
-            }
-        }
+    pub(super) fn count(&self) -> u64 {
+        self.runs.len() as u64
     }
 
-    fn note(&mut self, name: &str, value: u64) {
-        let figure = self.figures.entry(name.to_owned()).or_insert(Figure { total: 0, least: value, most: value });
-        figure.total += value;
-        figure.least = figure.least.min(value);
-        figure.most = figure.most.max(value);
-    }
-
-    /// The total over all runs; 0 if no run reports the figure.
     pub(super) fn total(&self, name: &str) -> u64 {
-        self.figures.get(name).map_or(0, |figure| figure.total)
+        self.values(name).sum()
     }
 
-    /// The smallest and the largest value that a run reports.
-    pub(super) fn bounds(&self, name: &str) -> Option<(u64, u64)> {
-        self.figures.get(name).map(|figure| (figure.least, figure.most))
+    pub(super) fn least(&self, name: &str) -> u64 {
+        self.values(name).min().unwrap_or_default()
     }
 
-    /// The largest value of each time, in milliseconds.
-    pub(super) fn longest(&self) -> impl Iterator<Item = (&str, u64)> {
-        let times = self.figures.iter().filter_map(|(name, figure)| Some((name.strip_suffix("_ms")?, figure.most)));
-        times.filter(|(_, most)| *most > 0)
+    pub(super) fn most(&self, name: &str) -> u64 {
+        self.values(name).max().unwrap_or_default()
     }
 
+    fn values(&self, name: &str) -> impl Iterator<Item = u64> {
+        self.runs.iter().filter_map(move |run| run.fields.get(name)?.as_u64())
+    }
+
+    /// The totals of a field that maps names to counts, without those that are 0.
+    pub(super) fn counts(&self, field: &str) -> BTreeMap<&'r str, u64> {
+        let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
+        for (name, count) in self.runs.iter().filter_map(|&run| run.fields.get(field)?.as_object()).flatten() {
+            *totals.entry(name.as_str()).or_default() += count.as_u64().unwrap_or_default();
+        }
+        totals.retain(|_, total| *total > 0);
+        totals
+    }
+
+    /// One of the [`Sum::counts`].
+    pub(super) fn entry(&self, field: &str, name: &str) -> u64 {
+        self.counts(field).get(name).copied().unwrap_or_default()
+    }
+
+    /// The injected faults. The simulation also lists how many of them completed, as `NAME_done`.
     pub(super) fn faults(&self) -> u64 {
-        self.faults.values().sum()
+        self.counts("faults").iter().filter(|(name, _)| !name.ends_with("_done")).map(|(_, count)| count).sum()
     }
-}
-
-fn add_all(to: &mut BTreeMap<String, u64>, counts: &Value) {
-    for (name, count) in counts.as_object().into_iter().flatten() {
-        *to.entry(name.clone()).or_default() += count.as_u64().unwrap_or_default();
-    }
-}
-
-/// Adds up the runs of each kind.
-pub(super) fn by_kind<'r>(runs: impl IntoIterator<Item = &'r Run>) -> BTreeMap<&'r str, Sum> {
-    let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
-    for run in runs {
-        sums.entry(run.kind.as_str()).or_default().add(run);
-    }
-    sums
 }

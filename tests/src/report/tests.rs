@@ -51,11 +51,11 @@ fn runs_are_added_up_by_kind() {
         r#"{"kind":"cluster","seed":1,"seconds":1800,"operations":1000,"faults":{"kill":2},"served_after_ms":5}"#,
         r#"{"kind":"cluster","seed":2,"seconds":1800,"operations":20,"faults":{"kill":1,"pause":1},"violations":1}"#,
     ];
-    let simulated = r#"{"kind":"simulation","seed":3,"operations":5,"judged":{"feed_complete":7,"fenced":0}}"#;
-    let page = page(&parts_of(&[("storms", "failed", &runs), ("simulation", "passed", &[simulated])]));
-    assert_shows(&page, "| storms | cluster | c1 | 2 | 1.00 | 1,020 |  |  | 4 | 1 |");
-    assert_shows(&page, "kind cluster: 2 kinds of faults; longest recovery from a storm 5 ms; seeds 1, 2.");
-    assert_shows(&page, "kind simulation: 7 changes delivered to watches; seeds 3.");
+    let simulated = r#"{"kind":"simulation","operations":5,"workloads":{"stale_reads":5},"faults":{"splits_done":7}}"#;
+    let idle = r#"{"kind":"simulation","workloads":{"stale_reads":0}}"#;
+    let page = page(&parts_of(&[("storms", "failed", &runs), ("simulation", "passed", &[simulated, idle])]));
+    assert_shows(&page, "| storm: full load | 2 | 60.0 | 1,020 |  | 4 | 1 |");
+    assert_shows(&page, "| stale reads | 1 | 5 |");
     assert_shows(&page, "**1,025 operations** under 4 injected faults");
     assert_shows(&page, "**1 violation**");
 }
@@ -64,42 +64,43 @@ fn runs_are_added_up_by_kind() {
 fn the_headline_counts_only_what_a_checker_judged_of_the_product() {
     let runs = [
         r#"{"kind":"cluster","operations":30,"faults":{"kill":2}}"#,
-        r#"{"kind":"saturation","commit":"c2","operations":0,"acknowledged":900,"read_back":8,"faults":{"pause":5}}"#,
-        r#"{"kind":"negative-control","commit":"c3","operations":70,"found":1}"#,
+        r#"{"kind":"saturation","operations":0,"acknowledged":900,"read_back":8,"faults":{"pause":5}}"#,
+        r#"{"kind":"negative-control","operations":70,"found":1}"#,
     ];
     let page = page(&parts_of(&[("storms", "passed", &runs)]));
-    assert_shows(&page, "**30 operations** under 2 injected faults at commit c1 (2026-01-02): 30 in fault storms");
-    assert_shows(&page, "| storms | saturation | c2 | 1 |  |  | 900 | 8 | 5 | 0 |");
-    assert_shows(&page, "| storms | negative-control | c3 | 1 |  |  |  |  |  | 0 |");
+    assert_shows(
+        &page,
+        "(2026-01-02), checkers verified **30 operations** under 2 injected faults:\n30 in fault storms",
+    );
+    assert_shows(&page, "| saturation | 1 | 0.0 |  | 8 | 5 | 0 |");
+    assert!(!page.contains("| 70 |"), "{page}");
 }
 
 #[test]
-fn the_summary_names_commits_dates_scope_and_parts_that_did_not_pass() {
-    let storm = r#"{"kind":"cluster","commit":"c0","operations":30}"#;
+fn the_summary_names_dates_scope_and_parts_that_did_not_pass() {
+    let storm = r#"{"kind":"cluster","operations":30}"#;
     let mut parts = parts_of(&[("storms", "failed", &[storm]), ("disks", "incomplete", &[CUTS])]);
     parts[0].date = "2026-01-01".to_owned();
     parts[0].scope = "no transactions".to_owned();
     parts[0].failed_steps = "saturation".to_owned();
     parts[1].not_run = "growth".to_owned();
     let summary = summary(&parts);
-    assert_shows(&summary, "at commits c0 and c1 (2026-01-01 to 2026-01-02)");
-    assert_shows(&summary, ": 30 in fault storms on real clusters and 12 across power cuts.");
-    assert_shows(&summary, "Scope of the part storms: no transactions.");
+    assert_shows(&summary, "(2026-01-01 to 2026-01-02)");
+    assert_shows(&summary, "30 in fault storms on real clusters and 12 under disk faults");
+    assert_shows(&summary, "Scope of the part storms: no transactions.\nGoals missed: storms, load during faults,");
     assert_shows(
         &summary,
-        "**Failed**: part storms.\nIncomplete: part disks.\nNever run: parts cluster, failpoints, simulation,",
+        "**Failed** parts: storms.\nIncomplete parts: disks.\nParts without a result: cluster, failpoints,",
     );
-    let table = parts_table(&parts);
-    assert_shows(&table, "| storms | c1 | 2026-01-01 | 1.5 | **failed**; failed steps: saturation |");
-    assert_shows(&table, "| disks | c1 | 2026-01-02 | 1.5 | incomplete; not run: growth |");
-    assert_shows(&table, "| fuzz | | | | never run |");
+    let page = page(&parts);
+    assert_shows(&page, "| storms | c1 | 2026-01-01 |  | 1.5 | **failed**; failed stages: saturation |");
+    assert_shows(&page, "| disks | c1 | 2026-01-02 |  | 1.5 | incomplete; not run: growth |");
 }
 
 #[test]
 fn a_goal_without_runs_is_not_met() {
-    let table = goals::table(&parts_of(&[("simulation", "passed", &[r#"{"kind":"simulation","seed":3}"#])]));
-    assert_shows(&table, "| 1 seed, 0.00 simulated hours, 0 violations | **no** |");
-    assert_eq!(table.matches("| not run | **no** |").count(), 13, "{table}");
+    let table = goals::table(&parts_of(&[("simulation", "passed", &[])]));
+    assert!(table.lines().skip(2).all(|row| row.ends_with("| not run | **no** |")), "{table}");
 }
 
 #[test]
@@ -120,44 +121,89 @@ fn a_goal_is_met_by_its_figures_and_by_no_less() {
 
 #[test]
 fn a_part_that_failed_reaches_no_goal() {
-    for (result, met) in [("passed", "yes"), ("incomplete", "yes"), ("failed", "**no**: part disks failed")] {
-        let table = goals::table(&parts_of(&[("disks", result, &[CUTS])]));
-        assert_shows(&table, &format!("| 20 cuts, 9 writes acknowledged, 0 violations | {met} |"));
+    for (result, end) in [
+        ("passed", " | yes"),
+        ("incomplete", " | yes"),
+        ("failed", "; part disks failed | **no**"),
+        ("unfinished", "; part disks is unfinished | **no**"),
+    ] {
+        assert_shows(&goals::table(&parts_of(&[("disks", result, &[CUTS])])), &format!(", 9 writes{end} |"));
     }
 }
 
 #[test]
 fn runs_of_another_part_add_nothing_to_a_goal_but_their_violations_count() {
     let table = |run: &str| goals::table(&parts_of(&[("cluster", "failed", &[run]), ("disks", "passed", &[CUTS])]));
-    assert_shows(&table(CUTS), "| 20 cuts, 9 writes acknowledged, 0 violations | yes |");
-    let lost = r#"{"kind":"power-cut","violations":1}"#;
-    assert_shows(&table(lost), "| 20 cuts, 9 writes acknowledged, 0 violations | **no**: violations in part cluster |");
+    assert_shows(&table(CUTS), "| 20 cuts (0 with encryption), 9 writes | yes |");
+    assert_shows(&table(r#"{"kind":"power-cut","violations":1}"#), "9 writes; violations in part cluster | **no** |");
 }
 
 #[test]
-fn a_goal_of_several_parts_needs_them_all() {
-    let third = |name: &str| {
-        let judged: BTreeMap<String, u64> = (0..6).map(|index| (format!("{name}{index}"), 1)).collect();
-        json!({"kind": "mutants", "runs": 6, "mutants": 6, "caught": 6, "judged": judged}).to_string()
+fn a_repeated_stage_keeps_its_violations_and_counts_nothing_twice() {
+    let lost = r#"{"superseded":true,"kind":"power-cut","operations":5,"acknowledged":3,"violations":1}"#;
+    let mut parts = parts_of(&[("disks", "passed", &[lost, CUTS])]);
+    parts[0].earlier = "failed on 2026-01-01 (tests:power_cut)".to_owned();
+    let page = page(&parts);
+    assert_shows(&page, "**12 operations**");
+    assert_shows(&page, "**1 violation**");
+    assert_shows(&page, "Parts with an earlier failure on the same code: disks.");
+    assert_shows(&page, ", 9 writes; violations in part disks | **no** |");
+    assert_shows(&page, "| passed; earlier: failed on 2026-01-01 (tests:power_cut) |");
+}
+
+#[test]
+fn each_protocol_and_each_resource_of_the_soak_must_reach_the_goal() {
+    let protocol = |name: &str, served: u64| {
+        let run = json!({
+            "kind": "soak-protocol", "name": name,
+            "requests": 1_000_000, "requests_served": served, "seconds": 1000, "seconds_served": 999,
+        });
+        run.to_string()
     };
-    let (first, second, last) = (third("a"), third("b"), third("c"));
-    let mut parts = parts_of(&[
-        ("mutants-1", "passed", &[first.as_str()]),
-        ("mutants-2", "passed", &[second.as_str()]),
-        ("mutants-3", "passed", &[last.as_str()]),
-    ]);
-    assert_shows(&goals::table(&parts), "| 18 of 18 caught, 18 distinct | yes |");
-    parts.pop();
-    assert_shows(&goals::table(&parts), "| 12 of 12 caught, 12 distinct | **no**: part mutants-3 never ran |");
+    let resource = |name: &str, flat: u8| json!({"kind": "soak-resource", "name": name, "flat": flat}).to_string();
+    let runs = [
+        protocol("gRPC", 1_000_000),
+        protocol("Redis", 999_899),
+        resource("memory", 1),
+        resource("disk", 1),
+        resource("disk", 0),
+    ];
+    let page = page(&parts_of(&[("soak", "passed", &runs.each_ref().map(String::as_str))]));
+    assert_shows(&page, "| 100.000% of gRPC and 99.989% of Redis requests | **no** |");
+    assert_shows(&page, "| 99.900% of gRPC and 99.900% of Redis seconds | yes |");
+    assert_shows(&page, "| memory flat, open files undecided, disk growing | **no** |");
+    assert_shows(&page, "| Redis | 1,000,000 | 101 | 1,000 | 1 |");
 }
 
 #[test]
-fn a_summary_line_stands_for_several_runs() {
-    let line = r#"{"kind":"cluster","runs":10,"seed":[1,2],"nodes":[3,5],"mean_per_second":30,"per_second":20}"#;
-    let page = page(&parts_of(&[("storms", "passed", &[line])]));
-    assert_shows(&page, "| 10 storms, 0 s in total, 3 to 5 nodes,");
-    assert_shows(&page, "| 30/s (slowest storm 20/s),");
-    assert_shows(&page, "seeds 1, 2 and more.");
+fn a_leak_check_counts_only_if_its_control_found_both_kinds_of_leaks() {
+    for (rocksdb_leaks, end) in [(0, "not found | **no** |"), (1, "found | yes |")] {
+        let run = json!({"kind": "memcheck", "control": {"rust_leaks": 1, "rocksdb_leaks": rocksdb_leaks}}).to_string();
+        assert_shows(
+            &goals::table(&parts_of(&[("leaks", "passed", &[run.as_str()])])),
+            &format!("planted leaks {end}"),
+        );
+    }
+}
+
+#[test]
+fn fuzz_targets_mutants_and_coverage_are_listed() {
+    let targets =
+        [r#"{"kind":"fuzz","name":"a","seconds":900,"inputs":5}"#, r#"{"kind":"fuzz","name":"b","seconds":299}"#];
+    let mutants = [
+        r#"{"kind":"mutants","name":"one","crate":"kv-raft","caught":1}"#,
+        r#"{"kind":"mutants","name":"two","crate":"kv-raft","caught":0}"#,
+    ];
+    let crates = [r#"{"kind":"coverage","name":"kv-raft","lines":3000,"lines_covered":2000}"#];
+    let page = page(&parts_of(&[
+        ("fuzz", "passed", &targets),
+        ("mutants", "passed", &mutants),
+        ("coverage", "passed", &crates),
+    ]));
+    assert_shows(&page, "| `a` | 900 | 5 | 0 |");
+    assert_shows(&page, "| kv-raft | 2 | 1 | two |");
+    assert_shows(&page, "| kv-raft | 3,000 | 66.6% |");
+    assert_shows(&page, "Goals missed: fuzzing, mutants.");
 }
 
 #[test]

@@ -1,0 +1,45 @@
+//! The kinds of runs, in the reader's words.
+
+/// The storms on real clusters.
+pub(super) const STORMS: &[&str] = &[
+    "cluster",
+    "secure",
+    "standby",
+    "scheduled",
+    "encryption",
+    "languages",
+    "redis",
+    "redis-cluster",
+    "redis-large",
+    "data-calls",
+];
+
+/// The title of a kind's row.
+pub(super) fn title(kind: &str) -> &str {
+    match kind {
+        "cluster" => "storm: full load",
+        "secure" => "storm: TLS, encryption and limited roles",
+        "standby" => "storm: with a standby cluster",
+        "scheduled" => "storm: fixed schedules",
+        "encryption" => "storm: encryption at rest",
+        "languages" => "storm: clients of all languages",
+        "redis" => "storm: Redis port",
+        "redis-cluster" => "storm: Redis Cluster port",
+        "redis-large" => "storm: large Redis values",
+        "data-calls" => "storm: counters and range deletions",
+        "disk" => "disk faults",
+        "power-cut" => "power cuts",
+        "leaks" => "leak check",
+        _ => kind,
+    }
+}
+
+/// Where the operations of a kind took place, for the summary.
+pub(super) fn setting(kind: &str) -> &'static str {
+    match kind {
+        "simulation" => "in the simulation",
+        "soak" => "in the soak",
+        _ if STORMS.contains(&kind) => "in fault storms on real clusters",
+        _ => "under disk faults and in other tests",
+    }
+}

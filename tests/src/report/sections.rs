@@ -1,0 +1,158 @@
+//! The sections of the page after the goals. A section without runs is left out.
+//!
+//! Not here: whether figures reach their targets (goals).
+
+use std::collections::BTreeSet;
+
+use super::kinds;
+use super::parts::{self, Outcome, Part};
+use super::sums::Sum;
+use super::text::{counted, list, minutes, number, percent, seconds, table, yes_or_no};
+
+const OPERATIONS_LEGEND: &str = "An operation counts if it was answered and a checker judged its result. Failed requests, reads of one key with unbounded
+staleness and the negative control do not count. Tests without a history only read values back. The simulation's minutes
+are simulated.";
+
+pub(super) fn all(parts: &[Part]) -> String {
+    let runs = parts::runs(parts);
+    [
+        operations(&runs),
+        simulation(&runs.of_kind("simulation")),
+        soak(&runs),
+        fuzzing(&runs.of_kind("fuzz")),
+        mutants(&runs.of_kind("mutants")),
+        coverage(&runs.of_kind("coverage")),
+        results(parts),
+    ]
+    .concat()
+}
+
+fn section(title: &str, introduction: &str, tables: &str) -> String {
+    if tables.trim().is_empty() { String::new() } else { format!("\n## {title}\n\n{introduction}\n\n{tables}") }
+}
+
+fn operations(runs: &Sum<'_>) -> String {
+    let cell = |value: u64| if value > 0 { number(value) } else { String::new() };
+    let tests = runs.grouped(|run| kinds::title(&run.kind)).into_iter();
+    let tests = tests.filter(|(_, sum)| sum.runs.iter().any(|run| run.is_judged() || run.count("read_back") > 0));
+    let rows = tests.map(|(title, sum)| {
+        [
+            title.to_owned(),
+            number(sum.count()),
+            minutes(sum.total("seconds")),
+            cell(sum.total("operations")),
+            cell(sum.total("read_back")),
+            cell(sum.faults()),
+            number(sum.total("violations")),
+        ]
+    });
+    let titles = ["test", "runs:", "minutes:", "operations checked:", "values read back:", "faults:", "violations:"];
+    section("Checked operations", OPERATIONS_LEGEND, &table(titles, rows))
+}
+
+fn simulation(seeds: &Sum<'_>) -> String {
+    let rows = seeds.counts("workloads").into_iter().map(|(name, operations)| {
+        let with_workload = seeds.only(|seed| Sum::of([seed]).entry("workloads", name) > 0);
+        [name.replace('_', " "), number(with_workload.count()), number(operations)]
+    });
+    let introduction = "Each seed of the [simulation](testing/simulation.md) draws its workloads.";
+    section("Simulation", introduction, &table(["workload", "seeds:", "operations checked:"], rows))
+}
+
+fn soak(runs: &Sum<'_>) -> String {
+    let protocols = runs.of_kind("soak-protocol").runs.into_iter().map(|run| {
+        [
+            run.text("name").to_owned(),
+            number(run.count("requests")),
+            number(run.count("requests") - run.count("requests_served")),
+            number(run.count("seconds")),
+            number(run.count("seconds") - run.count("seconds_served")),
+            number(run.count("seconds_slow")),
+            seconds(run.count("slowest_ms")),
+        ]
+    });
+    let titles = [
+        "protocol",
+        "requests:",
+        "not served:",
+        "seconds:",
+        "not served:",
+        "with a request over 1 s:",
+        "slowest request:",
+    ];
+    let protocols = table(titles, protocols);
+    let resources = runs.of_kind("soak-resource").runs.into_iter().map(|run| {
+        let amount = |field| match run.text("name") {
+            "open files" => number(run.count(field)),
+            _ => format!("{} MiB", number(run.count(field) >> 20)),
+        };
+        [
+            format!("{}, node {}", run.text("name"), run.count("node")),
+            minutes(run.count("seconds")),
+            amount("early"),
+            amount("late"),
+            amount("peak"),
+            yes_or_no(run.count("flat") > 0),
+        ]
+    });
+    let resources = table(["resource", "minutes:", "second quarter:", "last quarter:", "peak:", "flat"], resources);
+    let introduction = "A second is served if all of its requests succeed within 5 s. Memory and open files are medians of one process, without\n\
+                        a restart. The [method](testing/soak.md) has the details.";
+    section("Soak", introduction, &format!("{protocols}\n{resources}"))
+}
+
+fn fuzzing(runs: &Sum<'_>) -> String {
+    let rows = runs.grouped(|run| run.text("name")).into_iter().map(|(name, sum)| {
+        [
+            format!("`{name}`"),
+            number(sum.total("seconds")),
+            number(sum.total("inputs")),
+            number(sum.total("violations")),
+        ]
+    });
+    let introduction = "libFuzzer runs each target of [tests/fuzz](../tests/fuzz) under a memory limit.";
+    section("Fuzzing", introduction, &table(["target", "seconds:", "inputs:", "failures:"], rows))
+}
+
+fn mutants(runs: &Sum<'_>) -> String {
+    let rows = runs.grouped(|run| run.text("crate")).into_iter().map(|(name, sum)| {
+        let missed = sum.runs.iter().filter(|run| run.count("caught") == 0).map(|run| run.text("name"));
+        [name.to_owned(), number(sum.count()), number(sum.total("caught")), list(&Vec::from_iter(missed))]
+    });
+    let introduction = "Each [mutant](../tests/mutants) is a known bug that a test of the gate must catch.";
+    section("Mutants", introduction, &table(["crate", "mutants:", "caught:", "missed"], rows))
+}
+
+fn coverage(runs: &Sum<'_>) -> String {
+    let rows = runs.runs.iter().map(|run| {
+        let lines = run.count("lines");
+        [run.text("name").to_owned(), number(lines), percent(run.count("lines_covered"), lines, 1)]
+    });
+    let introduction = "The lines of the product that the gate's unit and cluster tests run, by `cargo llvm-cov`.";
+    section("Coverage", introduction, &table(["crate", "lines:", "covered:"], rows))
+}
+
+fn results(parts: &[Part]) -> String {
+    let rows = parts.iter().map(|part| {
+        let mut result = match part.result {
+            Outcome::Passed => "passed",
+            Outcome::Failed => "**failed**",
+            Outcome::Incomplete => "incomplete",
+            Outcome::Unfinished => "unfinished",
+        }
+        .to_owned();
+        let details = [("failed stages", &part.failed_steps), ("not run", &part.not_run), ("earlier", &part.earlier)];
+        for (label, detail) in details.into_iter().filter(|(_, detail)| !detail.is_empty()) {
+            result.push_str(&format!("; {label}: {detail}"));
+        }
+        [part.name.clone(), part.commit.clone(), part.date.clone(), part.seed.clone(), minutes(part.seconds), result]
+    });
+    let machines: BTreeSet<String> = parts.iter().map(|part| format!("`{}`", part.machine)).collect();
+    let versions: BTreeSet<&str> = parts.iter().map(Part::version).collect();
+    let introduction = format!(
+        "These commits hold {} of the code, documentation aside. The parts ran on\n{}.",
+        counted(versions.len() as u64, "version"),
+        list(&Vec::from_iter(machines))
+    );
+    section("Parts", &introduction, &table(["part", "commit", "date", "seed", "minutes:", "result"], rows))
+}
