@@ -58,9 +58,13 @@ link_rocksdb() {
 
 # Two runs in one build directory would replace each other's binaries and logs. Stages do not inherit the lock.
 lock_tests() {
+    try_lock_tests || die "another scripts/test or scripts/proof is using $CARGO_TARGET_DIR"
+}
+
+try_lock_tests() {
     mkdir -p "$CARGO_TARGET_DIR"
     exec 6>"$CARGO_TARGET_DIR/.tests.lock"
-    flock --nonblock 6 || die "another scripts/test or scripts/proof is using $CARGO_TARGET_DIR"
+    flock --nonblock 6
 }
 
 # Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.

@@ -3,6 +3,7 @@
 #
 # A stage NAME is the function stage_NAME, with dashes as underscores. It runs in a process group of its own, after the stages that
 # NEEDS[NAME] lists. A failed stage stops only the stages that need it, so that one run shows all failures. Nothing is retried.
+# A stage NAME:ARGUMENT passes the argument to that function.
 
 declare -A NEEDS=() RESULTS=() RUNNING=()
 FAILED_STAGES=()
@@ -10,6 +11,11 @@ FAILED_STAGES=()
 FAILURE_LINES=300
 # The lines in which test runners count their tests.
 COUNTS='^ *(Summary \[|test result: .* [1-9][0-9]* passed|[0-9]+ (passed|run)\b|simulation: |passed in [0-9]+ s: )'
+
+# Hooks, which the long tier replaces. The first runs in the stage's own process.
+before_stage() { :; }
+during_stages() { :; }
+after_stage() { :; }
 
 # begin_run DIRECTORY: starts an empty list of skipped tests, and keeps the logs of the stages in DIRECTORY.
 begin_run() {
@@ -36,7 +42,7 @@ stop_stages() {
 plan() {
     local stage needed
     for stage in "$@"; do
-        read -ra needed <<<"${NEEDS[$stage]:-}"
+        read -ra needed <<<"${NEEDS[${stage%%:*}]:-}"
         plan "${needed[@]}"
         [[ " ${PLAN[*]} " == *" $stage "* ]] || PLAN+=("$stage")
     done
@@ -45,7 +51,7 @@ plan() {
 # Prints `ready`, `waiting` or `blocked`, by the results of the stages that this one needs.
 readiness() {
     local needed state=ready
-    for needed in ${NEEDS[$1]:-}; do
+    for needed in ${NEEDS[${1%%:*}]:-}; do
         case "${RESULTS[$needed]:-}" in
             passed) ;;
             '' | running) [[ "$state" == blocked ]] || state=waiting ;;
@@ -68,6 +74,7 @@ run_stages() {
         done
         ((${#RUNNING[@]} > 0)) || return 0
         finish_stage "$jobs"
+        after_stage
     done
 }
 
@@ -96,7 +103,9 @@ timed_stage() {
 run_stage() {
     (
         set -e
-        "stage_${1//-/_}"
+        IFS=: read -r name argument <<<"$1"
+        before_stage "$1"
+        "stage_${name//-/_}" ${argument:+"$argument"}
     )
     say "$?" >"$LOGS/$1.status"
 }
@@ -106,6 +115,7 @@ finish_stage() {
     local jobs="$1" pid stage=
     while [[ -z "$stage" ]]; do
         sleep 0.2
+        during_stages
         for pid in "${!RUNNING[@]}"; do
             kill -0 "$pid" 2>/dev/null && continue
             stage="${RUNNING[$pid]}"
@@ -131,11 +141,11 @@ minutes() {
 
 report_stages() {
     local stage real user system
-    printf '\n%-16s %-8s %8s %12s\n' stage result minutes 'CPU minutes'
+    printf '\n%-24s %-8s %8s %12s\n' stage result minutes 'CPU minutes'
     for stage in "${PLAN[@]}"; do
         real=0 user=0 system=0
         [[ ! -s "$LOGS/$stage.time" ]] || read -r real user system < <(tail -n 1 "$LOGS/$stage.time")
-        printf '%-16s %-8s %8s %12s\n' "$stage" "${RESULTS[$stage]}" "$(minutes "$real")" "$(minutes $((user + system)))"
+        printf '%-24s %-8s %8s %12s\n' "$stage" "${RESULTS[$stage]}" "$(minutes "$real")" "$(minutes $((user + system)))"
     done
 } >&2
 

@@ -22,13 +22,18 @@ NEEDS+=([cluster]='build tools' [redis]='build tools' [drivers]=tools [clients]=
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
 
-# A hash of the files as they are now, committed or not. Documentation and the long tier's results do not count, so that a run
-# before they are committed has the seed of the run after it.
+# Everything except documentation and the long tier's results, as pathspecs of git.
+CODE_FILES=(. ':!*.md' ':!docs' ':!tests/proof')
+PENDING_RESULTS="$CARGO_TARGET_DIR/proof"
+
+# A hash of the code as it is now, committed or not. Unlike a commit id, it survives a rebase and a commit of results.
+code_hash() {
+    git ls-files -z --cached --others --exclude-standard -- "${CODE_FILES[@]}" | LC_ALL=C sort -zu |
+        { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum | cut -c 1-16
+}
+
 tree_seed() {
-    local files=(. ':!*.md' ':!docs' ':!tests/proof') hash
-    hash="$(git ls-files -z --cached --others --exclude-standard -- "${files[@]}" | LC_ALL=C sort -zu |
-        { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum)"
-    say "$((16#${hash:0:7}))"
+    say "$((16#$(code_hash | cut -c 1-7)))"
 }
 
 use_seed() {
@@ -37,16 +42,25 @@ use_seed() {
     note "seed: TEST_SEED=$1"
 }
 
-stage_install() {
+# Parts of the long tier that run together install in turn. The lock ends with the calling shell.
+lock_installs() {
+    mkdir -p "$CARGO_TARGET_DIR"
+    exec 5>"$CARGO_TARGET_DIR/.install.lock"
+    flock 5
+}
+
+stage_install() (
+    lock_installs
     "$ROOT/scripts/install"
     cargo fetch --locked
     install_cargo_tool cargo-nextest "$NEXTEST_VERSION" || die "cargo-nextest, which runs the tests, cannot be installed"
-}
+)
 
-stage_tools() {
+stage_tools() (
+    lock_installs
     install_gate_tools
     [[ "${TEST_TIER:-}" != long ]] || install_long_tier_tools
-}
+)
 
 # The one build of all test programs and binaries.
 stage_build() {
@@ -136,20 +150,27 @@ stage_clients() {
     python_suite tests/clients
 }
 
-# Prints the last result of each part of the long tier, and its age.
+# result_file PART: the part's latest result, which may not be published yet.
+result_file() {
+    if [[ -f "$PENDING_RESULTS/$1.json" ]]; then say "$PENDING_RESULTS/$1.json"; else say "$ROOT/tests/proof/$1.json"; fi
+}
+
+# Prints the last result of each part of the long tier, and whether the code has changed since.
 report_long_tier() {
-    local part file commit age
+    local part file code state
+    code="$(code_hash)"
     note
     note "Last results of the long tier (scripts/proof PART), for information:"
     for part in "${PROOF_PARTS[@]}"; do
-        file="$ROOT/tests/proof/$part.json"
+        file="$(result_file "$part")"
         if [[ ! -f "$file" ]]; then
-            printf '  %-12s never run\n' "$part"
+            printf '  %-12s no result\n' "$part"
             continue
         fi
-        commit="$(json_text commit "$file")"
-        age="$(git rev-list --count "${commit%%[!0-9a-f]*}..HEAD" 2>/dev/null || printf 'an unknown number of')"
-        printf '  %-12s %-10s on %s, %s commits ago\n' "$part" "$(json_text result "$file")" "$(json_text date "$file")" "$age"
+        state='the code has changed since'
+        [[ "$(json_text code "$file")" != "$code" ]] || state='current: at most documentation has changed'
+        printf '  %-12s %-10s on %s at %s; %s\n' "$part" "$(json_text result "$file")" "$(json_text date "$file")" \
+            "$(json_text commit "$file")" "$state"
     done >&2
 }
 
@@ -158,6 +179,6 @@ json_text() {
     sed -n "s/.*\"$1\":\"\([^\"]*\)\".*/\1/p" "$2"
 }
 
-PROOF_PARTS=(cluster storms disks failpoints simulation outside servers mutants-1 mutants-2 mutants-3 fuzz)
+PROOF_PARTS=(cluster storms disks failpoints simulation outside servers mutants fuzz coverage leaks soak)
 # Options of cargo-nextest for the tier.
 RUN_OPTIONS=()
