@@ -4,6 +4,7 @@
 //!
 //! Not here: the promises (kv-checkers); what a replica may do (oracle).
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use kv_checkers::history::{
@@ -15,7 +16,7 @@ use kv_checkers::{feed_complete, verdict};
 #[derive(Debug)]
 pub(crate) struct History {
     recorded: history::History,
-    judged: Vec<(&'static str, usize)>,
+    judged: BTreeMap<&'static str, usize>,
     started: Instant,
     at: u64,
     unanswered: usize,
@@ -25,7 +26,7 @@ impl History {
     pub(crate) fn new(seed: u64) -> Self {
         let header = Header { source: "simulation".to_owned(), seed, ..Header::default() };
         let recorded = history::History { header, ..history::History::default() };
-        Self { recorded, judged: Vec::new(), started: Instant::now(), at: 0, unanswered: 0 }
+        Self { recorded, judged: BTreeMap::new(), started: Instant::now(), at: 0, unanswered: 0 }
     }
 
     /// Moves the history's clock to the present, and at least one nanosecond on.
@@ -129,12 +130,17 @@ impl History {
     /// The number of judged operations, and every violation. All keys must have been read at the end.
     pub(crate) fn judge(&mut self) -> (usize, Vec<String>) {
         let verdict = verdict::judge(&self.recorded);
-        self.judged = verdict.judged;
+        verdict.judged.iter().for_each(|(checker, count)| self.count_judged(checker, *count));
         (verdict.figures.checked, verdict.violations.iter().map(ToString::to_string).collect())
+    }
+
+    /// Adds to the number of things that a checker looked at, in this history or a workload's.
+    pub(crate) fn count_judged(&mut self, checker: &'static str, count: usize) {
+        *self.judged.entry(checker).or_default() += count;
     }
 
     /// How many things each checker looked at that found any.
     pub(crate) fn judged(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.judged.iter().filter(|(_, count)| *count > 0).map(|(property, count)| (*property, *count as u64))
+        self.judged.iter().filter(|(_, count)| **count > 0).map(|(property, count)| (*property, *count as u64))
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn run(context: Context) -> Result<Judgement> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let entries = entries.iter().map(|entry| (text(&entry.key), text(&entry.value))).collect();
     let (keys, violations) = restored_cut::check(&recorder.history.borrow(), backup, entries);
-    tracing::info!(keys, "compared the restored keys");
+    context.count("restored_cut", keys);
     let mut judgement = recorder.judge().await;
     judgement.violations.extend(violations.iter().map(ToString::to_string));
     Ok(judgement)

@@ -68,6 +68,11 @@ impl Context {
         }
     }
 
+    /// Adds to the number of things that a checker looked at, for the seed's record.
+    pub(crate) fn count(&self, checker: &'static str, count: usize) {
+        self.world.state.lock().history.count_judged(checker, count);
+    }
+
     /// The time for a history, in nanoseconds. No two calls return the same.
     pub(crate) fn now(&self) -> u64 {
         self.world.state.lock().history.now()

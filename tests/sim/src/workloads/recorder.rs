@@ -111,6 +111,7 @@ impl Recorder {
         let faults = self.context.world.state.lock().history.faults().to_vec();
         let history = History { faults, ..self.history.into_inner() };
         let verdict = verdict::judge(&history);
+        verdict.judged.iter().for_each(|(checker, count)| self.context.count(checker, *count));
         let violations = verdict.violations.iter().map(ToString::to_string).collect();
         Judgement { operations: verdict.figures.checked + history.leases.len(), violations }
     }

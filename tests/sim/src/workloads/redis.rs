@@ -56,6 +56,7 @@ async fn read_backup(context: &Context) -> Result<Option<Client>> {
         read.invoke = backup.invoke;
         read.complete = backup.complete;
     }
+    context.count("restored_redis", 1);
     Ok(Some(reader))
 }
 
