@@ -83,6 +83,14 @@ def named(folder: Path) -> list[Node]:
     return [plain(host, folder, arguments, env) for host in hosts]
 
 
+def server_packages(folder: Path) -> list[str]:
+    """The archive and the Debian package of the release in KV_PACKAGES, or else new ones."""
+    if release := os.environ.get("KV_PACKAGES"):
+        return [str(file) for pattern in ("kv-*-linux-*.tar.gz", "*.deb") for file in Path(release).glob(pattern)]
+    archive, package, _ = run(ROOT / "scripts/release", "--server-only", folder).splitlines()
+    return [archive, package]
+
+
 class Starts(unittest.TestCase):
     """See the module."""
 
@@ -167,7 +175,7 @@ class Starts(unittest.TestCase):
     @unittest.skipUnless(all(map(shutil.which, ("dpkg-shlibdeps", "systemd-analyze", "groff"))), "needs Debian's tools")
     def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
         folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        archive, package, _ = run(ROOT / "scripts/release", folder).splitlines()
+        archive, package = server_packages(folder)
         run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", folder)
         self.assertEqual(run(folder / "bin/kvctl", "--version"), run(BINARIES / "kvctl", "--version"))
         self.assertIn("libc6", run("dpkg-deb", "--field", package, "Depends"))

@@ -1,0 +1,97 @@
+# shellcheck shell=bash
+# Packs kv-node and kvctl for scripts/release, with their man pages and completions, the .proto files, the manual and
+# deploy/. It builds in WORK and writes to PACKAGES.
+
+# Prints the name of the archive, without its suffix.
+server_name() {
+    say "kv-$VERSION-linux-$(uname -m)"
+}
+
+debian_name() {
+    say "kv_${VERSION}_$(dpkg --print-architecture).deb"
+}
+
+# archive NAME: packs the directory WORK/NAME.
+archive() {
+    tar --create --gzip --owner=0 --group=0 --file "$PACKAGES/$1.tar.gz" --directory "$WORK" "$1"
+}
+
+pack_server() {
+    local name
+    name="$(server_name)"
+    gather "$KV_BINARIES" "$WORK/$name"
+    # For the README's tour. Nodes of the Debian package are started by systemd.
+    (cd "$ROOT" && cp --parents -t "$WORK/$name" scripts/cluster scripts/lib/{common,nodes}.sh)
+    archive "$name"
+    rm -r "$WORK/$name/scripts"
+    lay_out "$WORK/$name" "$WORK/debian/kv"
+    dpkg-deb --root-owner-group -Zgzip -z6 --build "$WORK/debian/kv" "$PACKAGES/$(debian_name)" >/dev/null
+}
+
+# gather BINARIES DIR: collects the archive's contents. Symbols are kept for backtraces.
+gather() {
+    install -D -t "$2/bin" "$1/kv-node" "$1/kvctl"
+    strip --strip-debug "$2"/bin/*
+    # Copy only tracked files: an untracked key may be stored next to a configuration file.
+    (
+        cd "$ROOT"
+        git ls-files -z ':(glob)*.md' LICENSE docs deploy :^deploy/debian kv-proto/proto \
+            kv-client/README.md ':(glob)kv-client/*/README.md' kv-client/examples ':(glob)kv-client/*/cookbook/**' |
+            xargs -0 cp --parents --no-preserve=mode -t "$2"
+    )
+    cp -r "$2/kv-proto/proto" "$2/include"
+    unlink_sources "$2"
+    write_help "$2"
+}
+
+# unlink_sources DIR: replaces each Markdown link to a file that is not packed with its text and its path in the source.
+unlink_sources() {
+    (cd "$1" && find . -name '*.md' -exec perl -0777 -i -MFile::Basename -pe '
+        s{^```.*?^```(*SKIP)(*FAIL) | `[^`]*`(*SKIP)(*FAIL) | \[([^][]*)\]\(([^\s):\#]+)(?:\#[^)]*)?\)}{
+            my ($link, $text, $path) = ($&, $1, dirname($ARGV) . "/$2");
+            $path =~ s,^\./,,;
+            1 while $path =~ s,[^/]+/\.\./,,;
+            -e $path ? $link : "$text (source: `$path`)"
+        }gemsx' {} +)
+}
+
+# write_help DIR: writes man pages and completions below DIR/share, where Debian has them below /usr/share.
+write_help() {
+    local program share="$1/share"
+    mkdir -p "$share"/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
+    for program in kv-node kvctl; do
+        "$1/bin/$program" man "$share/man/man1"
+        "$1/bin/$program" completions bash >"$share/bash-completion/completions/$program"
+        "$1/bin/$program" completions zsh >"$share/zsh/vendor-completions/_$program"
+        "$1/bin/$program" completions fish >"$share/fish/vendor_completions.d/$program.fish"
+    done
+    gzip -9 --no-name "$share"/man/man1/*
+}
+
+# lay_out DIR TREE: moves the archive's contents to their Debian paths.
+lay_out() {
+    local depends
+    mkdir -p "$2/usr" "$1/share/doc"
+    install -D -m 0644 -t "$2/lib/systemd/system" "$1/deploy/systemd/kv-node.service"
+    install -D -m 0644 -t "$2/etc/kv" "$1/deploy/systemd/kv.toml"
+    install -D -t "$2/DEBIAN" "$ROOT"/deploy/debian/*
+    mv "$1"/{bin,include,share} "$2/usr"
+    mv "$1" "$2/usr/share/doc/kv"
+    say /etc/kv/kv.toml >"$2/DEBIAN/conffiles"
+    # dpkg-shlibdeps must run inside a source package.
+    touch "$WORK/debian/control"
+    depends="$(cd "$WORK" && dpkg-shlibdeps -O "$2"/usr/bin/*)"
+    cat >"$2/DEBIAN/control" <<END
+Package: kv
+Version: $VERSION
+Architecture: $(dpkg --print-architecture)
+Maintainer: ${DEBEMAIL:-$(git -C "$ROOT" log -1 --format='%an <%ae>')}
+Installed-Size: $(du -sk "$2" | cut -f1)
+Depends: ${depends#*=}, passwd
+Recommends: ca-certificates
+Section: database
+Priority: optional
+Description: Raft-replicated, sharded key-value cluster
+ The node, kv-node, with its systemd unit, and the command line tool kvctl.
+END
+}
