@@ -46,7 +46,7 @@ cluster *arguments:
 dist:
     scripts/dist
 
-# Packs the production binaries as an archive and a Debian package.
+# Builds and checks all packages of a release, from a clean clone.
 release:
     scripts/release
 

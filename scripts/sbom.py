@@ -2,8 +2,8 @@
 
     python scripts/sbom.py VERSION DIRECTORY_OF_THE_PROGRAMS
 
-It lists the crates that the programs link on this platform, the C and C++ libraries that those crates bundle, and Rust's
-standard library. Tools that read Cargo.lock miss the bundled libraries, and include the crates of tests.
+It lists the crates that the programs link on this platform, the C and C++ libraries that those crates bundle, and
+Rust's standard library. Tools that read Cargo.lock miss the bundled libraries, and include the crates of tests.
 """
 
 import hashlib

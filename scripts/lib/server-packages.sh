@@ -34,7 +34,7 @@ gather() {
     strip --strip-debug "$2"/bin/*
     # Copy only tracked files: an untracked key may be stored next to a configuration file.
     (
-        cd "$ROOT"
+        cd "$ROOT" || exit
         git ls-files -z ':(glob)*.md' LICENSE docs deploy :^deploy/debian kv-proto/proto \
             kv-client/README.md ':(glob)kv-client/*/README.md' kv-client/examples ':(glob)kv-client/*/cookbook/**' |
             xargs -0 cp --parents --no-preserve=mode -t "$2"

@@ -1,0 +1,77 @@
+# Runs one script on Debian 12 with all toolchains, and attaches its logs and results to the run.
+name: Script
+
+on:
+  workflow_call:
+    inputs:
+      name:
+        description: The name of the cache and of the attachments
+        type: string
+        required: true
+      command:
+        description: The script with its arguments
+        type: string
+        required: true
+      results:
+        description: The files to attach besides the logs
+        type: string
+      runner:
+        description: The runner's label
+        type: string
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ${{ inputs.runner || 'ubuntu-24.04' }}
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      # Tests mount loop devices and keep their data in /dev/shm. The init process reaps orphaned nodes.
+      options: --privileged --init --volume /dev:/dev
+    env:
+      CARGO_INCREMENTAL: "0"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # Upgrade tests build released commits, and a package's version counts all commits.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Install toolchains
+        run: |
+          git config --global --add safe.directory '*'
+          rustup component add clippy rustfmt
+          apt-get update
+          apt-get install --yes --no-install-recommends default-jdk-headless maven python3-venv zstd
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: kv-client/go/go.mod
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/kv/rocksdb-*
+            ~/.cache/kv/released-*
+          key: ${{ inputs.name }}-${{ hashFiles('Cargo.lock', 'scripts/rocksdb') }}
+          restore-keys: |
+            ${{ inputs.name }}-
+            gate-
+      - run: ${{ inputs.command }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: ${{ inputs.name }}-logs
+          path: target/logs
+      - uses: actions/upload-artifact@v4
+        if: always() && inputs.results
+        with:
+          name: ${{ inputs.name }}
+          path: ${{ inputs.results }}
