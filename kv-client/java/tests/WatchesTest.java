@@ -75,6 +75,30 @@ final class WatchesTest {
     }
 
     @Test
+    void aLostConnectionReleasesUnreadMessagesAndTheWatchResumesBeforeThem() throws InterruptedException {
+        Core core = kv.requests.scope().core;
+        Pipeline pipeline =
+                core.jobs.await(job -> core.pool.get(node.address()).pipeline(job, Deadline.after(Fake.PATIENT)));
+        tell(first, 2, "a2");
+        tell(first, 3, "b3");
+        first.call().close(Status.PERMISSION_DENIED, new Metadata());
+        // This reply follows these messages on the same connection.
+        node.reply(Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance()));
+        assertEquals(Optional.empty(), kv.get("a"));
+
+        core.jobs.loop.execute(() -> pipeline.end(false, "the test ends the connection"));
+        Fake.await(() -> CompletableFuture.supplyAsync(pipeline.watches::isEmpty, core.jobs.loop)
+                .join());
+
+        CompletableFuture<Optional<Commit>> next = watcher.next();
+        Puppet.Asked second = node.watches.take();
+        assertEquals(List.of(at(1)), second.start().getAfterList());
+        start(second, 1);
+        tell(second, 2, "a2");
+        assertEquals(List.of("a2"), keys(next));
+    }
+
+    @Test
     void thePositionIsThatOfWhatTheCallerHasTaken() {
         tell(first, 9, "a2", "b2", "c3");
         assertEquals(List.of("a2", "b2"), keys(watcher.next()));

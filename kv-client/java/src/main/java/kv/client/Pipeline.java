@@ -75,6 +75,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /** Done once the node has answered, or refused the login. */
     final CompletableFuture<Pipeline> opened = new CompletableFuture<>();
 
+    /** The watches on this connection whose gRPC calls have not closed. */
+    final Set<WatchStream> watches = new LinkedHashSet<>();
+
     final ManagedChannel channel;
     final Pings pings;
     private final Loop loop;
@@ -324,6 +327,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         }
         ended = why;
         pings.stop();
+        watches.forEach(WatchStream::discardUnread);
         channel.shutdownNow();
         if (!isRetired) {
             owner.ended(failed || !opened.isDone(), why);

@@ -33,6 +33,7 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
         stream.call.sendMessage(
                 Kv.WatchRequest.newBuilder().setWatchId(1).setStart(start).build());
         pipeline.pings.need();
+        pipeline.watches.add(stream);
         return stream;
     }
 
@@ -59,6 +60,11 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
 
     @Override
     public void onMessage(Kv.WatchResponse message) {
+        if (!isRequested) {
+            // The watch must resume before this message, whatever status follows it.
+            ended = Silence.lost("the connection has ended", false);
+            return;
+        }
         pipeline.pings.heard();
         isRequested = false;
         come = message;
@@ -68,8 +74,16 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
     @Override
     public void onClose(Status status, Metadata trailers) {
         pipeline.pings.release();
-        ended = Rpc.miss(status, trailers);
+        pipeline.watches.remove(this);
+        if (ended == null) {
+            ended = Rpc.miss(status, trailers);
+        }
         news.complete(true);
+    }
+
+    /** After a lost connection, gRPC holds received messages in pooled direct memory until they are requested. */
+    void discardUnread() {
+        call.request(Integer.MAX_VALUE);
     }
 
     void close() {
