@@ -69,15 +69,6 @@ install_servers() {
     install_crds || true
 }
 
-# Installs the servers of the Redis benchmark, and adds them to the PATH. The benchmark reports a missing one.
-use_redis_peers() {
-    local package
-    for package in "valkey-server-$VALKEY_9_VERSION" "kvrocks-$KVROCKS_VERSION"; do
-        install_conda "${package%-*}" "${package##*-}" || true
-        PATH+=":$TOOLS/$package/bin"
-    done
-}
-
 # Builds etcd from its own Go module into $TOOLS/etcd-VERSION, because Debian and conda-forge have old versions.
 install_bench_etcd() {
     local directory="$TOOLS/etcd-$BENCH_ETCD_VERSION" module=go.etcd.io/etcd/server/v3
@@ -89,12 +80,6 @@ install_bench_etcd() {
     # `go install` refuses a module with replace directives, so an empty module depends on it.
     (cd "$directory" && export GOWORK=off CGO_ENABLED=0 &&
         go mod init etcd && go get "$module@v$BENCH_ETCD_VERSION" && go build -o bin/etcd "$module" && touch installed) >&2
-}
-
-# Puts the benchmarks' etcd first on the PATH. The results name the version that ran.
-use_bench_etcd() {
-    install_bench_etcd || note "cannot build etcd $BENCH_ETCD_VERSION, which needs Go: using the etcd on the PATH"
-    PATH="$TOOLS/etcd-$BENCH_ETCD_VERSION/bin:$PATH"
 }
 
 # Shows the tests where the servers are. Programs and variables that the user has provided take precedence.

@@ -26,7 +26,7 @@ OUTPUTS = {
     "kvctl doctor": "node 1",
 }
 # The tour runs `kvctl doctor` while a node is down.
-EXIT_CODES = {"kvctl doctor": 1}
+EXIT_CODES = {"kvctl doctor": 5}
 
 
 def with_own_port(port: re.Match[str]) -> str:
