@@ -43,10 +43,12 @@ mod coroutine {
         tokio::spawn(async move {
             let _ = kv_raft::blocking::spawn_blocking(|| ()).await;
             let (sender, mut result) = oneshot::channel();
-            let mut coroutine = Gn::<()>::new_opt(STACK_WORDS, move || drop(sender.send(work())));
+            // Inside an async block, the compiler cannot prove that the concrete type is `Send`.
+            let mut coroutine: Box<dyn Iterator<Item = ()> + Send> =
+                Box::new(Gn::<()>::new_opt(STACK_WORDS, move || drop(sender.send(work()))));
             poll_fn(|context| {
                 WAKER.set(context.waker().clone());
-                coroutine.resume();
+                coroutine.next();
                 result.try_recv().map_or(Poll::Pending, Poll::Ready)
             })
             .await
