@@ -1,0 +1,81 @@
+"""How scripts/proof records and resumes a part, shown with small stages in a repository of their own."""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+LIBRARY = Path(__file__).resolve().parents[2] / "scripts/lib"
+
+# Each stage records a run. The stage that FAIL names fails, and the one that STOP names interrupts the script.
+SCRIPT = """
+set -euo pipefail
+for library in common suites results; do source "scripts/lib/$library.sh"; done
+stage_step() {
+    local violations=0
+    [[ "$1" != "${FAIL:-}" ]] || violations=1
+    say "ran $1"
+    printf '{"kind":"disk","violations":%d}\\n' "$violations" >"$KV_PROOF_RUNS/disk.jsonl"
+    if [[ "$1" == "${STOP:-}" ]]; then kill $$ && sleep 60; fi
+    ((violations == 0))
+}
+run_part disks 1 step:a step:b step:c
+publish_results
+"""
+
+
+class ProofResults(unittest.TestCase):
+    """Several attempts at one part of three stages."""
+
+    def setUp(self) -> None:
+        self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        shutil.copytree(LIBRARY, self.root / "scripts/lib")
+        (self.root / "tests/proof").mkdir(parents=True)
+        (self.root / ".gitignore").write_text("/target\n")
+        self.bash("git init && git add . && git -c user.name=test -c user.email=test@localhost commit -m first")
+
+    def bash(self, script: str, **variables: str) -> str:
+        environment = {"PATH": os.environ["PATH"], "HOME": str(self.root), **variables}
+        ended = subprocess.run(
+            ["bash", "-c", script], cwd=self.root, env=environment, capture_output=True, text=True, check=False
+        )
+        self.assertEqual(ended.returncode, 130 if "STOP" in variables else 0, ended.stderr)
+        return ended.stdout
+
+    def attempt(self, **variables: str) -> list[str]:
+        """Runs the part, and returns the stages that ran."""
+        return self.bash(SCRIPT, **variables).split()[1::2]
+
+    def field(self, name: str) -> str:
+        return str(json.loads((self.root / "tests/proof/disks.json").read_text())[name])
+
+    def runs(self) -> list[tuple[str, int, bool]]:
+        runs = map(json.loads, (self.root / "tests/proof/disks.jsonl").read_text().splitlines())
+        return sorted((run["stage"].removeprefix("step:"), run["violations"], "superseded" in run) for run in runs)
+
+    def test_a_failure_stays_on_record_until_the_code_changes(self) -> None:
+        self.assertEqual(self.attempt(FAIL="b"), ["a", "b", "c"])
+        self.assertEqual(self.field("result"), "failed")
+        seed = self.field("seed")
+        (self.root / "README.md").write_text("Only documentation has changed.\n")
+        self.assertEqual(self.attempt(), ["b"])
+        self.assertEqual((self.field("result"), self.field("seed")), ("passed", seed))
+        self.assertEqual(self.attempt(), ["a", "b", "c"])
+        self.assertRegex(self.field("earlier"), r"^failed on \S+ \(step:b\)$")
+        self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("b", 1, True), ("c", 0, False)])
+
+    def test_a_change_of_code_or_a_restart_repeats_all_stages(self) -> None:
+        self.attempt(FAIL="b")
+        self.assertEqual(self.attempt(FAIL="b", RESTART="true"), ["a", "b", "c"])
+        (self.root / "fix.rs").touch()
+        self.assertEqual(self.attempt(), ["a", "b", "c"])
+        self.assertEqual((self.field("earlier"), len(self.runs())), ("", 3))
+
+    def test_an_interrupted_part_resumes_and_counts_no_run_twice(self) -> None:
+        self.attempt(STOP="b")
+        self.assertEqual(self.attempt(), ["b", "c"])
+        self.assertRegex(self.field("earlier"), "^unfinished")
+        self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("c", 0, False)])
