@@ -58,9 +58,9 @@ impl Figures {
 }
 
 fn checked(history: &History) -> usize {
-    let is_unconstrained = |call: &Call| match call {
-        Call::ReadMany { keys, mode } if keys.len() == 1 => *mode == Mode::Stale { max_ms: 0 },
-        other => matches!(other, Call::Read { mode: Mode::Stale { max_ms: 0 }, .. }),
+    let is_unconstrained = |call: &Call| {
+        matches!(call, Call::Read { mode: Mode::Stale { max_ms: 0 }, .. })
+            || matches!(call, Call::ReadMany { keys, mode: Mode::Stale { max_ms: 0 } } if keys.len() == 1)
     };
     // A read of several keys may be recorded once for each key, but it was one request.
     let requests: HashSet<(u64, u64)> = history
