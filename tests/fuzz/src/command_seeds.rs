@@ -13,6 +13,10 @@ const SEEDS_PER_COMMAND: usize = 4;
 const WRITTEN: &[&str] = &[
     "EVAL return(redis.call('get',KEYS[1])) 1 s",
     "EVAL_RO return{string.rep(ARGV[1],2),bit.tohex(ARGV[1],ARGV[2]),math.random(ARGV[1],ARGV[2])} 0 1 2",
+    "SCRIPT LOAD return(1)\nEVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0\nEVALSHA_RO 930269f31393d0be681588b6ab08dccee7d6bb67 0",
+    // These fail on the filled database. The target `restore` supplies payloads and libraries.
+    "PING\nMOVE s 1\nSWAPDB 0 1\nOBJECT FREQ s\nSCRIPT KILL\nFUNCTION KILL\nRESTORE k 1 p ABSTTL IDLETIME 1",
+    "PING\nFUNCTION LOAD REPLACE #!lua\nFUNCTION DELETE l\nFUNCTION RESTORE p APPEND\nFCALL f 1 s\nFCALL_RO f 0",
     "SORT l BY *->1 GET # GET h*->1 LIMIT 0 2",
 ];
 

@@ -67,7 +67,7 @@ pub(crate) fn commands(input: &[u8]) -> Vec<Vec<Bytes>> {
     const COMMANDS_MAX: usize = 8;
     static BOUNDARIES: LazyLock<Vec<&str>> = LazyLock::new(|| NUMBERS.split(' ').collect());
     let word = |word: &[u8]| match word {
-        [byte @ 0x80..] => BOUNDARIES[usize::from(byte - 0x80) % BOUNDARIES.len()].into(),
+        [byte @ 0x80..=0xff] => BOUNDARIES[usize::from(byte - 0x80) % BOUNDARIES.len()].into(),
         _ => Bytes::copy_from_slice(word),
     };
     let lines = input.split(|byte| *byte == b'\n').take(COMMANDS_MAX);

@@ -26,12 +26,13 @@ fn mutate(input: &mut Vec<u8>, dictionary: &[Vec<u8>], rng: &mut StdRng) {
 /// A refused seed would leave the fuzzer at the parser's first check.
 #[test]
 fn every_parser_accepts_its_seeds() {
+    let mut refused = Vec::new();
     for target in TARGETS {
         assert!(target.parsers.iter().all(|parser| !(parser.seeds)().is_empty()), "{} lacks seeds", target.name);
-        for seed in target.seeds() {
-            assert!(run(target, &seed), "{} refuses {}", target.name, seed.escape_ascii());
-        }
+        let seeds = target.seeds().into_iter().filter(|seed| !run(target, seed));
+        refused.extend(seeds.map(|seed| format!("{}: {}", target.name, seed.escape_ascii())));
     }
+    assert!(refused.is_empty(), "{refused:#?}");
 }
 
 #[test]
