@@ -16,7 +16,6 @@ use crate::record::{Record, Run};
 use crate::redis::servers::{Peers, Program};
 use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
-use crate::versus::Rounds;
 use crate::watched::Extent;
 use crate::{
     backups, capacity, compression, connections, expiring, failover, footprint, large, limits, memory_node, on_disk,

@@ -85,5 +85,5 @@ fn synced() -> WriteOptions {
 
 /// Spread over the keys of the load shapes, without order.
 fn key(number: u64) -> String {
-    format!("k{:015}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS)
+    format!("k{:015}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS.get())
 }
