@@ -332,7 +332,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     let new_shards = weathered?;
     let mut last = client(0);
     tokio::task::block_in_place(|| {
-        clients.into_iter().for_each(|client| client.join().unwrap());
+        clients.into_iter().for_each(|client| client.join().expect("a client panicked"));
         let until = Instant::now() + WITHIN;
         while last.consume() != Some(true) || last.read_count().is_none() {
             assert!(Instant::now() < until, "the queues are not emptied");
