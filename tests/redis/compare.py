@@ -59,6 +59,12 @@ class Table:
     # The servers that have these commands. The gate has only Redis 7.0; the long tier has all.
     servers: Sequence[str] = SERVERS
 
+    def comparable(self, command: Command, reply: Reply) -> Reply:
+        """The normal form of a reply. Our errors are UTF-8, whatever they quote."""
+        if reply.kind == "-":
+            reply = Reply("-", reply.text.decode(errors="replace").encode())
+        return self.normal(command, reply)
+
 
 def program(server: str) -> str | None:
     """The program of one of SERVERS, if it is installed."""
@@ -158,7 +164,7 @@ def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]
             before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]
             answers = [server.ask_all([*before, *commands])[2:] for server in (redis, ours)]
             for at, (command, *both) in enumerate(zip(commands, *answers, strict=True)):
-                theirs, own = (table.normal(command, reply) for reply in both)
+                theirs, own = (table.comparable(command, reply) for reply in both)
                 if theirs != own and table.diverges(command, own):
                     break
                 if theirs != own:

@@ -30,8 +30,8 @@ def first_difference(table: Table, servers: dict[str, Connection], ours: Connect
     before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]
     answers = {name: server.ask_all([*before, *commands])[2:] for name, server in servers.items()}
     for at, (command, reply) in enumerate(zip(commands, ours.ask_all([*before, *commands])[2:], strict=True)):
-        own = table.normal(command, reply)
-        theirs = {name: table.normal(command, replies[at]) for name, replies in answers.items()}
+        own = table.comparable(command, reply)
+        theirs = {name: table.comparable(command, replies[at]) for name, replies in answers.items()}
         newer = {one for name, one in theirs.items() if name != REDIS_7}
         may_follow_old = len(newer) > 1 or all(follows_redis_7(command, one) for one in newer)
         if own not in newer and not (may_follow_old and own == theirs.get(REDIS_7)):

@@ -15,8 +15,8 @@ def normal(command: Command, reply: Reply) -> Reply:
     never = 2**63
     fixed_from = {b"HTTL": never, b"HPTTL": never, b"HEXPIRETIME": FIXED_FROM, b"HPEXPIRETIME": FIXED_FROM * 1000}
     if reply.kind == "-":
-        # Our errors are UTF-8, and quote only the start of a long argument.
-        return Reply("-", reply.text[:128].decode(errors="replace").encode())
+        # Our errors quote only the start of a long argument.
+        return Reply("-", reply.text[:128])
     if command[0] in fixed_from:
         items = (Reply(":") if 0 < int(item.text) < fixed_from[command[0]] else item for item in reply.items)
         return Reply(reply.kind, items=tuple(items))

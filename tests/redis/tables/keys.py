@@ -13,8 +13,8 @@ PATTERNS += ["", "set", "s?t*", "*e*e*", "{tag}*", "*\\", "[\\]]", "[\\[]*", "SE
 def normal(command: Command, reply: Reply) -> Reply:
     name = command[0]
     if reply.kind == "-":
-        # Redis goes on to explain how it changes its policy, and quotes bytes that are not text as they are.
-        return Reply("-", reply.text.split(b" Please note")[0].decode(errors="replace").encode())
+        # Redis goes on to explain how it changes its policy.
+        return Reply("-", reply.text.split(b" Please note")[0])
     if name == b"KEYS":
         return sort(reply)
     if name == b"SCAN":

@@ -115,6 +115,8 @@ def alike(reply: Reply) -> Reply:
     text = reply.text.decode(errors="replace").encode() if reply.kind == "-" else reply.text
     # Redis marks an error for its statistics, and 7.2 names XREAD otherwise.
     text = text.replace(b'"ignore_error_stats_update":true,', b"").replace(b"Unbalanced XREAD", b"Unbalanced 'xread'")
+    # Redis 7.0 has no XREAD of the last entry.
+    text = text.replace(b"an ID, '+', or '$'", b"an ID or '$'")
     # Lua names a function as its caller does, and does not count the object of a method; we use its own name.
     text = re.sub(rb"bad argument #\d+ to '\w+'", b"bad argument", text)
     return Reply(reply.kind, text, tuple(map(alike, reply.items)))

@@ -6,8 +6,6 @@ from wire import Reply
 
 
 def normal(command: Command, reply: Reply) -> Reply:
-    if reply.kind == "-":
-        return Reply("-", reply.text.decode(errors="replace").encode())
     return streams.timeless(reply) if command[0] == b"XPENDING" else reply
 
 

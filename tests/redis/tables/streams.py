@@ -58,8 +58,8 @@ def normal(command: Command, reply: Reply) -> Reply:
     if command[0] == b"XADD" and reply == Reply("-", b"ERR Elements are too large to be stored"):
         return Reply("-", b"ERR The ID specified in XADD is equal or smaller than the target stream top item")
     if reply.kind == "-":
-        # 7.2 names the command in this error; and our errors are UTF-8, whatever they quote.
-        return Reply("-", re.sub(rb"(Unbalanced).*", rb"\1", reply.text.decode(errors="replace").encode()))
+        # 7.2 names the command in this error.
+        return Reply("-", re.sub(rb"(Unbalanced).*", rb"\1", reply.text))
     if command[1:] == [b"HELP"]:
         return Reply(reply.kind)
     if command[0] == b"XPENDING" and len(command) > 3:

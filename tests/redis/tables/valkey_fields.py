@@ -18,6 +18,9 @@ def skips(command: Command) -> bool:
     if command[0].endswith(b"SCAN"):
         # Only Valkey refuses an empty cursor.
         return command[2:3] == [b""]
+    if re.match(rb"HSETEX .* F?[NX]X .*EXAT \D", b" ".join(command)):
+        # Valkey checks the condition before it parses the time.
+        return True
     return bool(repeats) or b"FIELDS" not in command[2:]
 
 
