@@ -3,6 +3,7 @@
 
 REDIS_8_VERSION=8.8.0
 VALKEY_9_VERSION=9.1.0
+# shellcheck disable=SC2034 # used by scripts/bench
 KVROCKS_VERSION=2.14.0
 # The etcd that the benchmarks compare with.
 BENCH_ETCD_VERSION=3.7.5
