@@ -21,7 +21,7 @@ enum Command {
         #[arg(long)]
         upgrade_from: PathBuf,
         /// Requests per second of each protocol.
-        #[arg(long, default_value_t = 300, value_parser = value_parser!(u32).range(1..=10_000))]
+        #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..=10_000))]
         rate: u32,
         /// The directory for the result, the samples and the histories with violations.
         #[arg(long)]
