@@ -22,6 +22,9 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Outlasts a node's own retries, so that its claim that a command was not applied is judged.
 const LONG_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// All clients use the same register for this long, so that their commands conflict.
+const FOCUS_INTERVAL_NS: u64 = 1_000_000_000;
+
 /// A few elements of the queue fill a page.
 const ELEMENT_BYTES: usize = 500;
 const VALUES_PER_CLIENT: u64 = 1_000_000;
@@ -55,7 +58,9 @@ impl Client {
     /// Issues random operations until the load is over.
     pub(super) async fn run(mut self) -> Self {
         while self.context.pace(&mut self.rng).await {
-            let register = *REGISTERS.choose(&mut self.rng).expect("there are registers");
+            let mut shared_rng =
+                self.context.world.plan.rng(&format!("redis/focus/{}", self.context.now() / FOCUS_INTERVAL_NS));
+            let register = *REGISTERS.choose(&mut shared_rng).expect("there are registers");
             let view = *register.views().choose(&mut self.rng).unwrap_or(&register);
             match self.rng.random_range(0..16) {
                 0..=2 => _ = self.read(register).await,
@@ -128,7 +133,7 @@ impl Client {
         let key = register.name.to_owned();
         let value = self.new_value().to_string();
         let invoke = self.context.now();
-        let replies = self.connection.transaction(&[register.read(), register.write(&value)].concat()).await;
+        let replies = self.transaction([register.read(), register.write(&value)].concat()).await;
         let call = match &replies {
             Ok(replies) => Call::CompareAndSet { key, expect: register.value(replies), set: value },
             Err(_) => Call::Write { key, value },
@@ -143,9 +148,16 @@ impl Client {
         let expect = self.read(view).await?;
         let set = self.new_value().to_string();
         let invoke = self.context.now();
-        let replies = self.connection.transaction(&register.write(&set)).await;
+        let replies = self.transaction(register.write(&set)).await;
         self.record(invoke, Call::CompareAndSet { key: register.name.to_owned(), expect, set }, outcome(&replies));
         Ok(())
+    }
+
+    /// Runs a transaction on the leader of a random shard, which its first key selects. A single leader would only
+    /// queue the writes of a register, and none would conflict.
+    async fn transaction(&mut self, mut commands: Vec<String>) -> Result<Vec<Reply>, Failure> {
+        commands.insert(0, format!("EXISTS {}", self.rng.random::<u16>()));
+        Ok(self.connection.transaction(&commands).await?.into_iter().skip(1).collect())
     }
 
     async fn increment(&mut self) {
