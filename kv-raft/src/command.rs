@@ -425,17 +425,6 @@ impl CommandBatch {
         Ok((Timestamp(u64::from_le_bytes(*stamp)), admin))
     }
 
-    /// Validates and wraps the output of [`CommandBatch::as_bytes`].
-    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        let batch = Self(bytes);
-        if batch.is_admin() {
-            batch.decode_admin().map(drop)?
-        } else {
-            batch.decode().map(drop)?
-        }
-        Ok(batch)
-    }
-
     /// Wraps bytes whose checksum was verified. They are decoded only when they are applied.
     #[must_use]
     pub fn from_trusted_bytes(bytes: Bytes) -> Self {

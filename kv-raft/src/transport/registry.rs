@@ -83,18 +83,6 @@ impl Registry {
         Self::default()
     }
 
-    /// Returns the number of registered replicas.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.held.read().len()
-    }
-
-    /// Returns whether no replica is registered.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     /// Registers a replica. Returns false if the shard already has one.
     #[must_use]
     pub(crate) fn insert(&self, shard: ShardId, replica: Arc<dyn Inbound>) -> bool {

@@ -9,4 +9,5 @@ mod cluster;
 mod handover;
 mod partition;
 mod quorum;
+mod refusals;
 mod support;

@@ -183,6 +183,27 @@ mod tests {
         assert_eq!(read(&directory), (vec!["a".to_owned(), "c".to_owned()], None));
     }
 
+    #[tokio::test]
+    async fn events_that_cannot_be_written_are_counted_in_the_next_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let audit = super::super::Audit::open(dir.path().into(), 1).unwrap();
+        let directory = &audit.0.as_ref().unwrap().directory;
+        audit.record_durably(event("before")).await;
+        // The next event needs a new file, and a directory has that file's name.
+        directory.lock().bytes = FILE_BYTES;
+        let next = name(&dir.path().into(), 2);
+        fs::create_dir(&next).unwrap();
+        audit.record_durably(event("lost")).await;
+        audit.record_durably(event("lost too")).await;
+        fs::remove_dir(&next).unwrap();
+        audit.record_durably(event("after")).await;
+
+        assert_eq!(read(&directory.lock()), (vec!["before".to_owned(), "after".to_owned()], None));
+        let mut check = ChainVerifier::default();
+        let lost: Vec<_> = audit.reader().unwrap().lines().map(|line| check.line(&line).unwrap().lost).collect();
+        assert_eq!(lost, [0, 2]);
+    }
+
     #[test]
     fn the_oldest_files_go_and_the_rest_still_fits_together() {
         let dir = tempfile::tempdir().unwrap();

@@ -530,3 +530,44 @@ impl DataEngine {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn watched(space: &Arc<ChangeBufferBudget>) -> Arc<ChangeBuffer> {
+        space.buffers.fetch_add(1, Ordering::Relaxed);
+        let state = BufferState {
+            space: Arc::clone(space),
+            since: Timestamp(0),
+            chunks: VecDeque::new(),
+            bytes: 0,
+            reached: Timestamp(0),
+            range: KeyRange::all(),
+            taken: Vec::new(),
+            left: None,
+        };
+        Arc::new(ChangeBuffer { state: Mutex::new(Some(state)), followers: 1.into(), ..ChangeBuffer::default() })
+    }
+
+    #[test]
+    fn staged_changes_evict_the_oldest_of_another_shard_and_its_watcher_sees_the_gap() {
+        let space = ChangeBufferBudget::new(1000);
+        let push_half_the_budget = |buffer: &Arc<ChangeBuffer>, position| {
+            let last = Timestamp(position);
+            let bytes = 500 * STAGED_BUDGET_FACTOR;
+            let chunk = BufferedChunk { last, rows: Arc::new([]), bytes, made: Instant::now(), is_staged: true };
+            buffer.push(ChunkChanges(Some(chunk)), last);
+        };
+        let gap = |buffer: &ChangeBuffer, position| buffer.after(Timestamp(position), None, usize::MAX).err();
+        let first = watched(&space);
+        let second = watched(&space);
+        push_half_the_budget(&first, 1);
+        push_half_the_budget(&first, 2);
+        assert_eq!(gap(&first, 0), None);
+        push_half_the_budget(&second, 3);
+        assert_eq!(gap(&first, 0), Some(Gap::Since(Timestamp(1))));
+        assert_eq!(gap(&first, 1), None);
+        assert_eq!(gap(&second, 0), None);
+    }
+}

@@ -51,16 +51,12 @@ struct Reach {
     cut: Cut,
 }
 
-/// Pairs of nodes that do not reach each other.
+/// Pairs of nodes of which the first cannot connect to the second.
 type Cut = Arc<RwLock<BTreeSet<[NodeId; 2]>>>;
-
-fn pair(one: NodeId, other: NodeId) -> [NodeId; 2] {
-    [one.min(other), one.max(other)]
-}
 
 impl Directory for Reach {
     fn address(&self, node: NodeId) -> Option<String> {
-        let cut = self.cut.read().contains(&pair(self.from, node));
+        let cut = self.cut.read().contains(&[self.from, node]);
         let address = self.far.0.read().get(&node).or(self.addresses.0.read().get(&node)).map(ToString::to_string);
         address.filter(|_| !cut)
     }
@@ -256,12 +252,18 @@ impl Cluster {
 
     /// Cuts a node off from some others, both ways, until [`Cluster::heal`].
     pub fn cut(&self, id: NodeId, others: &[NodeId]) {
-        self.cut.write().extend(others.iter().map(|other| pair(id, *other)));
+        self.cut.write().extend(others.iter().flat_map(|other| [[id, *other], [*other, id]]));
         let cut = self.cut.read();
         for (node, running) in &self.nodes {
-            let reached = self.nodes.keys().copied().filter(|other| !cut.contains(&pair(*node, *other)));
+            let reached = self.nodes.keys().copied().filter(|other| !cut.contains(&[*node, *other]));
             running.transport.set_members(reached);
         }
+    }
+
+    /// Lets a node connect to the others, which still cannot connect to it.
+    pub fn heal_from(&self, id: NodeId) {
+        self.cut.write().retain(|[from, _]| *from != id);
+        self.nodes[&id].transport.set_members(self.nodes.keys().copied());
     }
 
     pub fn heal(&self) {
