@@ -297,6 +297,7 @@ async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> 
         name: RANGE_KEYSPACE.to_owned(),
         kind: KeyspaceKind::Range.into(),
         shards: 1,
+        replicas: 3,
         retention_seconds: 3_600,
         ..Default::default()
     };

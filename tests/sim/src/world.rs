@@ -158,9 +158,10 @@ impl World {
         let running = self.running();
         let mut state = self.state.lock();
         state.upgraded |= running.iter().any(|node| node.host.context().data().noted_level() > self.plan.old_level);
-        // The first node gives the cluster the level that it knows.
-        let is_first = node == 0 && !state.begun;
-        let is_new = state.upgraded || (!is_first && state.rng.random_bool(0.8));
+        // The first node gives the cluster the level that it knows. For encryption, the upgrade must restart every node
+        // with the secret.
+        let is_old = !state.begun && (node == 0 || self.plan.encrypts());
+        let is_new = state.upgraded || (!is_old && state.rng.random_bool(0.8));
         let level = if is_new { NEWEST } else { self.plan.old_level };
         if let Some(seat) = state.seats.get_mut(node) {
             seat.known_level = level;
@@ -178,9 +179,9 @@ impl World {
         self.catalog().map_or(FIRST, |view| view.feature_levels().0)
     }
 
-    /// The keyring of a node that starts. Its configuration does not name the secret, so the cluster needs no TLS.
+    /// The keyring of a node that starts. The cluster is created without the secret, so it needs no TLS.
     pub(crate) fn keyring(&self, config: &Config) -> Result<Arc<Keyring>, String> {
-        if !self.plan.encrypts() {
+        if !self.plan.encrypts() || !self.state.lock().begun {
             return Ok(Arc::default());
         }
         let config = Config { cluster_secret_file: self.secret_file(), ..config.clone() };
