@@ -75,6 +75,12 @@ impl ShardRoute {
         &self.sequencer
     }
 
+    /// Returns whether a route of this shard differs at most in its leader. A node's address can change within an epoch.
+    fn matches(&self, received: &pb::ShardRoute) -> bool {
+        let addresses = received.replicas.iter().map(|replica| replica.address.as_str());
+        self.epoch.0 == received.epoch && self.replicas.iter().map(|replica| &*replica.address).eq(addresses)
+    }
+
     fn set_leader(&self, node: u64) {
         self.leader.store(node, Ordering::Relaxed);
     }
@@ -240,12 +246,11 @@ impl Routes {
             return None;
         }
         let known = self.shards.iter().find(|route| route.shard.0 == received.shard_id);
-        if let Some(known) = known
-            && known.epoch.0 >= received.epoch
-        {
-            if known.epoch.0 == received.epoch {
-                known.set_leader(received.leader_node_id);
-            }
+        if known.is_some_and(|known| known.epoch.0 > received.epoch) {
+            return None;
+        }
+        if let Some(known) = known.filter(|known| known.matches(received)) {
+            known.set_leader(received.leader_node_id);
             return None;
         }
         let sequencer = || known.map_or_else(WriteSequencer::new, |route| route.sequencer.clone());
@@ -324,6 +329,18 @@ mod tests {
         let hint = pb::RouteHint { shard: Some(received(1, 3, "a", "m", 2)), current: vec![] };
         assert!(matches!(routes.merge(&hint), Merged::InPlace));
         assert_eq!(routes.shards[0].leader(), Some(NodeId(2)));
+    }
+
+    #[test]
+    fn a_hint_of_the_same_epoch_updates_the_addresses_of_moved_nodes() {
+        let before = routes(vec![received(1, 3, "a", "m", 1)]);
+        let mut swapped = received(1, 3, "a", "m", 1);
+        swapped.replicas[0].address = "n2:1".to_owned();
+        swapped.replicas[1].address = "n1:1".to_owned();
+        let hint = pb::RouteHint { shard: Some(swapped), current: vec![] };
+        let Merged::Changed(after) = before.merge(&hint) else { panic!("the addresses changed") };
+        assert_eq!(after.addresses().map(|address| &**address).collect::<Vec<_>>(), ["n2:1", "n1:1"]);
+        assert!(Arc::ptr_eq(before.shards[0].sequencer(), after.shards[0].sequencer()));
     }
 
     #[test]

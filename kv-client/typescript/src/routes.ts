@@ -23,7 +23,8 @@ import { Lane } from "./session.js";
 export interface Route extends KeyRange {
     readonly shard: bigint;
     readonly epoch: bigint;
-    readonly replicas: readonly pb.RouteReplica[];
+    /** A node's address can change within an epoch. */
+    replicas: readonly pb.RouteReplica[];
     readonly lane: Lane;
     /** 0 if it is not known. */
     leader: bigint;
@@ -108,6 +109,7 @@ export class Routes implements Layout {
         if (known && known.epoch >= told.epoch) {
             if (known.epoch === told.epoch) {
                 known.leader = told.leaderNodeId;
+                known.replicas = told.replicas;
             }
             return;
         }

@@ -121,10 +121,13 @@ func (r *Routes) mergeOne(told *pb.ShardRoute) *Routes {
 	if i := slices.IndexFunc(r.Shards, func(route *Route) bool { return route.Shard == told.GetShardId() }); i >= 0 {
 		known = r.Shards[i]
 	}
-	if known != nil && known.Epoch >= told.GetEpoch() {
-		if known.Epoch == told.GetEpoch() {
-			known.Leader.Store(told.GetLeaderNodeId())
-		}
+	if known != nil && known.Epoch > told.GetEpoch() {
+		return r
+	}
+	// A node's address can change within an epoch.
+	sameAddress := func(a, b *pb.RouteReplica) bool { return a.GetAddress() == b.GetAddress() }
+	if known != nil && known.Epoch == told.GetEpoch() && slices.EqualFunc(known.Replicas, told.GetReplicas(), sameAddress) {
+		known.Leader.Store(told.GetLeaderNodeId())
 		return r
 	}
 	route := newRoute(told, known)

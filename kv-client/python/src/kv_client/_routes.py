@@ -84,9 +84,11 @@ class Routes:
         if told.keyspace_id != self.layout.keyspace_id or KeyRange(told.start, told.end).is_empty():
             return self
         known = self._by_id.get(told.shard_id)
-        if known and known.epoch >= told.epoch:
-            if known.epoch == told.epoch:
-                known.leader = told.leader_node_id
+        if known and known.epoch > told.epoch:
             return self
         new = Route(told, known)
+        # A node's address can change within an epoch.
+        if known and known.epoch == new.epoch and known.replicas == new.replicas:
+            known.leader = new.leader
+            return self
         return Routes(self.layout, [new, *(route for route in self.shards if not new.displaces(route))])

@@ -112,10 +112,12 @@ final class Routes {
         if (told.getKeyspaceId() != keys.keyspace() || route.range.isEmpty()) {
             return;
         }
-        if (known != null && known.epoch >= route.epoch) {
-            if (known.epoch == route.epoch) {
-                known.leader = route.leader;
-            }
+        if (known != null && known.epoch > route.epoch) {
+            return;
+        }
+        // A node's address can change within an epoch.
+        if (known != null && known.epoch == route.epoch && known.replicas.equals(route.replicas)) {
+            known.leader = route.leader;
             return;
         }
         if (known != null) {
