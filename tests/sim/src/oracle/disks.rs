@@ -80,15 +80,19 @@ pub(crate) struct Copy(BTreeMap<ShardId, Disk>);
 
 /// All of them, by node and shard.
 #[derive(Debug, Default)]
-pub(super) struct Disks(BTreeMap<(usize, ShardId), Disk>);
+pub(super) struct Disks {
+    live: BTreeMap<(usize, ShardId), Disk>,
+    /// A merge destroys all logs of a shard while votes and acknowledgements that they made durable are still in flight.
+    destroyed: Vec<(ShardId, Disk)>,
+}
 
 impl Disks {
     pub(super) fn disk(&mut self, node: usize, shard: ShardId) -> &mut Disk {
-        self.0.entry((node, shard)).or_default()
+        self.live.entry((node, shard)).or_default()
     }
 
     pub(super) fn destroy(&mut self, node: usize, shard: ShardId) {
-        self.0.remove(&(node, shard));
+        self.destroyed.extend(self.live.remove(&(node, shard)).map(|disk| (shard, disk)));
     }
 
     /// A shard was cut off another one: its log begins after that, or began so before a crash.
@@ -99,7 +103,7 @@ impl Disks {
 
     /// The logs on a node's disk.
     pub(super) fn on(&self, node: usize) -> impl Iterator<Item = (ShardId, &Disk)> {
-        self.0.iter().filter(move |((of, _), _)| *of == node).map(|((_, shard), disk)| (*shard, disk))
+        self.live.iter().filter(move |((of, _), _)| *of == node).map(|((_, shard), disk)| (*shard, disk))
     }
 
     /// What a node's disk holds now, to be given back to [`Disks::put`].
@@ -109,13 +113,15 @@ impl Disks {
 
     /// A node's disk holds what this copy does, and nothing else.
     pub(super) fn put(&mut self, node: usize, copy: Copy) {
-        self.0.retain(|(of, _), _| *of != node);
-        self.0.extend(copy.0.into_iter().map(|(shard, disk)| ((node, shard), disk)));
+        self.live.retain(|(of, _), _| *of != node);
+        self.live.extend(copy.0.into_iter().map(|(shard, disk)| ((node, shard), disk)));
     }
 
-    /// The disks of a replica: one, unless it moved nodes, which no id ever does.
+    /// The logs of a replica, including one that it has destroyed.
     pub(super) fn of(&self, shard: ShardId, replica: u64) -> impl Iterator<Item = &Disk> {
-        self.0.iter().filter(move |((_, of), disk)| *of == shard && disk.replica == Some(replica)).map(|(_, disk)| disk)
+        let live = self.live.iter().map(|((_, of), disk)| (*of, disk));
+        let all = live.chain(self.destroyed.iter().map(|(of, disk)| (*of, disk)));
+        all.filter(move |(of, disk)| *of == shard && disk.replica == Some(replica)).map(|(_, disk)| disk)
     }
 
     /// A node found a log when it opened its engine.
@@ -126,7 +132,7 @@ impl Disks {
         replica: Option<ReplicaId>,
         (vote, purged, last): (Option<Vote>, Option<LogId>, Option<LogId>),
     ) -> Verdict {
-        let Some(disk) = self.0.get(&(node, shard)) else { return Ok(()) };
+        let Some(disk) = self.live.get(&(node, shard)) else { return Ok(()) };
         let kept = (disk.vote, disk.purged, disk.last());
         // One that was born notes how far it is committed before it ever votes.
         let is_of_another = disk.replica.is_some() && disk.replica != replica.map(|replica| replica.0);
@@ -143,7 +149,7 @@ impl Disks {
 
     /// Nothing is applied before it is on the disk of that node.
     pub(super) fn holds(&self, node: usize, shard: ShardId, log_id: LogId) -> Verdict {
-        match self.0.get(&(node, shard)) {
+        match self.live.get(&(node, shard)) {
             Some(disk) if disk.has(log_id) => Ok(()),
             disk => Err(format!("applied {log_id}, and its log ends at {:?}", disk.and_then(Disk::last))),
         }
