@@ -248,6 +248,12 @@ impl Fake {
         self.state.inner.lock().alive.insert(node);
     }
 
+    /// Makes routes and hints give each node the other's address. The listeners keep their numbers and connections.
+    pub fn swap_addresses(&self, one: u64, other: u64) {
+        let swapped = [(one, self.address(other)), (other, self.address(one))];
+        self.with(|inner| inner.addresses.extend(swapped));
+    }
+
     /// Makes `node` the leader of all shards, while the routes report `told` as the leader.
     pub fn lead(&self, node: u64, told: u64) {
         for shard in &mut self.state.inner.lock().shards {

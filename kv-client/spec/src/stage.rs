@@ -95,6 +95,7 @@ impl Stage {
                 self.fake()?.script(subject()?, [act]);
             }
             "lead" => self.fake()?.lead(subject()?, subject()?),
+            "swap" => self.fake()?.swap_addresses(subject()?, node(words.at(2)?)?),
             "kill" => self.fake()?.kill(subject()?),
             "hide" => self.fake()?.hide(subject()?),
             "restart" => self.fake()?.restart(subject()?),
