@@ -7,8 +7,11 @@ use std::collections::HashMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::sleep;
 
 use super::rules::Party;
 
@@ -19,6 +22,7 @@ const BETWEEN: Duration = Duration::from_millis(25);
 #[derive(Debug)]
 pub(super) struct Owners {
     folder: PathBuf,
+    /// The lock must be fair. If new connections overtook waiting ones, each would need a look of its own.
     last: Mutex<Option<Look>>,
 }
 
@@ -37,17 +41,19 @@ impl Owners {
         Self { folder, last: Mutex::default() }
     }
 
-    /// Who holds the far end of a loopback connection from `from` to `to`. Reads files: not for async threads.
-    pub(super) fn of(&self, from: SocketAddr, to: SocketAddr) -> Party {
+    /// Who holds the far end of a loopback connection from `from` to `to`.
+    pub(super) async fn of(&self, from: SocketAddr, to: SocketAddr) -> Result<Party, JoinError> {
         let made = Instant::now();
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock().await;
         if let Some(look) = last.as_ref().filter(|look| look.began >= made) {
-            return look.owner(from, to);
+            return Ok(look.owner(from, to));
         }
         if let Some(look) = last.as_ref() {
-            std::thread::sleep(BETWEEN.saturating_sub(look.began.elapsed()));
+            sleep(BETWEEN.saturating_sub(look.began.elapsed())).await;
         }
-        last.insert(Look::now(&self.folder)).owner(from, to)
+        let folder = self.folder.clone();
+        let look = spawn_blocking(move || Look::now(&folder)).await?;
+        Ok(last.insert(look).owner(from, to))
     }
 }
 
@@ -103,15 +109,15 @@ mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
 
-    #[test]
-    fn a_connection_of_this_process_has_an_inode_and_is_a_client_s() {
+    #[tokio::test]
+    async fn a_connection_of_this_process_has_an_inode_and_is_a_client_s() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (_served, from) = listener.accept().unwrap();
         assert_eq!(from, client.local_addr().unwrap());
         let (to, owners) = (listener.local_addr().unwrap(), Owners::new("/nowhere".into()));
-        assert_eq!(owners.of(from, to), Party::Clients);
-        let look = owners.last.lock().unwrap();
+        assert_eq!(owners.of(from, to).await.unwrap(), Party::Clients);
+        let look = owners.last.lock().await;
         let inode = look.as_ref().unwrap().sockets.get(&(from.port(), to.port())).copied().unwrap();
         assert!(held(&std::process::id().to_string()).contains(&inode));
     }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::owner::Owners;
@@ -85,8 +85,7 @@ async fn accept(listener: TcpListener, node: Node) {
 /// One connection from its begin to its end; errors end it, which is all a proxy can say.
 async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(to) = stream.local_addr() else { return };
-    let owners = node.owners.clone();
-    let Ok(party) = spawn_blocking(move || owners.of(from, to)).await else { return };
+    let Ok(party) = node.owners.of(from, to).await else { return };
     let rules = node.rules.watch();
     let shocks = rules.borrow().shocks(node.number);
     let towards =
