@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_load::Report;
@@ -478,14 +479,19 @@ impl From<&Report> for Sample {
     fn from(report: &Report) -> Self {
         let all = report.all();
         let micros = |percentile| all.latency.value_at_percentile(percentile) as f64;
+        // Counts the successful operations that began in the round. `done` omits the last one of each client, which
+        // in a short round penalises the system with the higher latency.
+        let operations = all.latency.len();
+        let keys_each = all.keys.max(1) as f64 / all.done.max(1) as f64;
+        let micros_each = |spent: Duration| rounded(spent.as_secs_f64() * 1e6 / operations.max(1) as f64);
         Self {
-            per_second: rounded(report.per_second(all.done)),
-            keys_per_second: rounded(report.per_second(all.keys)),
+            per_second: rounded(report.per_second(operations)),
+            keys_per_second: rounded(report.per_second(operations) * keys_each),
             p50_us: micros(50.0),
             p99_us: micros(99.0),
             max_us: all.latency.max() as f64,
-            nodes_us: rounded(report.nodes_micros().unwrap_or_default()),
-            own_us: rounded(report.own_micros()),
+            nodes_us: micros_each(report.cost.nodes.unwrap_or_default()),
+            own_us: micros_each(report.cost.own),
             failed: all.failed,
         }
     }
@@ -546,7 +552,20 @@ pub(crate) fn whole(figure: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kv_load::{Cost, Kind, Stats};
+
     use super::*;
+
+    #[test]
+    fn operations_in_flight_at_the_end_of_a_round_count() {
+        // 100 clients with a latency of 250 ms complete 400 batches per second, of which 300 lie wholly in the round.
+        let mut stats = Stats { done: 300, keys: 3000, ..Stats::default() };
+        stats.latency.record_n(250_000, 400).unwrap();
+        let cost = Cost { own: Duration::ZERO, nodes: Some(Duration::from_secs(1)), resident: Vec::new() };
+        let report = Report { seconds: 1.0, results: [(Kind::Put, stats)].into(), cost, unsent: 0, keys: 1 };
+        let sample = Sample::from(&report);
+        assert_eq!([sample.per_second, sample.keys_per_second, sample.nodes_us], [400.0, 4000.0, 2500.0]);
+    }
 
     #[test]
     fn a_median_is_the_middle() {

@@ -26,7 +26,7 @@ use crate::{connections, limits, page, table};
 /// The published results and the journal of attempts, below the docs directory.
 const RESULTS: &str = "bench/latest.json";
 const JOURNAL: &str = "bench/attempts.jsonl";
-const ATTEMPTS_MAX: Size<usize> = Size { full: 3, smoke: 1 };
+const ATTEMPTS_MAX: usize = 3;
 /// A benchmark counts as hanging after this multiple of its expected duration.
 const HANG_FACTOR: u32 = 4;
 const QUIET_WINDOW: Duration = Duration::from_secs(1);
@@ -136,11 +136,11 @@ async fn measure_and_publish(
     // Finds a missing page or marker before any time is spent.
     page::publish(&published, docs)?;
     let journal = docs.join(JOURNAL);
-    let tolerance = Size { full: arguments.tolerance, smoke: SMOKE_TOLERANCE }.get();
+    let tolerance = arguments.tolerance * Size { full: 1.0, smoke: SMOKE_TOLERANCE }.get();
     let mut attempts = Attempts { records: attempts::load(&journal, machine)?, tolerance };
     // A benchmark that --only names is measured again.
     let skipped = if arguments.only.is_empty() { 0 } else { attempts.records.len() };
-    for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
+    for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX).flatten() {
         if attempts.accepted(benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
         {
