@@ -25,15 +25,15 @@ use crate::{http, kvctl, replicas, runs, secured};
 
 const CHECKED_NODE: usize = 1;
 /// Valgrind runs one thread at a time, and slowly.
-const PACE: Pace = Pace { rate: 15, timeout: HANG_TIMEOUT };
+const PACE: Pace = Pace { rate: 5, timeout: HANG_TIMEOUT };
 const STEP_INTERVAL: Duration = Duration::from_secs(4);
 const STEPS: [Step; 6] = [
     Step::Split(grpc::KEYSPACE),
     Step::Kill { node: 2, downtime: Duration::from_secs(5) },
     Step::Split(redis::KEYSPACE),
-    Step::Backup,
     Step::Merge(grpc::KEYSPACE),
     Step::Merge(redis::KEYSPACE),
+    Step::Backup,
 ];
 /// Commands of kvctl for features that the load does not use.
 const COMMANDS: [&str; 5] = [

@@ -72,11 +72,13 @@ impl Report {
             let (_, rest) = text.rsplit_once(label).with_context(|| format!("the report lacks {label:?}"))?;
             Ok(rest.split_whitespace().next().unwrap_or_default().replace(',', "").parse()?)
         };
-        // A record's first frame is the allocator, and its second the caller.
-        let leaks = |allocator: &str, caller: &str| {
+        // The call stacks of RocksDB's blocks have frames of Rust too.
+        let leaks = |caller: &str, is_of_rocksdb: bool| {
             let records = text.split("are definitely lost in").skip(1);
-            let frames = records.filter_map(|record| record.lines().nth(1).zip(record.lines().nth(2)));
-            frames.filter(|(first, second)| first.contains(allocator) && second.contains(caller)).count()
+            let stacks =
+                records.map(|record| Vec::from_iter(record.lines().skip(1).take_while(|line| line.contains(" 0x"))));
+            let has = |stack: &[&str], name: &str| stack.iter().any(|frame| frame.contains(name));
+            stacks.filter(|stack| has(stack, caller) && has(stack, "rocksdb::") == is_of_rocksdb).count()
         };
         Ok(Self {
             allocations: after("total heap usage:")?,
@@ -84,8 +86,8 @@ impl Report {
             possibly_lost_bytes: after("possibly lost:")?,
             reachable_bytes: after("still reachable:")?,
             memory_errors: after("ERROR SUMMARY:")?,
-            rust_leaks: leaks("malloc", ": kv_"),
-            rocksdb_leaks: leaks("operator new", "rocksdb::"),
+            rust_leaks: leaks(": kv_", false),
+            rocksdb_leaks: leaks("operator new", true),
         })
     }
 }

@@ -42,8 +42,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Small caches fill during the warm-up. With the default sizes, their slow growth would look like a leak for hours.
-const SMALL_CACHES: [&str; 3] = ["log_cache = \"16MiB\"", "data_cache = \"8MiB\"", "data_write_buffer = \"16MiB\""];
+/// Small caches and Raft logs fill during the warm-up. At their default sizes, slow filling would look like a leak.
+const SMALL_LIMITS: [&str; 4] =
+    ["log_entries_kept = 500", "log_cache = \"16MiB\"", "data_cache = \"8MiB\"", "data_write_buffer = \"16MiB\""];
 
 /// The parameters of a soak.
 #[derive(Debug)]
@@ -64,7 +65,7 @@ pub async fn run(soak: &Soak) -> Result<()> {
     let mut csv = File::create(soak.output.join("samples.csv"))?;
     writeln!(csv, "{}", Sample::COLUMNS)?;
     let settings = Settings { binaries: Some(soak.upgrade_from.clone()), ..Settings::default() };
-    let mut cluster = Cluster::start(SMALL_CACHES.into_iter().fold(settings.shards(2), Settings::line)).await?;
+    let mut cluster = Cluster::start(SMALL_LIMITS.into_iter().fold(settings.shards(2), Settings::line)).await?;
     let redis_addresses = cluster.enable_redis_ports().await?;
     let pace = Pace { rate: soak.rate, timeout: REQUEST_TIMEOUT };
     let load = Load::start(&cluster, redis_addresses, pace, &soak.output).await?;

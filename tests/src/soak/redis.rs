@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use futures::future::try_join_all;
 use kv_checkers::figures::Figures;
 use kv_checkers::history::{Call, Outcome, Versioned};
 use kv_checkers::linearizability;
@@ -89,10 +90,10 @@ impl RedisRound {
         result
     }
 
-    async fn get(&self, key: &str, deadline: Instant) -> Result<()> {
+    async fn get(&self, key: String, deadline: Instant) -> Result<()> {
         let invoke = self.recorder.now();
-        let entry = text(&self.pool.send(&["GET", key], deadline).await?).map(|value| Versioned { value, version: 0 });
-        self.recorder.enter(self.recorder.process(), None, invoke, Call::read(key), Outcome::Found { entry });
+        let entry = text(&self.pool.send(&["GET", &key], deadline).await?).map(|value| Versioned { value, version: 0 });
+        self.recorder.enter(self.recorder.process(), None, invoke, Call::read(&key), Outcome::Found { entry });
         Ok(())
     }
 
@@ -152,9 +153,7 @@ impl RedisRound {
     /// Reads the strings and the counter, and empties the queue.
     async fn read_all(&self) -> Result<()> {
         let deadline = Instant::now() + HANG_TIMEOUT;
-        for register in 0..REGISTERS {
-            self.get(&self.key(register), deadline).await?;
-        }
+        try_join_all((0..REGISTERS).map(|register| self.get(self.key(register), deadline))).await?;
         while self.pop(deadline).await?.is_some() {}
         self.read_counter(deadline).await
     }
@@ -188,13 +187,15 @@ impl Round for RedisRound {
             48..50 => self.send(&["ZINCRBY", "ranking", "1", &member], deadline).await,
             50..52 => self.send(&["ZREVRANGE", "ranking", "0", "9"], deadline).await,
             52 => self.send(&["PUBLISH", "news", &member], deadline).await,
-            _ => self.get(&register, deadline).await,
+            _ => self.get(register, deadline).await,
         }
     }
 
     async fn finish(self) -> Result<()> {
-        wait::until("the final reads", HANG_TIMEOUT, || self.read_all()).await?;
-        block_in_place(|| self.judge());
+        let final_reads = wait::until("the final reads", HANG_TIMEOUT, || self.read_all()).await;
+        if self.tally.attempt("judging a round of Redis", final_reads) {
+            block_in_place(|| self.judge());
+        }
         let mut keys = vec![self.key("counter"), self.key("queue")];
         keys.extend((0..REGISTERS).map(|register| self.key(register)));
         let mut command = vec!["DEL"];

@@ -1,4 +1,4 @@
-//! A fixed pool of Redis connections, spread over the nodes, that fails over as a careful application would.
+//! A pool of Redis connections, spread over the nodes, that fails over as a careful application would.
 //!
 //! Invariants: a command is repeated only if it is read-only or was certainly not applied. A write whose connection
 //! breaks therefore fails, with an unknown outcome.
@@ -15,12 +15,15 @@ use kv_resp::{Reply, decode, encode_command, is_read_only};
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::wait;
 
+/// The connections that stay open.
 const CONNECTIONS: usize = 60;
+/// A command whose connection is busy opens a temporary one, so that it does not wait for an unrelated command.
+const CONNECTIONS_MAX: usize = 500;
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a connection stays at another node before it tries its own again, so that a restarted node gets load.
 const FAILBACK_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,11 +33,17 @@ pub(super) struct RedisPool {
     addresses: Vec<String>,
     slots: Vec<Mutex<Option<Connection>>>,
     turn: AtomicUsize,
+    permits: Semaphore,
 }
 
 impl RedisPool {
     pub(super) fn new(addresses: Vec<String>) -> Self {
-        Self { addresses, slots: (0..CONNECTIONS).map(|_| Mutex::default()).collect(), turn: AtomicUsize::new(0) }
+        Self {
+            addresses,
+            slots: (0..CONNECTIONS).map(|_| Mutex::default()).collect(),
+            turn: AtomicUsize::new(0),
+            permits: Semaphore::new(CONNECTIONS_MAX),
+        }
     }
 
     /// Sends a command on the next connection. An error reply is an error.
@@ -50,7 +59,10 @@ impl RedisPool {
 
     async fn send_with_retries(&self, words: &[&str]) -> Result<Reply> {
         let index = self.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
-        let mut slot = self.slots.get(index).context("the pool is too small")?.lock().await;
+        let _permit = self.permits.acquire().await?;
+        let mut pooled = self.slots.get(index).and_then(|slot| slot.try_lock().ok());
+        let mut temporary = None;
+        let slot = pooled.as_deref_mut().unwrap_or(&mut temporary);
         loop {
             // Taken from the slot, so that a timeout closes a connection whose reply is outstanding.
             let mut connection = match slot.take().filter(Connection::is_usable) {

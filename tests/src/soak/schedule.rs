@@ -57,8 +57,8 @@ pub(super) fn of_length(length: Duration) -> Vec<(Duration, Step)> {
         }
         add(30, Step::Split(keyspace));
         add(40, Step::Kill { node, downtime: percent * 5 });
-        add(55, Step::Backup);
-        add(65, Step::Merge(keyspace));
+        add(60, Step::Merge(keyspace));
+        add(70, Step::Backup);
         if cycle == 0 || cycle == cycles - 1 {
             add(80, Step::RollingRestart);
         }

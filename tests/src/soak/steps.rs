@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::levels::NEWEST;
+use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::grpc;
 use super::schedule::Step;
 use super::tally::Tally;
-use crate::admin::Admin;
+use super::{grpc, redis};
+use crate::admin::patient;
 use crate::cluster::Cluster;
 use crate::{kvctl, rolling, wait};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+const MERGE_BACKOFF: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(cluster: &mut Cluster, step: Step, tally: &Tally) {
     tally.print(&format!("{step:?}"));
@@ -48,10 +50,9 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
         Step::Upgrade => upgrade(cluster).await,
         Step::RollingRestart => restart_nodes(cluster, &["--all"]).await,
         Step::Kill { node, downtime } => {
-            let status = Admin::to(&cluster.node(node).address()).await?.node_status().await?;
-            let is_leader = status.replicas.iter().any(|replica| replica.role == "leader" && !replica.hibernated);
+            wait::until("the victim to lead", HANG_TIMEOUT, || transfer_leaders(cluster, node)).await?;
             cluster.node_mut(node).kill().await?;
-            tally.fault(if is_leader { "kill-leader" } else { "kill" });
+            tally.fault("kill");
             sleep(downtime).await;
             cluster.restart(node).await
         }
@@ -59,7 +60,7 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
             let at = if keyspace == grpc::KEYSPACE { grpc::SPLIT_KEY } else { "" };
             cluster.admin().await?.cut(first_shard(cluster, keyspace).await?, at).await.map(drop)
         }
-        Step::Merge(keyspace) => cluster.admin().await?.join(first_shard(cluster, keyspace).await?).await,
+        Step::Merge(keyspace) => merge(cluster, keyspace, tally).await,
         Step::Backup => {
             let target = tempfile::tempdir()?;
             for command in ["create", "verify"] {
@@ -72,6 +73,30 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
 
 async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
     cluster.admin().await?.shard_ids(keyspace).await?.first().copied().context("the keyspace has no shard")
+}
+
+/// Makes the node lead a shard of each protocol, so that its death forces a failover of both.
+async fn transfer_leaders(cluster: &Cluster, node: usize) -> Result<()> {
+    let mut admin = cluster.admin().await?;
+    for keyspace in [grpc::KEYSPACE, redis::KEYSPACE] {
+        let shard_id = first_shard(cluster, keyspace).await?;
+        let request = TransferLeaderRequest { shard_id, to_node_id: node as u64, epoch: 0 };
+        if admin.leader(shard_id).await? != request.to_node_id {
+            admin.service().transfer_leader(patient(request)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// A shard with a pinned snapshot refuses a merge, and asks the operator to try again.
+async fn merge(cluster: &Cluster, keyspace: &str, tally: &Tally) -> Result<()> {
+    loop {
+        match cluster.admin().await?.join(first_shard(cluster, keyspace).await?).await {
+            Err(error) if error.to_string().contains("try again later") => tally.print(&error.to_string()),
+            merged => return merged,
+        }
+        sleep(MERGE_BACKOFF).await;
+    }
 }
 
 async fn upgrade(cluster: &mut Cluster) -> Result<()> {
