@@ -92,6 +92,7 @@ struct Nodes {
     cluster: Cluster,
     disks: Vec<BadDisk>,
     load: Running,
+    is_encrypted: bool,
 }
 
 impl Nodes {
@@ -110,7 +111,7 @@ impl Nodes {
             disks.push(disk);
         }
         let load = load().start(&cluster.client().await?);
-        Ok(Self { cluster, disks, load })
+        Ok(Self { cluster, disks, load, is_encrypted })
     }
 
     fn disk(&self, number: usize) -> Result<&BadDisk> {
@@ -170,8 +171,8 @@ impl Nodes {
             self.cluster.restart(number).await?;
         } else if then == Then::BeginsAnew {
             self.cluster.ready().await?;
-        } else if matches!(then, Then::MayEnd | Then::NeverWrong) && !kv_tier::is_long() {
-            // On a slow machine the node may still be about to end.
+        } else if matches!(then, Then::MayEnd | Then::NeverWrong) && (self.is_encrypted || !kv_tier::is_long()) {
+            // The node may still be about to end: on a slow machine, or because re-encryption met the fault later.
             self.read_all(number).await?;
             self.cluster.node_mut(number).kill().await?;
             self.cluster.restart(number).await?;
