@@ -27,7 +27,8 @@ pub(crate) fn build(record: &Record) -> String {
     let Some(machine) = single_build(record) else {
         return format!(
             "{MIXED_BUILDS}\nEach table names its build. These runs predate the checks for disturbances, and \
-            some shared the machine. etcd was Debian's build, with one connection to each member."
+            some shared the machine. etcd was Debian's build, with one connection to each member.\n\
+            They omit the operations in flight at the end of a round, which understates slow systems."
         );
     };
     let mut days: Vec<&str> = shared_runs(record).map(Run::day).collect();
