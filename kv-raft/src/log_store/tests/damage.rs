@@ -155,7 +155,6 @@ async fn a_rotten_record_before_whole_ones_refuses_even_when_the_note_is_old() {
     }
     let image = tempfile::tempdir().unwrap();
     copy(dir.path(), image.path()).unwrap();
-    std::fs::write(image.path().join("ACKNOWLEDGED"), note).unwrap();
     let (segment, whole) = contents(image.path()).into_iter().find(|(path, _)| is_segment(path)).unwrap();
     // The last record may be torn as far as this note tells; all before it were followed by another. The header is told to be
     // rotten by the note only.
@@ -164,6 +163,8 @@ async fn a_rotten_record_before_whole_ones_refuses_even_when_the_note_is_old() {
             let mut flipped = whole.clone();
             flipped[block + at] ^= 1 << (at % 8);
             std::fs::write(&segment, &flipped).unwrap();
+            // After a flip in the padding the log opens, and updates the note.
+            std::fs::write(image.path().join("ACKNOWLEDGED"), &note).unwrap();
             let refused = try_open(image.path()).map(|_| block + at);
             let zeros = whole[block + at..block + BLOCK_BYTES].iter().all(|byte| *byte == 0);
             assert!(zeros || refused.unwrap_err().to_string().contains(segment.to_str().unwrap()), "{block} {at}");
