@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_expected_with_its_line() {
+    fn an_error_in_a_file_names_its_line() {
         for (name, text, expected) in [
             ("a.toml", &b"log = 'info'\r\n\r\ndata_dir = /data\r\n"[..], "a.toml line 3: not valid TOML"),
             ("a.toml", "log = 'info'\ndata_dir = “/data”\n".as_bytes(), "line 2: "),
