@@ -9,7 +9,10 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use kv_fuzz::{TARGETS, Target};
+use kv_fuzz::{TARGETS, Target, with_boundary_number};
+
+/// One in this many mutations inserts a boundary value.
+const BOUNDARY_PERIOD: u32 = 6;
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let name = env::var("FUZZ_TARGET").unwrap_or_default();
@@ -31,4 +34,16 @@ fn prepare(target: &Target) {
 
 libfuzzer_sys::fuzz_target!(init: prepare(&TARGET), |input: &[u8]| {
     TARGET.run(input);
+});
+
+libfuzzer_sys::fuzz_mutator!(|buffer: &mut [u8], length: usize, length_max: usize, seed: u32| {
+    if seed.is_multiple_of(BOUNDARY_PERIOD)
+        && let Some(mutated) = with_boundary_number(&buffer[..length], (seed / BOUNDARY_PERIOD) as usize)
+        && mutated.len() <= length_max
+    {
+        buffer[..mutated.len()].copy_from_slice(&mutated);
+        mutated.len()
+    } else {
+        libfuzzer_sys::fuzzer_mutate(buffer, length, length_max)
+    }
 });

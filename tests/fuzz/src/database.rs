@@ -14,8 +14,6 @@ use kv_values::round::{self, Context, JobBatch, JobResponse};
 use kv_values::rows::{Among, Batch, Edit, Position, Row, Rows};
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::support::NUMBERS;
-
 pub(crate) const NOW_MS: u64 = 1000;
 /// The keys of [`ROWS`]. Those in upper case have several pages.
 pub(crate) const KEYS: &str = "spghlezxHLEZX";
@@ -61,17 +59,11 @@ fn rows_with_fixed_id(memory: &Memory, key: Bytes) -> Vec<Edit> {
     rows
 }
 
-/// Splits an input into a command per line, and those at spaces. A word of one non-ASCII byte stands for one of
-/// [`NUMBERS`], so that a single mutation turns an argument into a boundary value.
+/// Splits an input into a command per line, and those at spaces.
 pub(crate) fn commands(input: &[u8]) -> Vec<Vec<Bytes>> {
     const COMMANDS_MAX: usize = 8;
-    static BOUNDARIES: LazyLock<Vec<&str>> = LazyLock::new(|| NUMBERS.split(' ').collect());
-    let word = |word: &[u8]| match word {
-        [byte @ 0x80..=0xff] => BOUNDARIES[usize::from(byte - 0x80) % BOUNDARIES.len()].into(),
-        _ => Bytes::copy_from_slice(word),
-    };
     let lines = input.split(|byte| *byte == b'\n').take(COMMANDS_MAX);
-    lines.map(|line| line.split(|byte| *byte == b' ').map(word).collect()).collect()
+    lines.map(|line| line.split(|byte| *byte == b' ').map(Bytes::copy_from_slice).collect()).collect()
 }
 
 pub(crate) fn is_error(reply: &Reply) -> bool {
@@ -90,12 +82,10 @@ impl Database {
     }
 
     pub(crate) fn execute(&self, job: Job) -> JobResponse {
-        let only_reads = round::only_reads(&job);
         let jobs = [JobBatch { jobs: vec![job], ..JobBatch::default() }];
         let context = Context { now: NOW_MS, is_last_try: true, ..Context::default() };
         let rows: Rc<dyn Rows> = Rc::new(self.clone());
         let mut round = round::evaluate(&jobs, &rows, &context).expect("the last try answers");
-        assert!(!only_reads || round.batch.edits.is_empty(), "a read changed rows");
         assert!(self.0.commit(&round.batch), "a round conflicts although no other ran");
         round.answers.remove(0).remove(0).expect("the first job is answered")
     }

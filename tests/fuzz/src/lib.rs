@@ -12,5 +12,6 @@ mod database;
 mod entries;
 mod support;
 
+pub use self::support::with_boundary_number;
 pub use self::target::Target;
 pub use self::targets::TARGETS;

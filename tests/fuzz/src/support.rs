@@ -18,6 +18,17 @@ pub(crate) const NUMBERS: &str = "-1 -2 -0 0.5 64 300 65536 2147483647 -21474836
 
 pub(crate) const KEY: [u8; 32] = [7; 32];
 
+/// Replaces one decimal number of an input with a boundary value, which mutations of single bytes rarely achieve.
+/// `choice` selects both. Returns `None` if the input has no number.
+pub fn with_boundary_number(input: &[u8], choice: usize) -> Option<Vec<u8>> {
+    let boundaries: Vec<&str> = NUMBERS.split(' ').collect();
+    let mut parts: Vec<&[u8]> = input.chunk_by(|byte, next| byte.is_ascii_digit() == next.is_ascii_digit()).collect();
+    let mut numbers: Vec<_> = parts.iter_mut().filter(|part| part[0].is_ascii_digit()).collect();
+    let index = (choice / boundaries.len()).checked_rem(numbers.len())?;
+    *numbers[index] = boundaries[choice % boundaries.len()].as_bytes();
+    Some(parts.concat())
+}
+
 pub(crate) fn join(fields: &[&[u8]]) -> Vec<u8> {
     fields.join(SEPARATOR)
 }

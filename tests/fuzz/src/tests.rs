@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::{TARGETS, Target, command_seeds, database};
+use crate::{TARGETS, Target, command_seeds, database, with_boundary_number};
 
 /// Runs an input, and names it if it fails.
 fn run(target: &Target, input: &[u8]) -> bool {
@@ -52,6 +52,9 @@ fn mutated_seeds_violate_no_invariant() {
         let dictionary = target.dictionary();
         for _ in 0..kv_tier::choose(100, 500) {
             let mut input = seeds.choose(&mut rng).unwrap().clone();
+            if let Some(extreme) = with_boundary_number(&input, rng.random::<u32>() as usize).filter(|_| rng.random()) {
+                run(target, &extreme);
+            }
             for _ in 0..rng.random_range(1..=3) {
                 mutate(&mut input, &dictionary, &mut rng);
             }

@@ -93,7 +93,7 @@ fn request_seeds() -> Seeds {
         "GET /console/keys?keyspace=k&prefix=%3Cfuzz&pattern=*&key=a¦{\"a\":[1,{},\"<fuzz\\\"\"]}",
         "GET /console/audit?since=1h&user=%3Cfuzz\nhost: [::1]:1\norigin: http://localhost\nx-forwarded-host: localhost¦",
         "PUT /v1/keyspaces/k/keys/%ff?ttl=1s&timeout=1s\ncontent-type: application/octet-stream\nif-match: \"1\"¦v",
-        "DELETE /v1/keyspaces/k/keys/a\nidempotency-key: 0123456789abcdef¦",
+        "DELETE /v1/keyspaces/k/keys/a\nidempotency-key: client-1¦",
         "GET /v1/keyspaces/k/keys/a\naccept: application/octet-stream;q=0.5\naccept-encoding: gzip;q=1\nif-none-match: W/\"1\"\n\
          traceparent: 00-0123456789abcdef0123456789abcdef-0123456789abcdef-01¦",
     ]);
