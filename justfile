@@ -26,9 +26,9 @@ nemesis SEED MINUTES="1" *arguments="":
 proof *parts:
     scripts/proof {{ parts }}
 
-# Feeds random bytes to a decoder: wire, log, snapshot, cursor, config, keys, redis or etcd; or to all of them.
-fuzz TARGET *bounds:
-    scripts/fuzz {{ TARGET }} {{ bounds }}
+# Fuzzes one target of `scripts/fuzz list`, or all, for so many seconds each.
+fuzz TARGET *seconds:
+    scripts/fuzz {{ TARGET }} {{ seconds }}
 
 # Mutation testing: checks that a test catches each known bug; `just mutants NAME` runs one.
 mutants *names:
