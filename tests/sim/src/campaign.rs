@@ -34,6 +34,9 @@ const SEEDS_APART: u64 = 10_000;
 /// Faults can leave a workload nothing to judge in one seed, but not in so many.
 const IDLE_SEEDS: u64 = 6;
 
+/// If set, a campaign draws seeds that are not full, which are cheaper.
+const BASIC: &str = "KV_SIM_BASIC";
+
 /// Names a file that takes one more line for each seed of a campaign; see docs/testing/README.md.
 const RUNS: &str = "KV_SIM_RUNS";
 
@@ -59,17 +62,17 @@ pub(crate) fn main() -> Result<ExitCode> {
         }
         Some("twice") if arguments.len() > 1 => twice(number(1, 0)?, number(2, TICKS)?),
         Some("campaign") if arguments.len() > 2 => {
-            let campaign = Campaign::fresh(number(1, 0)?, number(2, 1)?);
+            let lowest = if std::env::var_os(BASIC).is_some() { WRONG_BOOTS } else { FULL };
+            let campaign = Campaign::fresh(lowest, number(1, 0)?, number(2, 1)?);
             let seeds = number(3, 0)?;
             Campaign { seeds: if seeds == 0 { u64::MAX } else { seeds }, ticks: number(4, TICKS)?, ..campaign }.run()
         }
         Some("shape") if arguments.len() > 3 => {
             let name = arguments.get(1).map_or("", String::as_str);
             let digit = Shape::digit(name).with_context(|| format!("there is no shape {name}"))?;
-            let fresh = Campaign::fresh(number(2, 0)?, number(3, 1)?);
             // Seeds that are not full have only the faults of their shape, and so reach its bugs sooner.
-            let first = ((fresh.first - FULL + WRONG_BOOTS) / 10) * 10 + digit;
-            Campaign { first, step: 10, until_failure: true, ..fresh }.run()
+            let fresh = Campaign::fresh(WRONG_BOOTS, number(2, 0)?, number(3, 1)?);
+            Campaign { first: fresh.first / 10 * 10 + digit, step: 10, until_failure: true, ..fresh }.run()
         }
         _ => bail!(USAGE),
     }
@@ -201,12 +204,12 @@ struct Campaign {
 }
 
 impl Campaign {
-    fn fresh(seconds: u64, jobs: u64) -> Self {
+    fn fresh(lowest: u64, seconds: u64, jobs: u64) -> Self {
         Self {
             budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: FULL + kv_tier::seed() * SEEDS_APART,
+            first: lowest + kv_tier::seed() * SEEDS_APART,
             step: 1,
             ticks: TICKS,
             until_failure: false,

@@ -12,14 +12,13 @@
 mod acts;
 mod copies;
 mod required;
+mod orders;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_client::admin::pb;
 use kv_proto::ids::ShardId;
-use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -28,6 +27,7 @@ use turmoil::Sim;
 
 use self::acts::Act;
 use self::copies::{Copied, Use};
+pub(crate) use self::orders::{Order, carry_out};
 use self::required::Required;
 use crate::node::{self, name};
 use crate::plan::Kind;
@@ -65,17 +65,6 @@ enum End {
 
 /// Milliseconds for all nodes to stop, to start, and to raise the feature level if all know it.
 const UPGRADES_WITHIN: u64 = 7_000;
-
-/// A call to the cluster's administration.
-#[derive(Clone, Debug)]
-pub(crate) enum Order {
-    Transfer { shard: u64, to: u64 },
-    Move { shard: u64, from: u64, to: u64 },
-    Split { shard: u64 },
-    Merge { shard: u64 },
-    Drain { node: u64 },
-    Undrain { node: u64 },
-}
 
 /// See the module.
 pub(crate) struct Faults {
@@ -463,42 +452,4 @@ fn pairs<'a>(one: &'a [String], other: &'a [String]) -> impl Iterator<Item = (&'
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Sends orders on, each once, except that a drain is always taken back.
-pub(crate) async fn carry_out(world: World, mut orders: mpsc::Receiver<Order>) -> turmoil::Result {
-    let admin = crate::clients::connect(&world)?.admin();
-    while let Some(order) = orders.recv().await {
-        let done = match order.clone() {
-            Order::Transfer { shard, to } => {
-                let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: to, epoch: 0 };
-                admin.transfer_leader(request).await.map(|_| ())
-            }
-            Order::Move { shard, from, to } => {
-                let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
-                admin.move_replica(request).await.map(|_| ())
-            }
-            Order::Split { shard } => {
-                let request = SplitShardRequest { shard_id: shard, ..Default::default() };
-                admin.clone().latest().split_shard(request).await.map(|_| ())
-            }
-            Order::Merge { shard } => {
-                let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
-                admin.clone().latest().merge_shards(request).await.map(|_| ())
-            }
-            Order::Drain { node } => {
-                admin.drain_node(pb::DrainNodeRequest { node_id: node, force: Vec::new() }).await.map(|_| ())
-            }
-            Order::Undrain { node } => {
-                while let Err(error) = admin.undrain_node(pb::UndrainNodeRequest { node_id: node }).await {
-                    if world.state.lock().over || matches!(error, kv_client::Error::Service { .. }) {
-                        break;
-                    }
-                }
-                Ok(())
-            }
-        };
-        tracing::info!(?order, ?done, "order");
-    }
-    Ok(())
 }

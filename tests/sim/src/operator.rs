@@ -51,7 +51,7 @@ async fn reshard(world: &World, client: &Client) {
             // Shards must be able to hibernate.
             if !world.state.lock().silent {
                 let requested = change_a_shard(world, client, &view, &mut rng).await;
-                tracing::info!(?requested, "reshard");
+                tracing::info!(requested = ?requested.map_err(|error| error.to_string()), "reshard");
             }
         }
         sleep(Duration::from_millis(rng.random_range(STEP_INTERVAL_MS))).await;

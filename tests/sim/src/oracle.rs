@@ -149,7 +149,10 @@ impl Oracle {
     }
 
     fn written(&mut self, node: usize, shard: ShardId, replica: Option<u64>, write: &Write<'_>) -> Verdict {
-        self.disks.disk(node, shard).replica = replica;
+        // A log has no owner from the moment its destruction is queued.
+        if replica.is_some() {
+            self.disks.disk(node, shard).replica = replica;
+        }
         match write {
             Write::Entries(entries) => {
                 for entry in *entries {

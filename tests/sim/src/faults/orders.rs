@@ -1,0 +1,58 @@
+//! The faults that are administrative calls, and the client that sends them.
+//!
+//! Not here: when they are sent (faults).
+
+use kv_client::admin::pb;
+use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
+use tokio::sync::mpsc;
+
+use crate::world::World;
+
+/// A call to the cluster's administration.
+#[derive(Clone, Debug)]
+pub(crate) enum Order {
+    Transfer { shard: u64, to: u64 },
+    Move { shard: u64, from: u64, to: u64 },
+    Split { shard: u64 },
+    Merge { shard: u64 },
+    Drain { node: u64 },
+    Undrain { node: u64 },
+}
+
+/// Sends orders on, each once, except that a drain is always taken back.
+pub(crate) async fn carry_out(world: World, mut orders: mpsc::Receiver<Order>) -> turmoil::Result {
+    let admin = crate::clients::connect(&world)?.admin();
+    while let Some(order) = orders.recv().await {
+        let done = match order.clone() {
+            Order::Transfer { shard, to } => {
+                let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: to, epoch: 0 };
+                admin.transfer_leader(request).await.map(|_| ())
+            }
+            Order::Move { shard, from, to } => {
+                let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
+                admin.move_replica(request).await.map(|_| ())
+            }
+            Order::Split { shard } => {
+                let request = SplitShardRequest { shard_id: shard, ..Default::default() };
+                admin.clone().latest().split_shard(request).await.map(|_| ())
+            }
+            Order::Merge { shard } => {
+                let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
+                admin.clone().latest().merge_shards(request).await.map(|_| ())
+            }
+            Order::Drain { node } => {
+                admin.drain_node(pb::DrainNodeRequest { node_id: node, force: Vec::new() }).await.map(|_| ())
+            }
+            Order::Undrain { node } => {
+                while let Err(error) = admin.undrain_node(pb::UndrainNodeRequest { node_id: node }).await {
+                    if world.state.lock().over || matches!(error, kv_client::Error::Service { .. }) {
+                        break;
+                    }
+                }
+                Ok(())
+            }
+        };
+        tracing::info!(?order, ?done, "order");
+    }
+    Ok(())
+}
