@@ -34,13 +34,13 @@
 
 pub mod verdict;
 pub mod linearizability;
+pub mod restored_cut;
 pub mod objects;
 pub mod exactly_once;
 pub mod nothing_lost;
 pub mod monotonic_commits;
 pub mod consistent_cut;
 pub mod causal_cut;
-pub mod restored_cut;
 pub mod standby_cut;
 pub mod complete_scans;
 pub mod serializability;
