@@ -36,6 +36,8 @@ pub(crate) const REDIS_PORT: u16 = 6379;
 /// The workload for which nodes serve Redis clients.
 pub(crate) const REDIS: &str = "redis";
 pub(crate) const REDIS_SHARE: f64 = 0.3;
+/// Pages and stored replies make the shards of that workload larger, and their snapshots must still arrive within a run.
+const REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 
 /// How often a clock that drifts is moved on.
 const DRIFT_EVERY: Duration = Duration::from_millis(5);
@@ -200,6 +202,7 @@ fn config(world: &World, node: usize) -> Config {
     let address = |node: usize| format!("{}:{PORT}", name(node));
     // Nodes that change their places find each other by the list.
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
+    let snapshot_rate_min = if plan.draws(REDIS, REDIS_SHARE) { REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
     Config {
         data_dir: world.folder(node),
         listen: ([0, 0, 0, 0], PORT).into(),
@@ -218,7 +221,7 @@ fn config(world: &World, node: usize) -> Config {
         flush_interval: plan.flush_interval,
         log_entries_kept: plan.log_entries_kept,
         log_bytes_held: plan.log_bytes_held,
-        snapshot_bytes_per_second: plan.snapshot_bytes_per_second,
+        snapshot_bytes_per_second: plan.snapshot_bytes_per_second.max(snapshot_rate_min),
         log_cache: 16 << 20,
         data_cache: 8 << 20,
         data_write_buffer: 8 << 20,

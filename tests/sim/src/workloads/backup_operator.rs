@@ -3,6 +3,9 @@
 //! Some attempts are interrupted. A backup is then resumed seconds later, so its snapshot must outlast the faults in
 //! between, and a restore is repeated with `overwrite`. Backups of a keyspace with retention form an incremental chain.
 //!
+//! A refusal is retried, because a node's catalog may lag, a key may rotate, or a clock may be behind. A lasting refusal
+//! fails the seed, since the workload does not end.
+//!
 //! Not here: judging the restored keys (`backups`, `redis`); directories, S3 and archives, which are not simulated.
 
 use std::time::Duration;
@@ -101,14 +104,12 @@ impl BackupOperator {
         }
     }
 
-    /// Returns whether the run explains why a backup cannot be completed.
+    /// Returns whether the run may explain why a backup cannot be completed.
     fn needs_new_backup(&self, error: &BackupError) -> bool {
-        let world = &self.context.world;
         // The cluster follows a wrong time only if several nodes have one.
-        let clock_faults =
-            world.state.lock().history.faults().iter().filter(|fault| fault.what.starts_with("clock")).count();
-        matches!(error, BackupError::TooSlow(_)) && clock_faults > 1
-            || world.plan.encrypts() && error.to_string().starts_with("encrypt_at_rest")
+        let state = self.context.world.state.lock();
+        let clock_faults = state.history.faults().iter().filter(|fault| fault.what.starts_with("clock")).count();
+        matches!(error, BackupError::Refused { .. }) || matches!(error, BackupError::TooSlow(_)) && clock_faults > 1
     }
 
     async fn unfinished(&self) -> Result<Option<String>> {
@@ -135,8 +136,8 @@ impl BackupOperator {
             match result {
                 Ok(Ok(_)) => break,
                 Ok(Err(BackupError::Cluster { error, .. })) => tolerate(*error)?,
-                Ok(Err(error)) => ensure!(error.to_string().contains("behind the backup"), error),
-                Err(_) => {}
+                Ok(Err(BackupError::Refused { .. })) | Err(_) => {}
+                Ok(Err(error)) => return Err(error.into()),
             }
             options.overwrite = true;
             self.pause().await;

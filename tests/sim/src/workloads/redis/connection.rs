@@ -18,8 +18,8 @@ use crate::world::World;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The codes of the errors that faults may cause.
-const REFUSALS: [&str; 2] = ["LOADING", "TRYAGAIN"];
+/// Words of the errors that faults may cause. A node may not yet know of an upgrade or of a new database's keyspace.
+const REFUSALS: [&str; 5] = ["LOADING", "TRYAGAIN", "clock", "feature level", "keyspace"];
 
 /// Why a request has no regular reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +73,7 @@ impl Connection {
         tracing::debug!(node = ?stream.peer_addr(), ?commands, ?reply);
         let Ok(Ok(reply)) = reply else { return Err(Failure::Unknown) };
         if let Reply::Error(error) = &reply {
-            // A node may not yet know that the cluster has been upgraded.
-            if !REFUSALS.iter().any(|code| error.starts_with(code)) && !error.contains("feature level") {
+            if !REFUSALS.iter().any(|word| error.contains(word)) {
                 self.world.violated(format!("the Redis commands {commands:?} failed: {error}"));
             }
             return Err(Failure::NotApplied);
