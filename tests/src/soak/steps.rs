@@ -20,6 +20,8 @@ use crate::cluster::Cluster;
 use crate::{kvctl, rolling, wait};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Lets the requests that waited for the leader transfers end, so that a kill meets the ordinary load.
+const KILL_DELAY: Duration = Duration::from_secs(1);
 const MERGE_BACKOFF: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(cluster: &mut Cluster, step: Step, tally: &Tally) {
@@ -51,6 +53,7 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
         Step::RollingRestart => restart_nodes(cluster, &["--all"]).await,
         Step::Kill { node, downtime } => {
             wait::until("the victim to lead", HANG_TIMEOUT, || transfer_leaders(cluster, node)).await?;
+            sleep(KILL_DELAY).await;
             cluster.node_mut(node).kill().await?;
             tally.fault("kill");
             sleep(downtime).await;
