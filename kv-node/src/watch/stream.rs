@@ -2,7 +2,7 @@
 //!
 //! Invariants: a failing watch does not affect the others; all watches end with the stream.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -37,8 +37,6 @@ use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
 
-/// Each part of a position that is out of order takes time linear in the number of parts.
-const UNORDERED_PARTS_MAX: usize = 256;
 /// Maximum number of watches per stream. Each uses about 1 KiB.
 const WATCHES_MAX: usize = 16_384;
 
@@ -191,7 +189,7 @@ fn begin(
     }
     // A node that forwards a watch has checked the position itself.
     let after = if header.hops == 0 { marker::accept(after, shared.cluster_id(), keyspace)? } else { after };
-    let after = decode_position(after)?;
+    let after = decode_position(after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
     let whole = if header.hops == 0 { span(&space, &selector) } else { keys::keyspace_range(space.id) };
     let from = watcher::begin(&space, &selector, known, &after);
     let is_lost = from.is_empty() && !watcher::begin(&space, &selector, known, &Positions::default()).is_empty();
@@ -220,18 +218,31 @@ fn begin(
     Ok(spawn(watcher, from, running)?)
 }
 
-/// Decodes the position from which a client resumes, in O(n log n) time.
-fn decode_position(mut parts: Vec<WatchPosition>) -> Result<Positions, ServiceError> {
-    if parts.len() > UNORDERED_PARTS_MAX {
-        parts.sort_by(|part, other| part.start.cmp(&other.start));
-        if !parts.is_sorted_by(|part, next| !part.end.is_empty() && part.end <= next.start) {
-            return Err(ServiceError::invalid(
-                "start.after",
-                "holds overlapping ranges: send each key's latest position",
-            ));
+/// Like [`Positions::from_pb`], but takes O(n log n) time even if a client's parts are unordered or overlap.
+fn decode_position(parts: Vec<WatchPosition>) -> Option<Positions> {
+    // Each key starts a range that ends at the next key. A gap has no timestamp.
+    let mut starts: BTreeMap<Bytes, Option<Timestamp>> = BTreeMap::new();
+    for part in parts {
+        let range = KeyRange::new(part.start, part.end)?;
+        if !range.end().is_empty() {
+            let rest = starts.range(..=range.end().clone()).next_back().and_then(|(_, timestamp)| *timestamp);
+            starts.insert(range.end().clone(), rest);
+        }
+        let later = starts.range(range.start().clone()..).map(|(start, _)| start.clone());
+        let replaced: Vec<Bytes> = later.take_while(|start| range.contains(start)).collect();
+        for start in replaced {
+            starts.remove(&start);
+        }
+        starts.insert(range.start().clone(), Some(Timestamp(part.place)));
+    }
+    let ends = starts.keys().skip(1).cloned().chain([Bytes::new()]);
+    let mut positions = Positions::default();
+    for ((start, timestamp), end) in starts.iter().zip(ends) {
+        if let Some(timestamp) = timestamp {
+            positions.reach(&KeyRange::new(start.clone(), end)?, *timestamp);
         }
     }
-    Positions::from_pb(&parts).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))
+    Some(positions)
 }
 
 /// Registers a watch on its stream and runs it.
@@ -274,13 +285,22 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
 mod tests {
     use super::*;
 
+    #[test]
+    fn later_parts_of_a_position_replace_earlier_ones() {
+        let key = |number: usize| Bytes::from(["", "a", "b", "c"][number % 4]);
+        let part = |bounds, place| WatchPosition { start: key(bounds), end: key(bounds / 4), place };
+        // Every choice of six bounds, including unbounded and empty ranges.
+        for bounds in 0..4096 {
+            let parts = vec![part(bounds, 1), part(bounds / 16, 2), part(bounds / 256, 3)];
+            assert_eq!(decode_position(parts.clone()), Positions::from_pb(&parts), "{parts:?}");
+        }
+    }
+
     /// Quadratic decoding would not end within the test's timeout.
     #[test]
-    fn a_long_position_may_be_unordered_but_must_not_overlap() {
+    fn a_long_position_may_be_unordered_and_overlap() {
         let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
-        let part = |start, length| WatchPosition { start: key(start), end: key(start + length), place: 1 };
-        let reversed = |count, length| decode_position((0..count).rev().map(|start| part(start, length)).collect());
-        assert!(reversed(3, 2).is_ok() && reversed(300, 2).is_err());
-        assert_eq!(reversed(200_000, 1).unwrap().iter().count(), 200_000);
+        let part = |start| WatchPosition { start: key(start), end: key(start + 2), place: 1 };
+        assert_eq!(decode_position((0..200_000).rev().map(part).collect()).unwrap().iter().count(), 200_000);
     }
 }
