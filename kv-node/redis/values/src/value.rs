@@ -125,6 +125,10 @@ impl Value {
         let summary = reader.bytes()?;
         let main = Tree::decode(&mut reader, &pages)?;
         let index = Tree::decode(&mut reader, &pages)?;
+        // A missing page of a value that claims to have none could not be blamed on a key, and would fail the round.
+        if written.0 == 0 && (main.has_children() || index.has_children()) {
+            return Err(damaged());
+        }
         Ok(Self::Collection(Box::new(Collection {
             main,
             index,

@@ -37,6 +37,10 @@ impl Tree {
         Self { root: Node::Leaf(Leaf::default()), pages: Rc::clone(pages), is_hashed: false, is_changed: false }
     }
 
+    pub(super) fn has_children(&self) -> bool {
+        self.root.height() > 0
+    }
+
     /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> u64 {
