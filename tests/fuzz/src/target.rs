@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{NUMBERS, SEPARATOR, Seeds};
+use crate::support::{NUMBERS, SEPARATOR, Seeds, split};
 
 /// The largest 64-bit integers: fixed-width, as a protobuf varint, in bincode and in RDB.
 const BINARY_NUMBERS: [&[u8]; 5] = [
@@ -51,7 +51,9 @@ impl Target {
     /// Returns the byte strings that mutations insert: boundary values, and the keywords of the formats.
     pub fn dictionary(&self) -> Vec<Vec<u8>> {
         let seeds = self.seeds();
-        let keywords = seeds.iter().flat_map(|seed| seed.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_'));
+        // Binary fields may hold random salts, which would change the dictionary from run to run.
+        let texts = seeds.iter().flat_map(|seed| split(seed)).filter(|field| field.is_ascii());
+        let keywords = texts.flat_map(|field| field.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_'));
         let mut words: BTreeSet<&[u8]> = keywords.filter(|word| (3..=32).contains(&word.len())).collect();
         words.extend(self.words.split_whitespace().chain(NUMBERS.split(' ')).chain(CHARACTERS).map(str::as_bytes));
         words.extend(BINARY_NUMBERS);
