@@ -122,7 +122,7 @@ impl AccessApi {
     /// Replaces the request's password with its hash.
     async fn hashed(&self, mut request: SaveUserRequest) -> Result<SaveUserRequest, ServiceError> {
         if !request.password_hash.is_empty() && !is_password_hash(&request.password_hash) {
-            let why = "is not an Argon2 hash in PHC format with at most 256 MiB, 64 passes and 64 lanes";
+            let why = "is not an Argon2 hash in PHC format with at most 2 GiB, 64 passes and 64 lanes";
             return Err(ServiceError::invalid("password_hash", why));
         }
         let Some(password) = request.password.take() else { return Ok(request) };

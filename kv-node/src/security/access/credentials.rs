@@ -25,8 +25,10 @@ pub const PASSWORD_CHARS_MIN: usize = 8;
 
 /// Maximum password size. Longer passwords only add hashing cost.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
+
 /// The highest costs of an imported password hash: KiB of memory, passes and lanes. Every login attempt pays them.
-const HASH_COSTS_MAX: [(&str, u32); 3] = [("m", 256 << 10), ("t", 64), ("p", 64)];
+/// The memory is the most that RFC 9106 recommends, so that hashes from other systems and from backups are accepted.
+const HASH_COSTS_MAX: [(&str, u32); 3] = [("m", 2 << 20), ("t", 64), ("p", 64)];
 
 /// The signed content of a login token.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -280,8 +282,8 @@ mod tests {
     #[test]
     fn a_hash_that_would_exhaust_the_node_is_not_imported() {
         let accepts = |costs| is_password_hash(&format!("$argon2id$v=19${costs}$AAAAAAAAAAA$AAAAAAAAAAAAAAAA"));
-        assert!(accepts("m=262144,t=64,p=64"));
-        for costs in ["m=4294967295,t=1,p=1", "m=8,t=4294967295,p=1", "m=8,t=1,p=4294967295", "m=8,m=262145"] {
+        assert!(accepts("m=2097152,t=64,p=64"));
+        for costs in ["m=4294967295,t=1,p=1", "m=8,t=4294967295,p=1", "m=8,t=1,p=4294967295", "m=8,m=2097153"] {
             assert!(!accepts(costs), "{costs}");
         }
     }
