@@ -3,8 +3,8 @@
 //! Some attempts are interrupted. A backup is then resumed seconds later, so its snapshot must outlast the faults in
 //! between, and a restore is repeated with `overwrite`. Backups of a keyspace with retention form an incremental chain.
 //!
-//! A refusal is retried, because a node's catalog may lag, a key may rotate, or a clock may be behind. A lasting refusal
-//! fails the seed, since the workload does not end.
+//! A refusal is retried, because a node's catalog may lag or a clock may be behind. A lasting refusal fails the seed,
+//! since the workload does not end.
 //!
 //! Not here: judging the restored keys (`backups`, `redis`); directories, S3 and archives, which are not simulated.
 
@@ -58,8 +58,12 @@ impl BackupOperator {
     }
 
     /// Makes a few backups, restores the last, and returns its times and its timestamp. Returns `None` if wrong clocks
-    /// have put that timestamp too far into the future.
+    /// have put that timestamp too far into the future, or if the seed has encryption at rest.
     pub(super) async fn back_up_and_restore(mut self, destination: &str) -> Result<Option<Timed<u64>>> {
+        if self.context.world.plan.encrypts() {
+            // Nodes send the key of an encrypted backup only over TLS, which is not simulated.
+            return Ok(None);
+        }
         for _ in 1..self.rng.random_range(1..=BACKUPS_MAX) {
             self.back_up().await?;
         }
