@@ -481,7 +481,7 @@ fn counts(kind: MoveKind, (full, most): (u64, &Load), (empty, least): (u64, &Loa
     // In kvctl's unit, in which the default weight is 1.
     let weight = |load: &Load| f64::from(load.weight) / 100.0;
     format!(
-        "node {full} of weight {} has {many} {things}, node {empty} of weight {} {few}",
+        "node {full} of weight {} has {many} {things}, node {empty} of weight {} has {few}",
         weight(most),
         weight(least)
     )
