@@ -24,7 +24,8 @@ use super::tally::Tally;
 use crate::cluster::Cluster;
 use crate::secured::load_client;
 
-const ROUND_SECONDS: u32 = 20;
+/// Does not divide a minute. Steps are due on whole minutes, and one between two rounds would meet hardly any judged keys.
+const ROUND_SECONDS: u32 = 19;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
