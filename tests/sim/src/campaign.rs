@@ -25,7 +25,7 @@ use crate::run;
 const SEED: &str = "KV_SIM_SEED";
 /// Milliseconds with faults, unless told.
 const TICKS: u64 = 30_000;
-/// A seed that takes longer than this hangs.
+/// A seed that takes longer than this hangs. Time spent waiting for a CPU does not count.
 const SEED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Between the first seeds of the campaigns of two consecutive values of `TEST_SEED`.
@@ -107,7 +107,8 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
         .spawn()?;
     let began = Instant::now();
     while process.try_wait()?.is_none() {
-        if began.elapsed() > SEED_WITHIN {
+        let overrun = began.elapsed().saturating_sub(SEED_WITHIN);
+        if !overrun.is_zero() && overrun > cpu_wait(process.id()).unwrap_or_default() {
             process.kill()?;
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -117,6 +118,12 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
     let found = text.lines().last().and_then(|line| serde_json::from_str::<Value>(line).ok());
     let died = || json!({ "seed": seed, "violations": [format!("the process ended with {}", output.status)] });
     Ok(found.filter(|_| output.status.success()).unwrap_or_else(died))
+}
+
+/// How long the main thread of a process has waited for a CPU, if Linux reports it.
+fn cpu_wait(pid: u32) -> Option<Duration> {
+    let statistics = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    statistics.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 fn twice(seed: u64, ticks: u64) -> Result<ExitCode> {
