@@ -65,11 +65,15 @@ jobs:
             ${{ inputs.name }}-
             gate-
       - run: ${{ inputs.command }}
+      # The upload rejects file names with a colon, such as storm:1.log.
+      - name: Pack the logs
+        if: always()
+        run: mkdir -p target/logs && tar -czf target/logs.tar.gz -C target logs
       - uses: actions/upload-artifact@v4
         if: always()
         with:
           name: ${{ inputs.name }}-logs
-          path: target/logs
+          path: target/logs.tar.gz
       - uses: actions/upload-artifact@v4
         if: always() && inputs.results
         with:
