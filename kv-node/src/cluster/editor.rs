@@ -18,12 +18,17 @@ use tokio::time::Instant;
 use crate::catalog::store::{self, StoreError};
 use crate::catalog::{CatalogView, Change, Leaders, Records};
 use crate::cluster::host::Host;
+use crate::errors::cause;
 
 /// Maximum attempts per edit. More conflicts than this indicate a bug rather than a busy catalog.
 const ATTEMPTS_MAX: usize = 16;
 
 /// Delay between attempts to reach the leader.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long a node that is cut off from the catalog holds a request. The client needs the rest of its timeout to try
+/// another node.
+const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
 
 /// Where shard 1's leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,8 +92,12 @@ impl Editor {
         decide: impl Fn(&Records) -> Result<(Change, T), ServiceError>,
         forward: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), ForwardError>>,
     ) -> Result<(T, u64), ServiceError> {
+        let began = Instant::now();
         loop {
-            let error = match self.locate_leader(&view.load()) {
+            let leader = self.locate_leader(&view.load());
+            let is_cut_off = self.is_cut_off(&view.load(), leader);
+            let error = match leader {
+                _ if is_cut_off && began.elapsed() >= CUT_OFF_WAIT => return Err(no_leader()),
                 None => no_leader(),
                 Some(LeaderLocation::Local) => match self.edit(&decide, is_dry).await {
                     Ok(made) => return Ok(made),
@@ -97,6 +106,7 @@ impl Editor {
                 },
                 // The forwarding node retries, possibly at another node.
                 Some(LeaderLocation::Remote(_)) if !may_forward => return Err(no_leader()),
+                Some(LeaderLocation::Remote(_)) if is_cut_off => no_leader(),
                 Some(LeaderLocation::Remote(leader)) => match forward(leader).await {
                     Ok(made) => return Ok(made),
                     Err(ForwardError::Failed(error)) => return Err(error),
@@ -108,6 +118,16 @@ impl Editor {
             }
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
+    }
+
+    /// Returns whether this node hears neither a remote leader nor a majority of shard 1.
+    fn is_cut_off(&self, view: &CatalogView, leader: Option<LeaderLocation>) -> bool {
+        let transport = self.host.context().transport();
+        let is_alive = |node| transport.alive(node);
+        let hears_leader = matches!(leader, Some(LeaderLocation::Remote(node)) if is_alive(node));
+        let no_quorum =
+            view.shard(SYSTEM_SHARD).and_then(|catalog| cause::no_quorum(catalog, transport.node(), is_alive));
+        !hears_leader && no_quorum.is_some()
     }
 
     /// Locates the leader of shard 1; `None` if it is unknown.

@@ -9,7 +9,7 @@ fn without_node_3() -> Vec<(Party, Party, Rule)> {
     [Party::Node(1), Party::Node(2)].into_iter().flat_map(cut).collect()
 }
 
-/// Repeats [`Site::write_key`], because a node that is cut off may hold the request until its timeout.
+/// Repeats [`Site::write_key`], because a node may forward the request before it notices that it is cut off.
 async fn write_key_at_majority(site: &Site, user: &str) -> Result<()> {
     wait::until("a key that only the majority knows", HANG_TIMEOUT, || async {
         timeout(Duration::from_secs(10), site.write_key(user)).await?.map(drop)
@@ -38,6 +38,11 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
         Ok(())
     })
     .await?;
+
+    // Node 3 knows the operator, and must return a change of the catalog in time for an attempt at another node.
+    let admin = || site.operator.admin().latest();
+    admin().only(&address).get_caller(GetCallerRequest {}).await?;
+    admin().create_key(CreateKeyRequest { user: "app".into(), ..Default::default() }).await?;
 
     // Node 3 is the first endpoint of each new client.
     let mut watch = connect()?.watch().await?;
