@@ -41,7 +41,7 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
 
     // Node 3 knows the operator, and must return a change of the catalog in time for an attempt at another node.
     let admin = || site.operator.admin().latest();
-    admin().only(&address).get_caller(GetCallerRequest {}).await?;
+    admin().only(&site.cluster.node(3).advertised()).get_caller(GetCallerRequest {}).await?;
     admin().create_key(CreateKeyRequest { user: "app".into(), ..Default::default() }).await?;
 
     // Node 3 is the first endpoint of each new client.
