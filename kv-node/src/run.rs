@@ -87,6 +87,9 @@ impl RunError {
     }
 }
 
+/// Stop signals within this time count as one. `timeout`, for example, signals both its child and the process group.
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(250);
+
 /// SIGTERM and SIGINT.
 pub(crate) struct Signals {
     terminate: Signal,
@@ -105,6 +108,13 @@ impl Signals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
+    }
+
+    /// Waits for a signal that is not a duplicate of the one that has just arrived.
+    async fn second(&mut self) {
+        let duplicates_until = tokio::time::Instant::now() + DUPLICATE_SIGNAL_WINDOW;
+        while tokio::time::timeout_at(duplicates_until, self.next()).await.is_ok() {}
+        self.next().await;
     }
 }
 
@@ -274,7 +284,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         stopped = tokio::time::timeout(config.shutdown_timeout, stopping) => {
             stopped.map(|()| ended).map_err(|_| RunError::Stuck(config.shutdown_timeout))
         }
-        () = signals.next() => {
+        () = signals.second() => {
             tracing::warn!("received a second signal: exiting immediately");
             std::process::abort();
         }

@@ -283,13 +283,13 @@ impl NodeProcess {
 
     /// SIGTERM; waits for the end.
     pub async fn stop(&mut self) -> Result<ExitStatus> {
-        self.tell_to_stop()?;
+        self.ask_to_stop()?;
         self.stopped().await
     }
 
-    /// SIGTERM; once only, since a second one ends it at once.
-    pub fn tell_to_stop(&self) -> Result<()> {
-        self.signal(Signal::TERM)
+    /// Sends SIGINT.
+    pub fn interrupt(&self) -> Result<()> {
+        self.signal(Signal::INT)
     }
 
     /// Waits for the end of a process that was told to stop.

@@ -270,7 +270,7 @@ async fn a_stopping_node_says_to_those_still_connected_that_it_serves_no_more() 
         watches.push((service, stream));
     }
     let asked = Instant::now();
-    cluster.node(3).tell_to_stop()?;
+    cluster.node(3).ask_to_stop()?;
     for (service, stream) in &mut watches {
         let next = tokio::time::timeout(HANG_TIMEOUT, stream.next()).await.context("nothing is said")?;
         let next = next.with_context(|| format!("the stream of {service:?} ends without a word"))??;

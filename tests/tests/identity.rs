@@ -227,7 +227,7 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
     let mut cluster = Cluster::start().await?;
     cluster.write("kept").await?;
     for node in &mut cluster.nodes {
-        node.tell_to_stop()?;
+        node.ask_to_stop()?;
     }
     for node in &mut cluster.nodes {
         node.stopped().await?;

@@ -25,6 +25,21 @@ async fn a_stopped_cluster_starts_again_from_disk_with_everything() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn two_stop_signals_that_arrive_together_stop_a_node_cleanly() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let node = cluster.node_mut(1);
+    // Two kinds, because the kernel merges pending signals of one kind.
+    node.pause()?;
+    node.ask_to_stop()?;
+    node.interrupt()?;
+    node.resume()?;
+    let status = node.stopped().await?;
+    ensure!(status.success(), "node 1 stopped with {status}");
+    cluster.restart(1).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
     // An election would take at least this long: a shorter wait proves that there was none.
     let without_election = Duration::from_secs(5);
@@ -63,7 +78,7 @@ async fn a_stopping_node_takes_no_connection_while_it_still_looks_for_heirs() ->
         ensure!(tokio::net::TcpStream::connect(&address).await.is_err(), "it takes connections");
         Ok(())
     });
-    cluster.node(1).tell_to_stop()?;
+    cluster.node(1).ask_to_stop()?;
     closed.await?;
     cluster.node(2).resume()?;
     cluster.node(3).resume()?;
