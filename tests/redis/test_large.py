@@ -88,15 +88,29 @@ class Atomicity(unittest.TestCase):
         self.server = self.enterContext(connect(self.nodes[0]))
         create(self.nodes, self.server, "--shards=1")
 
+    def leader_with(self, failpoints: str) -> Node:
+        node = self.nodes[1]
+        node.kill()
+        node.program = "kv-node-failpoints"
+        node.env["FAILPOINTS"] = failpoints
+        node.start()
+        node.await_probes()
+        lead(self.nodes, node)
+        return node
+
+    def test_a_transaction_applies_once_if_the_last_request_or_its_response_is_lost(self) -> None:
+        seen = self.nodes[1].folder / "failpoints-seen"
+        self.nodes[1].env["FAILPOINTS_SEEN"] = str(seen)
+        # The first attempt is aborted by the coordinator's inquiry. The inquiry finds the second one committed.
+        with connect(self.leader_with("staged.request=1*return;staged.response=1*return")) as server:
+            self.assertEqual(increment_all(server).items[-1], number(MIB))
+        self.assertIn("staged.response", seen.read_text())
+        self.assertEqual(increments(self.server), 1)
+        split_first_shard(self.nodes)
+
     def test_a_crash_at_each_step_applies_all_or_nothing_and_leaves_no_part_behind(self) -> None:
-        victim = self.nodes[1]
-        victim.program = "kv-node-failpoints"
         for failpoint, applied in [("part", 0), ("prepared", 1), ("decided", 2), ("finished", 3)]:
-            victim.kill()
-            victim.env["FAILPOINTS"] = f"transact.{failpoint}=panic"
-            victim.start()
-            victim.await_probes()
-            lead(self.nodes, victim)
+            victim = self.leader_with(f"transact.{failpoint}=panic")
             with connect(victim) as doomed, self.assertRaises(ConnectionError):
                 increment_all(doomed)
             until(lambda: increments(self.server))

@@ -24,6 +24,8 @@ pub(crate) enum Provoked {
     Border,
     /// Panics as a bug would, for chosen requests: see the module `panics`.
     Bug,
+    /// Commits a Redis transaction that exceeds a log entry: see `tests/redis/test_large.py`.
+    Staged,
 }
 
 fn workspace() -> PathBuf {
@@ -49,6 +51,7 @@ pub(crate) fn table() -> Result<BTreeMap<String, Provoked>> {
             "transact" => Provoked::Transact,
             "border" => Provoked::Border,
             "bug" => Provoked::Bug,
+            "staged" => Provoked::Staged,
             other => anyhow::bail!("{name} is provoked by {other:?}"),
         };
         ensure!(found.insert(name.to_owned(), provoked).is_none(), "{name} stands there twice");

@@ -20,6 +20,7 @@ use kv_proto::ids::ClientId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{BatchWriteRequest, ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
+use kv_raft::failpoint;
 use kv_raft::transaction::{Commit, STAGED_MARKER, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -169,7 +170,13 @@ impl Server {
     /// Prepares the part that commits the transaction. After an error, only its shard knows the outcome.
     async fn prepare_last(&self, part: &ParticipateRequest, deadline: Instant) -> Result<Timestamp, Failure> {
         let undecided = || Failure::Undecided(outcome_unknown(shard_of(part)));
-        let answer = match self.prepare_part(part, deadline).await {
+        let prepared = async {
+            failpoint!("staged.request", outcome_unknown(shard_of(part)));
+            let answer = self.prepare_part(part, deadline).await?;
+            failpoint!("staged.response", outcome_unknown(shard_of(part)));
+            Ok::<_, ServiceError>(answer)
+        };
+        let answer = match prepared.await {
             Ok(answer) => answer,
             Err(error) if error.outcome() == Outcome::NotApplied => return Err(Failure::Aborted(error)),
             Err(_) => {
