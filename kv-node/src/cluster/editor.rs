@@ -123,11 +123,16 @@ impl Editor {
     /// Returns whether this node hears neither a remote leader nor a majority of shard 1.
     fn is_cut_off(&self, view: &CatalogView, leader: Option<LeaderLocation>) -> bool {
         let transport = self.host.context().transport();
+        let hears_leader = matches!(leader, Some(LeaderLocation::Remote(node)) if transport.alive(node));
+        !hears_leader && self.lacks_quorum(view)
+    }
+
+    /// Returns whether this node cannot reach a majority of the voters of shard 1.
+    #[must_use]
+    pub fn lacks_quorum(&self, view: &CatalogView) -> bool {
+        let transport = self.host.context().transport();
         let is_alive = |node| transport.alive(node);
-        let hears_leader = matches!(leader, Some(LeaderLocation::Remote(node)) if is_alive(node));
-        let no_quorum =
-            view.shard(SYSTEM_SHARD).and_then(|catalog| cause::no_quorum(catalog, transport.node(), is_alive));
-        !hears_leader && no_quorum.is_some()
+        view.shard(SYSTEM_SHARD).is_some_and(|catalog| cause::no_quorum(catalog, transport.node(), is_alive).is_some())
     }
 
     /// Locates the leader of shard 1; `None` if it is unknown.

@@ -41,14 +41,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
 }
 
 async fn pass(shared: &Arc<NodeShared>, next_fetch: &mut Instant) -> io::Result<()> {
-    write_keys(shared, |shared| {
-        shared.encryption.follow_secret()?;
-        if shared.encryption.is_enabled() {
-            backup_keys::store_derived(&shared.key_store, &shared.keyring.secrets())?;
-        }
-        Ok(())
-    })
-    .await?;
+    shared.blocking(|shared| follow_secret(shared).map_err(io::Error::other)).await?;
     if Instant::now() >= *next_fetch {
         *next_fetch = Instant::now() + FETCH_INTERVAL;
         fetch_backup_keys(shared).await?;
@@ -63,14 +56,15 @@ pub async fn fetch_backup_keys(shared: &Arc<NodeShared>) -> io::Result<()> {
     let fetched =
         join_all(others.into_iter().map(|node| shared.peers.fetch_tenant_keys(node, backup_keys::OWNER))).await;
     let keys: Vec<_> = fetched.into_iter().flatten().flatten().collect();
-    write_keys(shared, move |shared| shared.key_store.keep(&keys, &shared.keyring.secrets())).await
+    shared
+        .blocking(move |shared| shared.key_store.keep(&keys, &shared.keyring.secrets()).map_err(io::Error::other))
+        .await
 }
 
-/// Runs `write` on a blocking thread, because it may sync a key file.
-async fn write_keys(
-    shared: &Arc<NodeShared>,
-    write: impl FnOnce(&NodeShared) -> Result<(), KeyStoreError> + Send + 'static,
-) -> io::Result<()> {
-    let shared = Arc::clone(shared);
-    kv_raft::blocking::spawn_blocking(move || write(&shared)).await?.map_err(io::Error::other)
+fn follow_secret(shared: &NodeShared) -> Result<(), KeyStoreError> {
+    shared.encryption.follow_secret()?;
+    if shared.encryption.is_enabled() {
+        backup_keys::store_derived(&shared.key_store, &shared.keyring.secrets())?;
+    }
+    Ok(())
 }

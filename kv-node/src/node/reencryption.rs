@@ -80,13 +80,13 @@ impl Reencryption {
         }
         let started = Instant::now();
         let target = self.target;
-        if blocking(shared, move |shared| measure(shared, target)).await? {
+        if shared.blocking(move |shared| measure(shared, target)).await? {
             *self = Self { target, had_work: true, ..Self::default() };
             let mut pause = started.elapsed();
             let until = Instant::now() + pause + PASS_DURATION;
             while cancel.run_until_cancelled(sleep(pause)).await.is_some() && Instant::now() < until {
                 let step_started = Instant::now();
-                if !blocking(shared, step).await? {
+                if !shared.blocking(step).await? {
                     return Ok(POLL_INTERVAL);
                 }
                 pause = step_started.elapsed();
@@ -106,7 +106,7 @@ impl Reencryption {
         let target = self.target;
         shared.current.reencrypt().await?;
         let destroy = move |shared: &NodeShared| shared.encryption.destroy_old_keys(target).map_err(io::Error::other);
-        if blocking(shared, destroy).await? && self.had_work {
+        if shared.blocking(destroy).await? && self.had_work {
             let on =
                 target.key.map_or("plaintext".to_owned(), |(generation, _)| format!("key_generation={generation}"));
             tracing::info!(files = on, "re-encryption has finished");
@@ -115,14 +115,6 @@ impl Reencryption {
         shared.encryption.report(target, |status| status.is_finished = true);
         Ok(())
     }
-}
-
-async fn blocking(
-    shared: &Arc<NodeShared>,
-    work: impl FnOnce(&NodeShared) -> io::Result<bool> + Send + 'static,
-) -> io::Result<bool> {
-    let shared = Arc::clone(shared);
-    kv_raft::blocking::spawn_blocking(move || work(&shared)).await?
 }
 
 /// Reports the sizes of the engines' files, and returns whether any file must be rewritten.

@@ -2,13 +2,14 @@
 //!
 //! Not here: creating and stopping these parts (`start`, `node`).
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use kv_client::connection::NodePool;
 use kv_proto::errors::{Explained, ServiceError};
-use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
+use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::DiskForecast;
 use kv_proto::timestamp::Timestamp;
@@ -177,10 +178,7 @@ impl NodeShared {
     /// `NOT_READY`, because clients treat `UNAUTHENTICATED` as final.
     pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<CallerPermissions, ServiceError> {
         caller.permissions(view.access(), now_ms).map_err(|refusal| {
-            let answers = |node| self.host.context().transport().alive(node);
-            let no_quorum =
-                view.shard(SYSTEM_SHARD).and_then(|catalog| cause::no_quorum(catalog, self.node(), answers));
-            if no_quorum.is_none() || !caller.may_be_newer_than(view.access()) {
+            if !self.editor.lacks_quorum(view) || !caller.may_be_newer_than(view.access()) {
                 return refusal;
             }
             ServiceError::NotReady { why: UNCHECKED.to_owned(), retry_after: Duration::ZERO }
@@ -204,6 +202,15 @@ impl NodeShared {
         }
         self.quotas.note_stream(tenant.tenant_id, true);
         Ok(Some(TenantConnection { shared: Arc::clone(self), tenant: tenant.tenant_id }))
+    }
+
+    /// Runs file I/O of a background job on a blocking thread.
+    pub(super) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let shared = Arc::clone(self);
+        kv_raft::blocking::spawn_blocking(move || work(&shared)).await?
     }
 
     /// This node's id.
