@@ -105,6 +105,9 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
         .spawn()?;
+    // A long report would fill the pipe and block the process.
+    let stdout = process.stdout.take().context("the process has no output")?;
+    let reader = std::thread::spawn(move || std::io::read_to_string(stdout));
     let began = Instant::now();
     while process.try_wait()?.is_none() {
         let overrun = began.elapsed().saturating_sub(SEED_WITHIN);
@@ -113,11 +116,11 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    let output = process.wait_with_output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let status = process.wait()?;
+    let text = reader.join().ok().context("the reader of the output panicked")??;
     let found = text.lines().last().and_then(|line| serde_json::from_str::<Value>(line).ok());
-    let died = || json!({ "seed": seed, "violations": [format!("the process ended with {}", output.status)] });
-    Ok(found.filter(|_| output.status.success()).unwrap_or_else(died))
+    let died = || json!({ "seed": seed, "violations": [format!("the process ended with {status}")] });
+    Ok(found.filter(|_| status.success()).unwrap_or_else(died))
 }
 
 /// How long the main thread of a process has waited for a CPU, if Linux reports it.
