@@ -1,15 +1,14 @@
 # shellcheck shell=bash
-# The LLVM programs that read the compiler's profiles. Sourced after common.sh.
+# The LLVM programs that read the compiler's profiles. Sourced after tools.sh.
 
 # llvm_tool NAME: prints the path of the program that matches the compiler. Installs it from rustup, or else from conda-forge.
 llvm_tool() {
     local version rustup conda
     version="$(rustc -vV | sed -n 's/^LLVM version: //p')"
     rustup="$(rustc --print target-libdir)/.."
-    conda="$CACHE/tools/llvm-tools-$version"
+    conda="$TOOLS/llvm-tools-$version"
     if [[ ! -x "$rustup/bin/$1" && ! -x "$conda/bin/$1" ]]; then
-        rustup component add llvm-tools >&2 ||
-            micromamba create --yes --quiet --prefix "$conda" --channel conda-forge "llvm-tools=$version" >&2 ||
+        rustup component add llvm-tools >&2 || install_conda llvm-tools "$version" ||
             die "neither rustup nor micromamba could install $1 of LLVM $version"
     fi
     if [[ -x "$rustup/bin/$1" ]]; then say "$rustup/bin/$1"; else say "$conda/bin/$1"; fi

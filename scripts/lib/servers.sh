@@ -21,16 +21,6 @@ CRD_DIRECTORY="$TOOLS/crds-${PROMETHEUS_OPERATOR_MODULE#*@}-${CERT_MANAGER_MODUL
 SERVERS_ON_PATH=(kubernetes-server-1.34.3 etcd-3.4.16 minio-server-2025.01.20.14.49.07 seaweedfs-4.18 rclone-1.73.3)
 SERVERS_ON_PATH+=(kubernetes-client-1.34.3 "kubernetes-helm-$HELM_VERSION" docker-compose-5.5.1 actionlint-1.7.12)
 
-# install_conda NAME VERSION: conda-forge's package, into $TOOLS/NAME-VERSION.
-install_conda() {
-    local directory="$TOOLS/$1-$2"
-    [[ ! -f "$directory/installed" ]] || return 0
-    command -v micromamba >/dev/null || return 1
-    note "installing $1 $2"
-    rm -rf -- "$directory"
-    micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$1=$2" >&2 && touch "$directory/installed"
-}
-
 # Keycloak's distribution from Maven Central, into $TOOLS/keycloak-VERSION.
 install_keycloak() {
     local directory="$TOOLS/keycloak-$KEYCLOAK_VERSION" archive="keycloak-quarkus-dist-$KEYCLOAK_VERSION.tar.gz"

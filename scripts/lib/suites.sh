@@ -82,6 +82,10 @@ stage_unit() {
     rust_tests "not ($CLUSTER_TESTS)" "${RUN_OPTIONS[@]}"
 }
 
+stage_cluster() {
+    rust_tests "$CLUSTER_TESTS" "${RUN_OPTIONS[@]}"
+}
+
 # python_suite DIRECTORY [OPTION...]
 python_suite() {
     have_python "$1" || return 0

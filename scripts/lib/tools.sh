@@ -35,15 +35,21 @@ have_python() {
     return 1
 }
 
+# install_conda NAME VERSION: conda-forge's package, into $TOOLS/NAME-VERSION.
+install_conda() {
+    local directory="$TOOLS/$1-$2"
+    [[ ! -f "$directory/installed" ]] || return 0
+    command -v micromamba >/dev/null || return 1
+    note "installing $1 $2"
+    rm -rf -- "$directory"
+    micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$1=$2" >&2 && touch "$directory/installed"
+}
+
 # install_cargo_tool NAME VERSION: conda-forge's build where micromamba is installed, which takes seconds; else from source.
 install_cargo_tool() {
     local name="$1" version="$2" directory="$TOOLS/$1-$2"
     [[ ! -x "$directory/bin/$name" ]] || return 0
-    note "installing $name $version"
-    rm -rf -- "$directory"
-    if command -v micromamba >/dev/null; then
-        micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$name=$version" >&2 && return
-    fi
+    install_conda "$name" "$version" && return
     note "compiling $name once, which takes several minutes"
     env -u CARGO_TARGET_DIR cargo install --locked --root "$directory" --version "$version" "$name" >&2
 }
