@@ -1,6 +1,6 @@
 //! The figures of proofs, one line of JSON a run, for the page of the last campaign.
 //!
-//! Invariants: without the folder [`record`] writes nothing, so that a test does the same whether a campaign runs it or not.
+//! Invariants: without the directory [`record`] writes nothing, so a test behaves the same in both tiers.
 //!
 //! Not here: what the page makes of them (report).
 

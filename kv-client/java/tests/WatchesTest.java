@@ -50,7 +50,7 @@ final class WatchesTest {
     }
 
     /** Each key is a letter and its place. Without a place to reach, the next message goes on. */
-    private static void tell(Puppet.Asked watch, long reached, String... keys) {
+    private static void emit(Puppet.Asked watch, long reached, String... keys) {
         var changes = reached == 0
                 ? Kv.WatchChanges.newBuilder().setGoesOn(true)
                 : Kv.WatchChanges.newBuilder().setPosition(at(reached));
@@ -79,8 +79,8 @@ final class WatchesTest {
         Core core = kv.requests.scope().core;
         Pipeline pipeline =
                 core.jobs.await(job -> core.pool.get(node.address()).pipeline(job, Deadline.after(Fake.PATIENT)));
-        tell(first, 2, "a2");
-        tell(first, 3, "b3");
+        emit(first, 2, "a2");
+        emit(first, 3, "b3");
         first.call().close(Status.PERMISSION_DENIED, new Metadata());
         // This reply follows these messages on the same connection.
         node.reply(Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance()));
@@ -94,13 +94,13 @@ final class WatchesTest {
         Puppet.Asked second = node.watches.take();
         assertEquals(List.of(at(1)), second.start().getAfterList());
         start(second, 1);
-        tell(second, 2, "a2");
+        emit(second, 2, "a2");
         assertEquals(List.of("a2"), keys(next));
     }
 
     @Test
     void thePositionIsThatOfWhatTheCallerHasTaken() {
-        tell(first, 9, "a2", "b2", "c3");
+        emit(first, 9, "a2", "b2", "c3");
         assertEquals(List.of("a2", "b2"), keys(watcher.next()));
         assertEquals(List.of(at(2)), watcher.position().parts);
         assertEquals(List.of("c3"), keys(watcher.next()));
@@ -109,16 +109,16 @@ final class WatchesTest {
 
     @Test
     void aCommitThatIsCutOffComesWholeAndOnceFromWhereTheWatchWas() throws InterruptedException {
-        tell(first, 2, "a2");
-        tell(first, 0, "b3");
+        emit(first, 2, "a2");
+        emit(first, 0, "b3");
         first.call().close(Status.UNAVAILABLE, new Metadata());
         assertEquals(List.of("a2"), keys(watcher.next()));
         var next = watcher.next();
         Puppet.Asked second = node.watches.take();
         assertEquals(List.of(at(2)), second.start().getAfterList());
         start(second, 2);
-        tell(second, 0, "b3");
-        tell(second, 3, "c3");
+        emit(second, 0, "b3");
+        emit(second, 3, "c3");
         assertEquals(List.of("b3", "c3"), keys(next));
     }
 
@@ -126,7 +126,7 @@ final class WatchesTest {
     void futuresThatAreCancelledLoseNoCommit() {
         for (int place = 2; place < 300; place++) {
             var next = watcher.next();
-            tell(first, place, "a" + place);
+            emit(first, place, "a" + place);
             assertEquals(List.of("a" + place), keys(next.cancel(false) ? watcher.next() : next));
         }
     }
@@ -137,7 +137,7 @@ final class WatchesTest {
         var old = watcher.next();
         CompletableFuture<Boolean> busy = new CompletableFuture<>();
         jobs.loop.execute(busy::join);
-        tell(first, 2);
+        emit(first, 2);
         // That nothing has changed comes to the loop first, then the new wait, and last that the old one is given up.
         Fake.await(Deadline.after(Duration.ofMillis(300))::isOver);
         var next = old.exceptionallyCompose(cancelled -> {
@@ -148,7 +148,7 @@ final class WatchesTest {
         });
         assertTrue(old.cancel(false));
         jobs.await(job -> job.sleep(0));
-        tell(first, 3, "a3");
+        emit(first, 3, "a3");
         assertEquals(List.of("a3"), keys(next.orTimeout(Fake.PATIENT.toSeconds(), TimeUnit.SECONDS)));
     }
 
@@ -179,7 +179,7 @@ final class WatchesTest {
         }
         assertEquals("Bearer token2", asked.authorization());
         start(asked, 1);
-        tell(asked, 2, "a2");
+        emit(asked, 2, "a2");
         assertEquals(List.of("a2"), keys(next));
     }
 
@@ -217,7 +217,7 @@ final class WatchesTest {
         assertEquals(0, resumed.start().getAfterTimestamp());
         assertEquals(List.of(at(9)), resumed.start().getAfterList());
         start(resumed, 9);
-        tell(resumed, 10, "a10");
+        emit(resumed, 10, "a10");
         assertTrue(next.join().isPresent());
     }
 

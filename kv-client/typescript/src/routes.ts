@@ -44,23 +44,23 @@ export class Routes implements Layout {
     /** Undefined if the answer is damaged. Lanes of known shards go on, and so do routes that are newer than the answer. */
     static from(answer: pb.ListRoutesResponse, previous: Routes | undefined): Routes | undefined {
         const known = new Map(previous?.shards.map((route) => [route.shard, route]));
-        const told = answer.shards.map((route) => toRoute(route, known.get(route.shardId))).sort(byStart);
+        const received = answer.shards.map((route) => toRoute(route, known.get(route.shardId))).sort(byStart);
         const isDamaged = (route: Route, index: number): boolean => {
-            const next = told[index + 1];
+            const next = received[index + 1];
             return isEmpty(route) || (next !== undefined && overlap(route, next));
         };
-        if (told.some(isDamaged)) {
+        if (received.some(isDamaged)) {
             return undefined;
         }
-        const kept = told.flatMap(({ shard, epoch }) => {
+        const kept = received.flatMap(({ shard, epoch }) => {
             const route = known.get(shard);
             return route && route.epoch > epoch ? [route] : [];
         });
         if (kept.length === 0) {
-            return new Routes(answer, told);
+            return new Routes(answer, received);
         }
         // The node's catalog is the older one. Where its routes leave holes beside the newer ones, what was known stays.
-        for (const route of [...told, ...known.values()]) {
+        for (const route of [...received, ...known.values()]) {
             if (!kept.some((other) => other.shard === route.shard || overlap(other, route))) {
                 kept.push(route);
             }
@@ -97,23 +97,23 @@ export class Routes implements Layout {
 
     /** Takes over what a node said. Routes that overlap a newer one go; the next lookup in such a hole fetches all. */
     merge(hint: pb.RouteHint): void {
-        for (const told of [hint.shard, ...hint.current]) {
-            if (told?.keyspaceId === this.keyspaceId) {
-                this.#mergeOne(told);
+        for (const received of [hint.shard, ...hint.current]) {
+            if (received?.keyspaceId === this.keyspaceId) {
+                this.#mergeOne(received);
             }
         }
     }
 
-    #mergeOne(told: pb.ShardRoute): void {
-        const known = this.#shards.find(({ shard }) => shard === told.shardId);
-        if (known && known.epoch >= told.epoch) {
-            if (known.epoch === told.epoch) {
-                known.leader = told.leaderNodeId;
-                known.replicas = told.replicas;
+    #mergeOne(received: pb.ShardRoute): void {
+        const known = this.#shards.find(({ shard }) => shard === received.shardId);
+        if (known && known.epoch >= received.epoch) {
+            if (known.epoch === received.epoch) {
+                known.leader = received.leaderNodeId;
+                known.replicas = received.replicas;
             }
             return;
         }
-        const route = toRoute(told, known);
+        const route = toRoute(received, known);
         if (!isEmpty(route)) {
             this.#shards = [...this.#shards.filter((other) => other !== known && !overlap(other, route)), route].sort(
                 byStart,
@@ -126,7 +126,7 @@ export class Routes implements Layout {
     }
 }
 
-function toRoute(told: pb.ShardRoute, known: Route | undefined): Route {
-    const { shardId: shard, epoch, replicas, leaderNodeId: leader } = told;
-    return { ...rangeOf(told), shard, epoch, replicas, leader, lane: known?.lane ?? new Lane() };
+function toRoute(received: pb.ShardRoute, known: Route | undefined): Route {
+    const { shardId: shard, epoch, replicas, leaderNodeId: leader } = received;
+    return { ...rangeOf(received), shard, epoch, replicas, leader, lane: known?.lane ?? new Lane() };
 }

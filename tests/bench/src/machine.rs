@@ -19,7 +19,8 @@ pub(crate) struct Machine {
     /// Identifies kv-node. Empty if unknown.
     pub(crate) binary_sha256: String,
     pub(crate) commit: String,
-    pub(crate) processor: String,
+    #[serde(alias = "processor")]
+    pub(crate) cpu: String,
     pub(crate) cores: usize,
     pub(crate) memory_gib: f64,
     pub(crate) kernel: String,
@@ -41,7 +42,7 @@ impl Machine {
             build: build.to_owned(),
             binary_sha256: checksum.split_whitespace().next().context("sha256sum failed on kv-node")?.to_owned(),
             commit: embedded.or(commit).unwrap_or_default().to_owned(),
-            processor: field(&cpuinfo, "model name"),
+            cpu: field(&cpuinfo, "model name"),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             memory_gib: (kibibytes / f64::from(1 << 20)).round(),
             kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
@@ -56,7 +57,7 @@ impl Machine {
     pub(crate) fn is_comparable(&self, other: &Self) -> bool {
         !self.binary_sha256.is_empty()
             && self.binary_sha256 == other.binary_sha256
-            && self.processor == other.processor
+            && self.cpu == other.cpu
             && self.cores == other.cores
             && self.file_system == other.file_system
     }
@@ -68,7 +69,7 @@ impl fmt::Display for Machine {
         if !self.commit.is_empty() {
             write!(formatter, " of commit `{}`", self.commit)?;
         }
-        write!(formatter, " on {} cores of {}", self.cores, self.processor)
+        write!(formatter, " on {} cores of {}", self.cores, self.cpu)
     }
 }
 

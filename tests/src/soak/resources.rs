@@ -67,7 +67,7 @@ impl fmt::Display for Sample {
 pub(super) struct Resource {
     pub(super) name: &'static str,
     amount: fn(&Sample) -> u64,
-    /// Growth that is too small to tell from chance.
+    /// Growth that is too small to distinguish from noise.
     noise: u64,
     is_freed_by_restart: bool,
 }

@@ -43,37 +43,37 @@ func New(answer *pb.ListRoutesResponse, previous *Routes) (*Routes, *fault.Fault
 			known[route.Shard] = route
 		}
 	}
-	var told, newer []*Route
+	var received, newer []*Route
 	for _, shard := range answer.GetShards() {
 		before := known[shard.GetShardId()]
-		told = append(told, newRoute(shard, before))
+		received = append(received, newRoute(shard, before))
 		if before != nil && before.Epoch > shard.GetEpoch() {
 			newer = append(newer, before)
 		}
 	}
-	inOrder(told)
-	for i, route := range told {
-		if route.Range.IsEmpty() || i > 0 && told[i-1].Range.Overlaps(route.Range) {
+	inOrder(received)
+	for i, route := range received {
+		if route.Range.IsEmpty() || i > 0 && received[i-1].Range.Overlaps(route.Range) {
 			message := fmt.Sprintf("the routes of keyspace %q are damaged at shard %d", answer.GetKeyspace(), route.Shard)
 			return nil, &fault.Fault{Code: codes.DataLoss, Message: message}
 		}
 	}
 	if len(newer) > 0 {
-		// Where the newer ones leave holes in what was told, what was known there stays.
-		for _, route := range slices.Concat(told, previous.Shards) {
+		// The previous routes fill the gaps that newer routes leave in the received ones.
+		for _, route := range slices.Concat(received, previous.Shards) {
 			if !slices.ContainsFunc(newer, route.collides) {
 				newer = append(newer, route)
 			}
 		}
-		told = inOrder(newer)
+		received = inOrder(newer)
 	}
-	return &Routes{keys.Layout{Keyspace: answer.GetKeyspaceId(), Hashed: answer.GetHashed()}, told}, nil
+	return &Routes{keys.Layout{Keyspace: answer.GetKeyspaceId(), Hashed: answer.GetHashed()}, received}, nil
 }
 
-func newRoute(told *pb.ShardRoute, before *Route) *Route {
-	route := &Route{Shard: told.GetShardId(), Epoch: told.GetEpoch(), Replicas: told.GetReplicas(), Lane: new(session.Lane)}
-	route.Range = keys.Range{Start: string(told.GetStart()), End: string(told.GetEnd())}
-	route.Leader.Store(told.GetLeaderNodeId())
+func newRoute(received *pb.ShardRoute, before *Route) *Route {
+	route := &Route{Shard: received.GetShardId(), Epoch: received.GetEpoch(), Replicas: received.GetReplicas(), Lane: new(session.Lane)}
+	route.Range = keys.Range{Start: string(received.GetStart()), End: string(received.GetEnd())}
+	route.Leader.Store(received.GetLeaderNodeId())
 	if before != nil {
 		route.Lane = before.Lane
 	}
@@ -107,30 +107,30 @@ func (r *Routes) At(encoded string) *Route {
 // next request there fetch all routes.
 func (r *Routes) Merge(hint *pb.RouteHint) *Routes {
 	r = r.mergeOne(hint.GetShard())
-	for _, told := range hint.GetCurrent() {
-		r = r.mergeOne(told)
+	for _, received := range hint.GetCurrent() {
+		r = r.mergeOne(received)
 	}
 	return r
 }
 
-func (r *Routes) mergeOne(told *pb.ShardRoute) *Routes {
-	if told == nil || told.GetKeyspaceId() != r.Layout.Keyspace {
+func (r *Routes) mergeOne(received *pb.ShardRoute) *Routes {
+	if received == nil || received.GetKeyspaceId() != r.Layout.Keyspace {
 		return r
 	}
 	var known *Route
-	if i := slices.IndexFunc(r.Shards, func(route *Route) bool { return route.Shard == told.GetShardId() }); i >= 0 {
+	if i := slices.IndexFunc(r.Shards, func(route *Route) bool { return route.Shard == received.GetShardId() }); i >= 0 {
 		known = r.Shards[i]
 	}
-	if known != nil && known.Epoch > told.GetEpoch() {
+	if known != nil && known.Epoch > received.GetEpoch() {
 		return r
 	}
 	// A node's address can change within an epoch.
 	sameAddress := func(a, b *pb.RouteReplica) bool { return a.GetAddress() == b.GetAddress() }
-	if known != nil && known.Epoch == told.GetEpoch() && slices.EqualFunc(known.Replicas, told.GetReplicas(), sameAddress) {
-		known.Leader.Store(told.GetLeaderNodeId())
+	if known != nil && known.Epoch == received.GetEpoch() && slices.EqualFunc(known.Replicas, received.GetReplicas(), sameAddress) {
+		known.Leader.Store(received.GetLeaderNodeId())
 		return r
 	}
-	route := newRoute(told, known)
+	route := newRoute(received, known)
 	if route.Range.IsEmpty() {
 		return r
 	}

@@ -27,12 +27,12 @@ class Replica(NamedTuple):
 class Route:
     """Where one shard is served. Its leader is 0 if it is not known."""
 
-    def __init__(self, told: pb.ShardRoute, before: "Route | None") -> None:
-        self.shard = told.shard_id
-        self.epoch = told.epoch
-        self.range = KeyRange(told.start, told.end)
-        self.leader = told.leader_node_id
-        self.replicas = [Replica(replica.node_id, replica.address, replica.voter) for replica in told.replicas]
+    def __init__(self, received: pb.ShardRoute, before: "Route | None") -> None:
+        self.shard = received.shard_id
+        self.epoch = received.epoch
+        self.range = KeyRange(received.start, received.end)
+        self.leader = received.leader_node_id
+        self.replicas = [Replica(replica.node_id, replica.address, replica.voter) for replica in received.replicas]
         self.lane: Lane = before.lane if before else Lane()
 
     def displaces(self, other: "Route") -> bool:
@@ -63,30 +63,30 @@ class Routes:
         """From an answer; None if it is damaged. What is known to be newer than the node's catalog stays."""
         known = before._by_id if before else {}
         layout = Layout(answer.keyspace_id, answer.hashed)
-        told = Routes(layout, (Route(route, known.get(route.shard_id)) for route in answer.shards))
-        if any(route.range.is_empty() for route in told.shards):
+        received = Routes(layout, (Route(route, known.get(route.shard_id)) for route in answer.shards))
+        if any(route.range.is_empty() for route in received.shards):
             return None
-        if any(left.displaces(right) for left, right in pairwise(told.shards)):
+        if any(left.displaces(right) for left, right in pairwise(received.shards)):
             return None
-        kept = [own for route in told.shards if (own := known.get(route.shard)) and own.epoch > route.epoch]
+        kept = [own for route in received.shards if (own := known.get(route.shard)) and own.epoch > route.epoch]
         if not kept:
-            return told
-        for route in (*told.shards, *known.values()):
+            return received
+        for route in (*received.shards, *known.values()):
             if not any(route.displaces(other) for other in kept):
                 kept.append(route)
         return Routes(layout, kept)
 
-    def merged(self, told: pb.ShardRoute) -> "Routes":
+    def merged(self, received: pb.ShardRoute) -> "Routes":
         """With what a node said.
 
         Routes that overlap it go; a hole that is left has the next request there fetch all.
         """
-        if told.keyspace_id != self.layout.keyspace_id or KeyRange(told.start, told.end).is_empty():
+        if received.keyspace_id != self.layout.keyspace_id or KeyRange(received.start, received.end).is_empty():
             return self
-        known = self._by_id.get(told.shard_id)
-        if known and known.epoch > told.epoch:
+        known = self._by_id.get(received.shard_id)
+        if known and known.epoch > received.epoch:
             return self
-        new = Route(told, known)
+        new = Route(received, known)
         # A node's address can change within an epoch.
         if known and known.epoch == new.epoch and known.replicas == new.replicas:
             known.leader = new.leader
