@@ -40,6 +40,10 @@ pub struct Space {
 
 /// Queries the file system that holds a directory.
 pub fn space(folder: &Path) -> std::io::Result<Space> {
+    if cfg!(kv_sim) {
+        // The controller places replicas by free space, which other processes would change from run to run.
+        return Ok(Space { free: 1 << 39, total: 1 << 40, files: None });
+    }
     let stats = rustix::fs::statvfs(folder)?;
     let files = (stats.f_files > 0).then_some(stats.f_favail);
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);

@@ -107,10 +107,9 @@ fn refused(Refused { node, address, why, help }: Refused) -> RefusedProcess {
     RefusedProcess { node_id: node.0, address, why, help }
 }
 
-/// Returns the CPU time that this process has used, if available. `None` in the simulation, which must be
-/// deterministic.
+/// Returns the CPU time that this process has used, if available.
 pub(super) fn cpu_time() -> Option<Duration> {
-    let seconds = if cfg!(kv_sim) { 0.0 } else { Process::read().processor_seconds };
+    let seconds = Process::read().processor_seconds;
     (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
 }
 
@@ -120,7 +119,7 @@ pub fn resident_bytes() -> u64 {
     Process::read().resident_bytes
 }
 
-/// This process's resource use from /proc; zero where unavailable.
+/// This process's resource use from /proc; zero where unavailable, and in the deterministic simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Process {
     resident_bytes: u64,
@@ -129,6 +128,9 @@ struct Process {
 
 impl Process {
     fn read() -> Self {
+        if cfg!(kv_sim) {
+            return Self::default();
+        }
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         Self::parse(&read("/proc/self/statm"), &read("/proc/self/stat"))
     }
