@@ -8,21 +8,26 @@
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::{FULL, Shape, WRONG_BOOTS};
-use crate::run;
+use crate::plan::{FULL, Plan, Shape, WRONG_BOOTS};
+use crate::{run, workloads};
 
 /// The seed of a simulated process; see libc.c.
 const SEED: &str = "KV_SIM_SEED";
+/// The directory of its nodes' files. The parent creates it, because a simulated process would always draw the same
+/// name, and removes it even if the process dies.
+const DISKS: &str = "KV_SIM_DISKS";
 /// Milliseconds with faults, unless told.
 const TICKS: u64 = 30_000;
 /// A seed that takes longer than this hangs. Time spent waiting for a CPU does not count.
@@ -30,6 +35,9 @@ const SEED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Between the first seeds of the campaigns of two consecutive values of `TEST_SEED`.
 const SEEDS_APART: u64 = 10_000;
+
+/// How many seeds `cover` chooses each set from.
+const COVER_CANDIDATES: u64 = 200;
 
 /// Faults can leave a workload nothing to judge in one seed, but not in so many.
 const IDLE_SEEDS: u64 = 6;
@@ -43,6 +51,7 @@ const RUNS: &str = "KV_SIM_RUNS";
 const USAGE: &str = "\
 usage: kv-sim seed SEED [TICKS]        one seed; KV_SIM_LOG=info shows the nodes' logs
        kv-sim twice SEED [TICKS]       one seed twice: both runs must be the same
+       kv-sim cover SETS               prints sets of fresh seeds; each set runs every workload
        kv-sim campaign SECONDS JOBS [SEEDS] [TICKS]
                                        fresh seeds for so long, at most so many (0: no limit on either)
        kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any
@@ -61,6 +70,14 @@ pub(crate) fn main() -> Result<ExitCode> {
             Ok(if is_clean(&found) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         Some("twice") if arguments.len() > 1 => twice(number(1, 0)?, number(2, TICKS)?),
+        Some("cover") if arguments.len() > 1 => {
+            for set in 0..number(1, 0)? {
+                let first = first_fresh_seed(FULL) + set * COVER_CANDIDATES;
+                let plans: Vec<_> = (first..first + COVER_CANDIDATES).map(|seed| Plan::draw(seed, TICKS)).collect();
+                workloads::covering_seeds(&plans)?.iter().for_each(|seed| println!("{seed}"));
+            }
+            Ok(ExitCode::SUCCESS)
+        }
         Some("campaign") if arguments.len() > 2 => {
             let lowest = if std::env::var_os(BASIC).is_some() { WRONG_BOOTS } else { FULL };
             let campaign = Campaign::fresh(lowest, number(1, 0)?, number(2, 1)?);
@@ -78,6 +95,10 @@ pub(crate) fn main() -> Result<ExitCode> {
     }
 }
 
+fn first_fresh_seed(lowest: u64) -> u64 {
+    lowest + kv_tier::seed() * SEEDS_APART
+}
+
 /// In the process of a seed.
 fn one(ticks: u64) -> Result<ExitCode> {
     // Always, and by nothing that draws the keys of hash maps: a run that is looked at is the same run.
@@ -90,7 +111,8 @@ fn one(ticks: u64) -> Result<ExitCode> {
         .with(filter)
         .init();
     let seed = std::env::var(SEED).context("no seed")?.parse()?;
-    println!("{}", run::run(seed, ticks)?);
+    let disks = std::env::var_os(DISKS).context("no directory for the disks")?;
+    println!("{}", run::run(seed, ticks, Path::new(&disks))?);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -100,9 +122,12 @@ fn is_clean(found: &Value) -> bool {
 
 /// Runs a seed in a process of its own; a process that dies is a violation.
 fn child(seed: u64, ticks: u64) -> Result<Value> {
+    let base = if Path::new("/dev/shm").is_dir() { "/dev/shm".into() } else { std::env::temp_dir() };
+    let disks = TempDir::with_prefix_in("kv-sim-", base).context("cannot create a directory for the disks")?;
     let mut process = Command::new(std::env::current_exe()?)
         .args(["run", &ticks.to_string()])
         .env(SEED, seed.to_string())
+        .env(DISKS, disks.path())
         .stdout(Stdio::piped())
         .spawn()?;
     // A long report would fill the pipe and block the process.
@@ -132,7 +157,7 @@ fn cpu_wait(pid: u32) -> Option<Duration> {
 fn twice(seed: u64, ticks: u64) -> Result<ExitCode> {
     let (one, two) = (child(seed, ticks)?, child(seed, ticks)?);
     println!("{one}");
-    ensure!(one == two, "the second run of seed {seed} is another:\n{two}");
+    ensure!(one == two, "the runs of seed {seed} differ:\n{one}\n{two}");
     Ok(if is_clean(&one) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -219,7 +244,7 @@ impl Campaign {
             budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: lowest + kv_tier::seed() * SEEDS_APART,
+            first: first_fresh_seed(lowest),
             step: 1,
             ticks: TICKS,
             until_failure: false,

@@ -1,5 +1,5 @@
 /*
- * Time and randomness of the simulation, in place of libc's.
+ * Time, randomness and the process id of the simulation, in place of libc's.
  *
  * On the main thread of a process started with KV_SIM_SEED the clocks stand still until the thread sleeps, which moves
  * them at once by as much, and random bytes come from the seed. So Instant, SystemTime, thread_rng and the order of hash
@@ -21,6 +21,8 @@
 /* What the monotonic clock counts before the simulation begins; Instants are subtracted from. */
 #define UPTIME 1000000LL
 #define SECOND 1000000000LL
+/* Clients write their process id into leases, locks and consumer groups. Linux never assigns this one. */
+#define PROCESS_ID 5000000
 
 static __thread int simulated = -1;
 static int64_t elapsed;
@@ -29,7 +31,7 @@ static uint64_t state;
 static int is_simulated(void) {
     if (simulated < 0) {
         const char *seed = getenv("KV_SIM_SEED");
-        simulated = seed != NULL && getpid() == (pid_t)syscall(SYS_gettid);
+        simulated = seed != NULL && syscall(SYS_getpid) == syscall(SYS_gettid);
         if (simulated)
             state = strtoull(seed, NULL, 10);
     }
@@ -77,4 +79,8 @@ ssize_t getrandom(void *bytes, size_t length, unsigned flags) {
         memcpy((char *)bytes + at, &drawn, length - at < 8 ? length - at : 8);
     }
     return (ssize_t)length;
+}
+
+pid_t getpid(void) {
+    return is_simulated() ? PROCESS_ID : (pid_t)syscall(SYS_getpid);
 }

@@ -6,10 +6,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use kv_checkers::history::Fate;
 use kv_net::tls::secret::ClusterSecret;
 use kv_proto::ids::ShardId;
@@ -53,15 +54,11 @@ struct Run {
     is_extended: bool,
 }
 
-/// Runs a seed; what it saw, as JSON.
-pub(crate) fn run(seed: u64, ticks: u64) -> Result<Value> {
+/// Runs a seed with the nodes' files in the empty directory `disks`, and returns its report.
+pub(crate) fn run(seed: u64, ticks: u64, disks: &Path) -> Result<Value> {
     let plan = Plan::draw(seed, ticks);
     tracing::info!(?plan, "begins");
-    let base = if std::path::Path::new("/dev/shm").is_dir() { "/dev/shm".into() } else { std::env::temp_dir() };
-    // Without the process's id all runs would draw the same name, and one that finds it taken draws more of its seed.
-    let prefix = format!("kv-sim-{}-", std::process::id());
-    let folder = tempfile::Builder::new().prefix(&prefix).tempdir_in(base).context("no folder for the disks")?;
-    let world = World::new(plan, folder.path());
+    let world = World::new(plan, disks);
     if world.plan.encrypts() {
         std::fs::write(world.secret_file(), ClusterSecret::generate()?.reveal())?;
     }
@@ -70,10 +67,7 @@ pub(crate) fn run(seed: u64, ticks: u64) -> Result<Value> {
     let (mut faults, orders) = Faults::new(&run.world);
     run.people(orders);
     run.all(&mut faults);
-    let summary = run.summary(&faults);
-    // Nodes close their files before the folder goes.
-    drop(run);
-    Ok(summary)
+    Ok(run.summary(&faults))
 }
 
 fn network(plan: &Plan) -> Sim<'static> {

@@ -22,6 +22,7 @@ mod backup_operator;
 mod recorder;
 pub(crate) mod context;
 
+use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
 
 use self::context::{Context, Judgement};
@@ -38,6 +39,8 @@ pub(crate) struct Workload {
     run: fn(Context) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
 }
 
+const BACKUPS: &str = "backups";
+
 const ALL: &[Workload] = &[
     Workload { name: "deletes", share: 0.3, run: |context| Box::pin(deletes::run(context)) },
     Workload { name: "counters", share: 0.3, run: |context| Box::pin(counters::run(context)) },
@@ -48,13 +51,31 @@ const ALL: &[Workload] = &[
     Workload { name: "locks", share: 0.3, run: |context| Box::pin(locks::run(context)) },
     Workload { name: "consumers", share: 0.3, run: |context| Box::pin(consumers::run(context)) },
     Workload { name: REDIS, share: REDIS_SHARE, run: |context| Box::pin(redis::run(context)) },
-    Workload { name: "backups", share: 0.3, run: |context| Box::pin(backups::run(context)) },
+    Workload { name: BACKUPS, share: 0.3, run: |context| Box::pin(backups::run(context)) },
     Workload { name: ENCRYPTION, share: ENCRYPTION_SHARE, run: |context| Box::pin(encryption::run(context)) },
 ];
 
 /// The workloads of a seed. Adding a workload does not change which of the others are chosen.
 pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static Workload> {
     ALL.iter().filter(|workload| plan.draws(workload.name, workload.share))
+}
+
+/// Chooses a few of the plans that together run every workload, and returns their seeds.
+pub(crate) fn covering_seeds(plans: &[Plan]) -> anyhow::Result<Vec<u64>> {
+    // Encrypted backups are not simulated.
+    let runs = |plan: &Plan, workload: &Workload| {
+        plan.draws(workload.name, workload.share) && !(workload.name == BACKUPS && plan.encrypts())
+    };
+    let mut missing: Vec<_> = ALL.iter().collect();
+    let mut seeds = Vec::new();
+    while let Some(next) = missing.first() {
+        let candidates = plans.iter().filter(|plan| runs(plan, next));
+        let best = candidates.max_by_key(|plan| missing.iter().filter(|workload| runs(plan, workload)).count());
+        let best = best.with_context(|| format!("no seed runs workload {}", next.name))?;
+        missing.retain(|workload| !runs(best, workload));
+        seeds.push(best.seed);
+    }
+    Ok(seeds)
 }
 
 /// Runs a workload to its end, and records its verdict.
