@@ -13,6 +13,7 @@ pub mod full_disk;
 mod ports;
 pub mod recover;
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,8 +111,13 @@ impl Signals {
         }
     }
 
-    /// Waits for a signal that is not a duplicate of the one that has just arrived.
-    async fn second(&mut self) {
+    /// Waits for the second stop signal of a shutdown, ignoring duplicates of the first. If the shutdown began without
+    /// a signal, the first one changes `ended`, so that the process does not restart.
+    async fn second(&mut self, ended: &Cell<Ended>) {
+        if ended.get() != Ended::Stopped {
+            self.next().await;
+            ended.set(Ended::Stopped);
+        }
         let duplicates_until = tokio::time::Instant::now() + DUPLICATE_SIGNAL_WINDOW;
         while tokio::time::timeout_at(duplicates_until, self.next()).await.is_ok() {}
         self.next().await;
@@ -272,6 +278,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         }
         () = signals.next() => Ended::Stopped,
     };
+    let ended = Cell::new(ended);
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
         serving.cancel();
@@ -282,11 +289,35 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     };
     tokio::select! {
         stopped = tokio::time::timeout(config.shutdown_timeout, stopping) => {
-            stopped.map(|()| ended).map_err(|_| RunError::Stuck(config.shutdown_timeout))
+            stopped.map(|()| ended.get()).map_err(|_| RunError::Stuck(config.shutdown_timeout))
         }
-        () = signals.second() => {
+        () = signals.second(&ended) => {
             tracing::warn!("received a second signal: exiting immediately");
             std::process::abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_tier::HANG_TIMEOUT;
+    use rustix::process::{Signal, getpid, kill_process};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_signal_stops_a_rejected_process_that_is_about_to_restart() {
+        let mut signals = Signals::new().unwrap();
+        let ended = Cell::new(Ended::Refused);
+        kill_process(getpid(), Signal::TERM).unwrap();
+        let stopped = async {
+            while ended.get() != Ended::Stopped {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            () = signals.second(&ended) => panic!("the first signal aborted the shutdown"),
+            stopped = tokio::time::timeout(HANG_TIMEOUT, stopped) => stopped.expect("the signal was lost"),
         }
     }
 }
