@@ -280,7 +280,8 @@ impl Store {
                 self.db.compact_range_cf(table, None::<&[u8]>, None::<&[u8]>);
             }
         }
-        Ok(())
+        // The threads delete obsolete files after their work is reported as done, and re-encryption counts those files.
+        self.checked(self.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()))
     }
 
     pub(crate) async fn failed(&self) -> String {

@@ -187,6 +187,12 @@ impl Cursor {
     }
 }
 
+/// Returns a CRC32C as it is sent. RocksDB writes a random id into each file, so the simulation sets the highest bit:
+/// otherwise the length of the varint, and with it the number of network segments, would differ between runs.
+pub(crate) fn wire_checksum(crc: u32) -> u32 {
+    if cfg!(kv_sim) { crc | (1 << 31) } else { crc }
+}
+
 /// Length and CRC32C of a file.
 fn measure(file: &FileReader) -> io::Result<(u64, u32)> {
     let mut bytes = 0;
@@ -194,7 +200,7 @@ fn measure(file: &FileReader) -> io::Result<(u64, u32)> {
     loop {
         let data = file.read_at(bytes, READ_BYTES)?;
         if data.is_empty() {
-            return Ok((bytes, checksum));
+            return Ok((bytes, wire_checksum(checksum)));
         }
         checksum = crc32c::crc32c_append(checksum, &data);
         bytes += data.len() as u64;

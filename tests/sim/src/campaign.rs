@@ -143,6 +143,8 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
     }
     let status = process.wait()?;
     let text = reader.join().ok().context("the reader of the output panicked")??;
+    // Violations may name files, and must read the same in every run.
+    let text = text.replace(&*disks.path().to_string_lossy(), DISKS);
     let found = text.lines().last().and_then(|line| serde_json::from_str::<Value>(line).ok());
     let died = || json!({ "seed": seed, "violations": [format!("the process ended with {status}")] });
     Ok(found.filter(|_| status.success()).unwrap_or_else(died))
