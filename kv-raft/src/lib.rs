@@ -16,6 +16,7 @@ pub mod codec;
 pub mod background;
 pub mod blocking;
 pub mod clock;
+pub mod disk_space;
 #[cfg(kv_sim)]
 pub mod simulated;
 pub mod metrics;

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
 use tokio_util::sync::CancellationToken;
 
@@ -26,29 +27,6 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Minimum number of free inodes, on file systems that limit them. A node has a few hundred files.
 const FILES_MIN: u64 = 256;
-
-/// The capacity and free space of a file system.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
-    /// Bytes that unprivileged processes may still write.
-    pub free: u64,
-    /// Total size in bytes.
-    pub total: u64,
-    /// Free inodes; `None` if the file system does not limit them.
-    pub files: Option<u64>,
-}
-
-/// Queries the file system that holds a directory.
-pub fn space(folder: &Path) -> std::io::Result<Space> {
-    if cfg!(kv_sim) {
-        // The controller places replicas by free space, which other processes would change from run to run.
-        return Ok(Space { free: 1 << 39, total: 1 << 40, files: None });
-    }
-    let stats = rustix::fs::statvfs(folder)?;
-    let files = (stats.f_files > 0).then_some(stats.f_favail);
-    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-    Ok(Space { free: bytes(stats.f_bavail), total: bytes(stats.f_blocks), files })
-}
 
 /// Returns the space for a node's files, on disk or in memory. Blocking.
 pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {

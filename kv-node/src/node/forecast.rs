@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::DiskForecast;
+use kv_raft::disk_space::Space;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::{Space, node_space};
+use super::disk::node_space;
 use super::shared::NodeShared;
 use crate::atomic_file;
 use crate::data_path::DataPath;

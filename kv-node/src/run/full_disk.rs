@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_net::listen::bind;
+use kv_raft::disk_space;
 use rustix::io::Errno;
 
 use crate::config::Config;
 
 use crate::listen::Listener as _;
 use crate::listen::http::{Http, Status};
-use crate::node::disk;
 use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
 use crate::run::{RunError, Signals};
@@ -101,7 +101,7 @@ fn free_space(directory: &Path) -> Option<u64> {
     let _ = std::fs::remove_file(&probe);
     match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => None,
-        Ok(()) | Err(_) => Some(disk::space(directory).map_or(u64::MAX, |space| space.free)),
+        Ok(()) | Err(_) => Some(disk_space::space(directory).map_or(u64::MAX, |space| space.free)),
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Replica;
 use super::context::Shared;
+use crate::disk_space;
 use crate::timing::Timing;
 use crate::types::{LogId, ShardRaft};
 
@@ -83,10 +84,8 @@ impl PurgeCandidates {
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(POLL_INTERVAL.min(shared.timing.flush_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let room = shared.log.memory_budget().unwrap_or_else(|| {
-        let disk = rustix::fs::statvfs(shared.log.dir());
-        disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)) / DISK_SHARE
-    });
+    let disk_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.total);
+    let room = shared.log.memory_budget().unwrap_or_else(|| disk_bytes() / DISK_SHARE);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let has_room = shared.transport.has_room(shared.transport.node());
         poll(&shared, if has_room { room } else { 0 }).await;
