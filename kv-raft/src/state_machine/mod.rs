@@ -48,7 +48,7 @@ use parking_lot::Mutex;
 use self::apply::{Chunk, Core, load_transactions};
 pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
-pub(crate) use self::source::wire_checksum;
+pub(crate) use self::source::chunk_checksum;
 pub use self::source::{SnapshotFile, SnapshotSource};
 use crate::admin_command::AdminCommand;
 use crate::blocking::off_async_threads;

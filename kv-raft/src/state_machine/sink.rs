@@ -14,7 +14,7 @@ use kv_proto::ids::{ExtentId, ShardId};
 use parking_lot::Mutex;
 
 use super::snapshot::{SnapshotData, SnapshotView};
-use super::source::{SnapshotSource, wire_checksum};
+use super::source::{SnapshotSource, chunk_checksum, wire_checksum};
 use crate::data_engine::{DataEngine, DataError, Extent, Journal, ScratchDir, Table};
 use crate::failpoint;
 use crate::types::SnapshotMeta;
@@ -148,7 +148,7 @@ impl State {
                 open.written
             ));
         }
-        if wire_checksum(crc32c::crc32c(data)) != checksum {
+        if chunk_checksum(data) != checksum {
             return refuse(format!("file {file}: checksum mismatch in the chunk at offset {offset}"));
         }
         failpoint!("snapshot.chunk", DataError::BadSnapshot("a failpoint".to_owned()));
@@ -200,7 +200,7 @@ pub(super) async fn copy(view: Box<SnapshotView>, mut sink: SnapshotSink) -> Res
         sink.begin_file(made.file, made.table, made.bytes, made.checksum).await?;
         for offset in (0..made.bytes).step_by(COPY_BYTES) {
             let data = made.read(offset, COPY_BYTES).await?;
-            let checksum = wire_checksum(crc32c::crc32c(&data));
+            let checksum = chunk_checksum(&data);
             sink.write_chunk(made.file, offset, data, checksum).await?;
         }
         files += 1;

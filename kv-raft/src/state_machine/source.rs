@@ -189,8 +189,13 @@ impl Cursor {
 
 /// Returns a CRC32C as it is sent. RocksDB writes a random id into each file, so the simulation sets the highest bit:
 /// otherwise the length of the varint, and with it the number of network segments, would differ between runs.
-pub(crate) fn wire_checksum(crc: u32) -> u32 {
+pub(super) fn wire_checksum(crc: u32) -> u32 {
     if cfg!(kv_sim) { crc | (1 << 31) } else { crc }
+}
+
+/// Returns the checksum that is sent with a chunk of a snapshot file.
+pub(crate) fn chunk_checksum(data: &[u8]) -> u32 {
+    wire_checksum(crc32c::crc32c(data))
 }
 
 /// Length and CRC32C of a file.

@@ -29,7 +29,7 @@ use super::{CHUNK_BYTES, CHUNKS_AHEAD, INSTALL_TIMEOUT, Position, SNAPSHOT_FORMA
 use crate::codec;
 use crate::data_engine::DataError;
 use crate::failpoint;
-use crate::state_machine::{SnapshotData, SnapshotFile as MadeFile, SnapshotSource, SnapshotView, wire_checksum};
+use crate::state_machine::{SnapshotData, SnapshotFile as MadeFile, SnapshotSource, SnapshotView, chunk_checksum};
 use crate::transport::network::ReplicaAddress;
 use crate::transport::{Inner, link, messages};
 use crate::types::{SnapshotMeta, Vote};
@@ -280,7 +280,7 @@ async fn send_file(
         failpoint!("snapshot.send_chunk", StreamEnd::Refused("a failpoint".to_owned()));
         let length = data.len();
         inner.snapshots.rate.pass(length).await;
-        let checksum = wire_checksum(crc32c::crc32c(&data));
+        let checksum = chunk_checksum(&data);
         put(parts, Part::Chunk(SnapshotChunk { file: number, offset, data, checksum })).await?;
         offset += u64::try_from(length).unwrap_or(0);
         inner.metrics.snapshot_bytes_sent.inc_by(u64::try_from(length).unwrap_or(0));
