@@ -108,6 +108,11 @@ impl RowCache {
         self.rows.get(key)
     }
 
+    /// Returns whether the rows take up at most half of the capacity.
+    pub(super) fn is_half_empty(&self) -> bool {
+        self.rows.weight() <= self.rows.capacity() / 2
+    }
+
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
     pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &Versioned) {
         if key.len() + row.value.len() > ROW_BYTES_MAX {

@@ -267,7 +267,20 @@ impl Store {
         self.checked(self.db.flush_cfs_opt(&Table::ALL.map(|table| self.table(table)), &options))?;
         #[cfg(kv_sim)]
         self.compact_in_line()?;
+        if cfg!(kv_sim) {
+            assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
+        }
         Ok(())
+    }
+
+    /// Returns whether both caches are far from evicting, although their partitions fill unevenly. The simulation needs
+    /// that, because the victim of an eviction depends on addresses and on RocksDB's random ids.
+    fn caches_are_half_empty(&self) -> Result<bool, DataError> {
+        // All tables share one block cache.
+        let table = self.table(Table::Latest);
+        let used = self.checked(self.db.property_int_value_cf(table, rocksdb::properties::BLOCK_CACHE_USAGE))?;
+        let capacity = self.checked(self.db.property_int_value_cf(table, rocksdb::properties::BLOCK_CACHE_CAPACITY))?;
+        Ok(used.zip(capacity).is_some_and(|(used, capacity)| used <= capacity / 2) && self.rows.is_half_empty())
     }
 
     /// Replaces background compaction in the simulation. Its timing, and thus cache hits, would depend on real time.

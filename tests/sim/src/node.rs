@@ -223,7 +223,7 @@ fn config(world: &World, node: usize) -> Config {
         log_bytes_held: plan.log_bytes_held,
         snapshot_bytes_per_second: plan.snapshot_bytes_per_second.max(snapshot_rate_min),
         log_cache: 16 << 20,
-        // Never full, because the victim of an eviction depends on addresses and on RocksDB's random ids.
+        // Large enough that nothing is evicted. The data engine asserts that after each flush.
         data_cache: 64 << 20,
         data_write_buffer: 8 << 20,
         shutdown_timeout: Duration::from_secs(15),
