@@ -38,6 +38,8 @@ const SEEDS_APART: u64 = 10_000;
 
 /// How many seeds `cover` chooses each set from.
 const COVER_CANDIDATES: u64 = 200;
+/// The shapes that the sets of `cover` take in turn.
+const COVER_SHAPES: [&str; 4] = ["figure-8", "churn", "splits", "any"];
 
 /// Faults can leave a workload nothing to judge in one seed, but not in so many.
 const IDLE_SEEDS: u64 = 6;
@@ -51,7 +53,7 @@ const RUNS: &str = "KV_SIM_RUNS";
 const USAGE: &str = "\
 usage: kv-sim seed SEED [TICKS]        one seed; KV_SIM_LOG=info shows the nodes' logs
        kv-sim twice SEED [TICKS]       one seed twice: both runs must be the same
-       kv-sim cover SETS               prints sets of fresh seeds; each set runs every workload
+       kv-sim cover SETS               prints sets of fresh seeds; each set has one shape and runs every workload
        kv-sim campaign SECONDS JOBS [SEEDS] [TICKS]
                                        fresh seeds for so long, at most so many (0: no limit on either)
        kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any
@@ -72,9 +74,7 @@ pub(crate) fn main() -> Result<ExitCode> {
         Some("twice") if arguments.len() > 1 => twice(number(1, 0)?, number(2, TICKS)?),
         Some("cover") if arguments.len() > 1 => {
             for set in 0..number(1, 0)? {
-                let first = first_fresh_seed(FULL) + set * COVER_CANDIDATES;
-                let plans: Vec<_> = (first..first + COVER_CANDIDATES).map(|seed| Plan::draw(seed, TICKS)).collect();
-                workloads::covering_seeds(&plans)?.iter().for_each(|seed| println!("{seed}"));
+                workloads::covering_seeds(&cover_candidates(set)?)?.iter().for_each(|seed| println!("{seed}"));
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -97,6 +97,14 @@ pub(crate) fn main() -> Result<ExitCode> {
 
 fn first_fresh_seed(lowest: u64) -> u64 {
     lowest + kv_tier::seed() * SEEDS_APART
+}
+
+/// Returns the fresh plans from which `cover` chooses a set. They have one shape, and the next set has the next shape.
+fn cover_candidates(set: u64) -> Result<Vec<Plan>> {
+    let turn = usize::try_from((kv_tier::seed() + set) % COVER_SHAPES.len() as u64)?;
+    let digit = COVER_SHAPES.get(turn).and_then(|name| Shape::digit(name)).context("a shape to cover is unknown")?;
+    let first = first_fresh_seed(FULL).div_ceil(10) + set * COVER_CANDIDATES;
+    Ok((first..first + COVER_CANDIDATES).map(|tens| Plan::draw(tens * 10 + digit, TICKS)).collect())
 }
 
 /// In the process of a seed.
@@ -158,8 +166,8 @@ fn cpu_wait(pid: u32) -> Option<Duration> {
 
 fn twice(seed: u64, ticks: u64) -> Result<ExitCode> {
     let (one, two) = (child(seed, ticks)?, child(seed, ticks)?);
-    println!("{one}");
     ensure!(one == two, "the runs of seed {seed} differ:\n{one}\n{two}");
+    println!("{one}");
     Ok(if is_clean(&one) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -22,9 +22,12 @@ mod backup_operator;
 mod recorder;
 pub(crate) mod context;
 
+use std::collections::BTreeSet;
+
 use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
 
+use self::backup_operator::BackupOperator;
 use self::context::{Context, Judgement};
 use crate::node::{REDIS, REDIS_SHARE};
 use crate::plan::{ENCRYPTION, ENCRYPTION_SHARE, Plan};
@@ -60,20 +63,28 @@ pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static Workload> {
     ALL.iter().filter(|workload| plan.draws(workload.name, workload.share))
 }
 
-/// Chooses a few of the plans that together run every workload, and returns their seeds.
+/// Returns the names of the workloads that a seed runs in full, and of their optional parts.
+fn coverage(plan: &Plan) -> BTreeSet<&'static str> {
+    let mut names: BTreeSet<_> = chosen(plan).map(|workload| workload.name).collect();
+    if !BackupOperator::is_simulated(plan) {
+        names.remove(BACKUPS);
+    } else if names.contains(REDIS) && redis::draws_backup(plan) {
+        names.insert(redis::BACKUP);
+    }
+    names
+}
+
+/// Chooses a few of the plans that together run every workload and a Redis backup, and returns their seeds.
 pub(crate) fn covering_seeds(plans: &[Plan]) -> anyhow::Result<Vec<u64>> {
-    // Encrypted backups are not simulated.
-    let runs = |plan: &Plan, workload: &Workload| {
-        plan.draws(workload.name, workload.share) && !(workload.name == BACKUPS && plan.encrypts())
-    };
-    let mut missing: Vec<_> = ALL.iter().collect();
+    let coverages: Vec<_> = plans.iter().map(|plan| (plan.seed, coverage(plan))).collect();
+    let mut missing: BTreeSet<&str> = ALL.iter().map(|workload| workload.name).chain([redis::BACKUP]).collect();
     let mut seeds = Vec::new();
-    while let Some(next) = missing.first() {
-        let candidates = plans.iter().filter(|plan| runs(plan, next));
-        let best = candidates.max_by_key(|plan| missing.iter().filter(|workload| runs(plan, workload)).count());
-        let best = best.with_context(|| format!("no seed runs workload {}", next.name))?;
-        missing.retain(|workload| !runs(best, workload));
-        seeds.push(best.seed);
+    while let Some(&next) = missing.first() {
+        let candidates = coverages.iter().filter(|(_, names)| names.contains(next));
+        let best = candidates.max_by_key(|(_, names)| names.intersection(&missing).count());
+        let (seed, names) = best.with_context(|| format!("no seed runs {next}"))?;
+        missing.retain(|name| !names.contains(name));
+        seeds.push(*seed);
     }
     Ok(seeds)
 }

@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::{Context, tolerate};
 use crate::clients::connect;
+use crate::plan::Plan;
 
 const PROCESS: u64 = 2_000;
 const BACKUPS_MAX: u32 = 3;
@@ -57,11 +58,16 @@ impl BackupOperator {
         })
     }
 
+    /// Returns whether a seed can make backups. Nodes send the key of an encrypted backup only over TLS, which is not
+    /// simulated.
+    pub(super) fn is_simulated(plan: &Plan) -> bool {
+        !plan.encrypts()
+    }
+
     /// Makes a few backups, restores the last, and returns its times and its timestamp. Returns `None` if wrong clocks
     /// have put that timestamp too far into the future, or if the seed has encryption at rest.
     pub(super) async fn back_up_and_restore(mut self, destination: &str) -> Result<Option<Timed<u64>>> {
-        if self.context.world.plan.encrypts() {
-            // Nodes send the key of an encrypted backup only over TLS, which is not simulated.
+        if !Self::is_simulated(&self.context.world.plan) {
             return Ok(None);
         }
         for _ in 1..self.rng.random_range(1..=BACKUPS_MAX) {

@@ -20,8 +20,16 @@ use kv_proto::levels::REDIS;
 use self::client::Client;
 use super::backup_operator::BackupOperator;
 use super::context::{Context, Judgement};
+use crate::plan::Plan;
 
 const CLIENTS: u64 = 3;
+
+/// The name of the optional part that backs up a database and restores it.
+pub(super) const BACKUP: &str = "redis/backup";
+
+pub(super) fn draws_backup(plan: &Plan) -> bool {
+    plan.draws(BACKUP, 0.5)
+}
 
 pub(super) async fn run(context: Context) -> Result<Judgement> {
     context.await_level(REDIS).await;
@@ -38,7 +46,7 @@ pub(super) async fn run(context: Context) -> Result<Judgement> {
 
 /// Returns a client that has read the restored database, with the times of the backup.
 async fn read_backup(context: &Context) -> Result<Option<Client>> {
-    if !context.world.plan.draws("redis/backup", 0.5) {
+    if !draws_backup(&context.world.plan) {
         return Ok(None);
     }
     // The first command creates the database.
