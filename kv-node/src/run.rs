@@ -300,6 +300,10 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+    use std::pin::pin;
+    use std::task::Poll;
+
     use kv_tier::HANG_TIMEOUT;
     use rustix::process::{Signal, getpid, kill_process};
 
@@ -310,14 +314,11 @@ mod tests {
         let mut signals = Signals::new().unwrap();
         let ended = Cell::new(Ended::Refused);
         kill_process(getpid(), Signal::TERM).unwrap();
-        let stopped = async {
-            while ended.get() != Ended::Stopped {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        tokio::select! {
-            () = signals.second(&ended) => panic!("the first signal aborted the shutdown"),
-            stopped = tokio::time::timeout(HANG_TIMEOUT, stopped) => stopped.expect("the signal was lost"),
-        }
+        let mut second = pin!(signals.second(&ended));
+        let stopped = poll_fn(|context| {
+            assert!(second.as_mut().poll(context).is_pending(), "the first signal aborted the shutdown");
+            if ended.get() == Ended::Stopped { Poll::Ready(()) } else { Poll::Pending }
+        });
+        tokio::time::timeout(HANG_TIMEOUT, stopped).await.expect("the signal was lost");
     }
 }
