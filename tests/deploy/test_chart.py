@@ -9,7 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from containers import DEPLOY, Json, run
+from containers import DEPLOY, ROOT, Json, run
 from tiers import long_tier
 
 CHART = DEPLOY / "helm/kv"
@@ -32,6 +32,15 @@ class Chart(unittest.TestCase):
         run("helm", "lint", "--strict", CHART, ALL_VALUES)
         manifest = yaml.safe_load_all((DEPLOY / "kubernetes/kv.yaml").read_text())
         self.assertCountEqual(render("--set=serviceAccount.create=false").values(), manifest)
+
+    def test_the_values_of_released_charts_still_render(self) -> None:
+        releases = sorted(ROOT.glob("tests/compat/releases/*/chart"))
+        self.assertTrue(releases)
+        for release in releases:
+            with self.subTest(release.parent.name):
+                # With the release's defaults, as after `helm upgrade --reuse-values`.
+                objects = render(*(f"--values={release / name}" for name in ("values.yaml", "all-values.yaml")))
+                self.assertEqual(set((release / "objects").read_text().split()) - objects.keys(), set())
 
     def test_invalid_values_are_refused_by_name(self) -> None:
         for values, error in {

@@ -12,7 +12,7 @@ STORED_DATA = (".entries", ".reply")
 
 
 def shorten(entry: dict[str, Any]) -> dict[str, Any]:
-    for name in ("value", "value_base64"):
+    for name in ("value", "value_base64", "reply"):
         value = entry.get(name)
         if isinstance(value, str) and len(value) > VALUE_CHARACTERS:
             entry[name] = f"sha256 {hashlib.sha256(value.encode()).hexdigest()}"

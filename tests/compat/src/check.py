@@ -5,10 +5,13 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
+import apply
+import chart
 import client
 import cookbook
 import data
 import features
+import keys
 import rest
 import scenario
 import usage
@@ -23,6 +26,9 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "rest": rest.check,
     "data": data.check,
     "features": features.check,
+    "keys": keys.check,
+    "apply": apply.check,
+    "chart": chart.check,
     "outage": partial(scenario.check, "outage"),
     "client": client.check,
     **{f"cookbook-{language}": partial(cookbook.check, language) for language in cookbook.SOURCES},

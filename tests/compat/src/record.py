@@ -5,6 +5,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import apply
+import chart
 import cookbook
 import data
 import features
@@ -24,6 +26,8 @@ PARTS: dict[str, Callable[[Version, Path], None]] = {
     "rest": rest.record,
     "data": data.record,
     "features": features.record,
+    "apply": apply.record,
+    "chart": chart.record,
     "cookbook": cookbook.record,
 }
 

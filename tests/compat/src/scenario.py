@@ -8,6 +8,8 @@ A scenario is a file in scenarios/ that runs on a new cluster, line by line:
 
 `$name` stands for the field of that name in the latest answer that had one, and REST calls send `$token` if there is
 one. The record of a release holds its own copy of the lines, so editing a scenario changes only later records.
+
+Add lines at the end: a release whose lines begin with those of an earlier release shares one run with it.
 """
 
 import json
@@ -17,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -41,6 +44,9 @@ SETTLE_SECONDS = 1
 WORDS = {"kind", "outcome", "problem", "reason", "severity", "change", "security", "type", "mode", "origin"}
 RESULTS = {"format", "key", "key_base64", "reply", "succeeded", "existed", "applied", "deleted", "dry_run"}
 VALUES = {"value", "value_base64"}
+
+# A reason of several words is prose, which may be rewritten. Notes and gaps depend on the machine and its load.
+NOT_RECORDED = r"\.reason .* |^\.notes\.\[\]\.kind |^\.gaps\."
 
 # Response headers that must stay.
 HEADERS = ("ETag", "X-Request-Id", "Allow", "WWW-Authenticate")
@@ -112,11 +118,13 @@ class Session:
 
 
 def check(name: str, version: Version) -> Iterator[Finding]:
-    # Releases that recorded the same lines share one run.
+    found = dict(records(f"{SCENARIOS}/{name}.json"))
+    lines = {release: [answer["run"] for answer in json.loads(file.read_text())] for release, file in found.items()}
+    # Each release joins the longest run that begins with its lines.
     runs: dict[tuple[str, ...], dict[str, Path]] = {}
-    for release, file in records(f"{SCENARIOS}/{name}.json"):
-        lines = tuple(answer["run"] for answer in json.loads(file.read_text()))
-        runs.setdefault(lines, {})[release] = file
+    for release, own in lines.items():
+        longest = max((other for other in lines.values() if other[: len(own)] == own), key=len)
+        runs.setdefault(tuple(longest), {})[release] = found[release]
     for files in runs.values():
         with running(version, secure=name in SECURE) as cluster:
             for what, faults in replay(Session(cluster), list(files.values())):
@@ -128,7 +136,8 @@ def replay(session: Session, files: list[Path]) -> Iterator[Finding]:
         now = session.answer(line)
         return list(dict.fromkeys(fault for then in recorded for fault in changed(then, now)))
 
-    for recorded in zip(*(json.loads(file.read_text()) for file in files), strict=True):
+    for answers in zip_longest(*(json.loads(file.read_text()) for file in files)):
+        recorded = [answer for answer in answers if answer]
         line = recorded[0]["run"]
         attempt = partial(find_faults, line, recorded)
         yield line, session.await_no_faults(attempt) if line.startswith(EVENTUALLY) else attempt()
@@ -167,8 +176,7 @@ def intersect(first: Answer, second: Answer) -> Answer:
     if ending(first) != ending(second):
         raise RuntimeError(f"`{first['run']}` ended with {ending(first)} and then with {ending(second)}")
     others = second["fields"]
-    # A reason of several words is prose, which may be rewritten.
-    paths = [path for path in first["fields"] if path in others and not re.search(r"\.reason .* ", path)]
+    paths = [path for path in first["fields"] if path in others and not re.search(NOT_RECORDED, path)]
     return first | {"fields": {path: sorted({*first["fields"][path], *others[path]}) for path in paths}}
 
 

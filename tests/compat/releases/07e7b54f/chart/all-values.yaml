@@ -1,0 +1,31 @@
+# Values that turn on every optional part of the Helm chart.
+image: { pullSecrets: [registry] }
+clusterSecretName: cluster-secret
+cpu: 0.5
+memory: { budget: 512Mi }
+storage: { className: fast }
+zoneFrom: nodeLabel
+antiAffinity: preferred
+redis: { clusterEnabled: true }
+tls:
+  extraNames: [kv.example]
+  certManager: { enabled: true, issuerRef: { name: internal } }
+monitoring: { enabled: true, interval: 2s, labels: { release: prometheus } }
+networkPolicy: { enabled: true }
+backup:
+  target: s3://bucket/kv
+  region: eu-west-1
+  roleArn: arn:aws:iam::123456789012:role/kv-backup
+serviceAccount: { annotations: { team: storage } }
+settings: { weight: 0.5, log_entries_kept: 2000000, redis_sentinel_names: [one, two], open_to_the_network: false }
+apply:
+  keyspaces: { orders: { kind: range } }
+  roles: { app: { grants: ["read,write:orders"] } }
+  users: { app: { roles: [app], password_env: APP_PASSWORD } }
+applyEnv: [{ name: APP_PASSWORD, value: only-for-this-test }]
+nodeSelector: { disk: ssd }
+tolerations: [{ key: storage, operator: Exists }]
+podAnnotations: { team: storage }
+podLabels: { team: storage }
+extraVolumes: [{ name: extra, emptyDir: {} }]
+extraVolumeMounts: [{ name: extra, mountPath: /mnt/extra }]

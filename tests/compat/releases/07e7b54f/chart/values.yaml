@@ -1,0 +1,125 @@
+# docs/kubernetes.md explains these values by task.
+
+# The name of the StatefulSet and the client Service. Default: the release's name, with "-kv" unless it contains "kv".
+fullnameOverride: ""
+
+image:
+  # No image is published: build deploy/docker/Dockerfile and push it to your registry.
+  repository: registry.example/kv
+  # Default: the chart's appVersion.
+  tag: ""
+  # Names of Secrets.
+  pullSecrets: []
+
+# At least 3. Drain and remove a node before you lower it.
+replicas: 3
+
+# An existing Secret with the output of `kvctl cluster-secret` under the key `secret`. Default: the StatefulSet's name.
+clusterSecretName: ""
+
+# The CPU request in cores. Half of them get worker threads.
+cpu: 1
+memory:
+  # In Mi or Gi. The container's request and limit are the budget, plus 25%, plus the headroom.
+  budget: 1Gi
+  # For a scheduled backup and for large Redis commands.
+  headroom: 256Mi
+
+# Kubernetes does not allow changing these after the installation.
+storage:
+  size: 20Gi
+  # Default: the cluster's default StorageClass.
+  className: ""
+
+# Where a pod finds its zone: podLabel (Kubernetes 1.35 and later), nodeLabel (creates a ClusterRole) or none.
+zoneFrom: podLabel
+# Whether the pods must run on different machines: required or preferred.
+antiAffinity: required
+
+redis:
+  # Port 6379, for ordinary and Sentinel clients.
+  enabled: true
+  # Port 6380, for Redis Cluster clients.
+  clusterEnabled: false
+
+tls:
+  clusterDomain: cluster.local
+  # DNS names for the certificates, besides those of the Services and pods.
+  extraNames: []
+  certManager:
+    enabled: false
+    issuerRef:
+      name: ""
+      kind: Issuer
+      group: cert-manager.io
+
+# A PodMonitor, its credentials and a PrometheusRule. Needs the Prometheus operator.
+monitoring:
+  enabled: false
+  # The labels by which your Prometheus selects PodMonitors and rules.
+  labels: {}
+  interval: 15s
+  alerts: true
+
+# Both lists hold NetworkPolicy peers. An empty list admits none.
+networkPolicy:
+  enabled: false
+  # May connect to all ports. Default: the pods of this namespace.
+  clients:
+    - podSelector: {}
+  # May connect to the HTTP port. Default: the Prometheus operator's servers in any namespace.
+  scrapers:
+    - namespaceSelector: {}
+      podSelector:
+        matchLabels: { app.kubernetes.io/name: prometheus }
+
+backup:
+  # s3://BUCKET/PREFIX. Setting it creates the backup schedule `helm`.
+  target: ""
+  region: ""
+  # The URL of a store other than Amazon's.
+  endpoint: ""
+  # The role that the nodes assume with their service account's token, and that token's audience.
+  roleArn: ""
+  audience: sts.amazonaws.com
+  # The other fields of a backup schedule, as in docs/apply.md.
+  schedule:
+    every: 1d
+    keep: 30d
+    users: true
+
+serviceAccount:
+  create: true
+  # Default: the StatefulSet's name, or `default` if create is false.
+  name: ""
+  annotations: {}
+
+# Node settings, as in docs/configuration.md. A change restarts the pods.
+settings:
+  log_format: json
+
+# A document for `kvctl apply`, which a Job applies after each installation and upgrade.
+apply: {}
+# Variables of that Job, such as those that `password_env` names.
+applyEnv: []
+
+# For the pods of the nodes and of the Job.
+nodeSelector: {}
+tolerations: []
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+# For the pods of the nodes.
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+# Longer than shutdown_timeout, so that leader transfers can finish.
+terminationGracePeriodSeconds: 30
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
