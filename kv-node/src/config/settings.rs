@@ -29,6 +29,9 @@ enum Reload {
 pub(super) struct Setting {
     /// The key in the configuration file. The flag and the environment variable are derived from it.
     pub(super) key: &'static str,
+    /// The heading under which the manual lists the setting.
+    #[cfg(test)]
+    pub(super) subject: &'static str,
     /// The placeholder for the value in `--help`.
     pub(super) value: &'static str,
     /// The description in `--help` and the manual.
@@ -62,15 +65,18 @@ impl Setting {
     }
 }
 
-/// Defines [`Config`], its `Default` and [`SETTINGS`] from rows of the form
-/// `key: Type = default, syntax "PLACEHOLDER", Reload, "help";`, where `syntax` is a module of `units`.
+/// Defines [`Config`], its `Default` and [`SETTINGS`] from sections. A section is a `["Subject"]` followed by rows of
+/// the form `key: Type = default, syntax "PLACEHOLDER", Reload, "help";`, where `syntax` is a module of `units`.
 macro_rules! settings {
-    ($($key:ident: $type:ty = $default:expr, $syntax:ident $value:literal, $reload:ident, $help:literal;)*) => {
+    ($(
+        [$subject:literal]
+        $($key:ident: $type:ty = $default:expr, $syntax:ident $value:literal, $reload:ident, $help:literal;)+
+    )+) => {
         /// A node's configuration. Every field but the last two is also a key of the configuration file, a flag
         /// (`--data-dir`) and an environment variable (`KV_DATA_DIR`). An empty string or path means "not set".
         #[derive(Clone, Debug, PartialEq)]
         pub struct Config {
-            $(#[doc = $help] pub $key: $type,)*
+            $($(#[doc = $help] pub $key: $type,)+)+
             /// The newest feature level that this process supports. Not a setting: tests use it to mimic other builds.
             pub known_feature_level: u32,
             /// The memory that this process can use, if known. Not a setting: loading detects it.
@@ -79,12 +85,14 @@ macro_rules! settings {
 
         impl Default for Config {
             fn default() -> Self {
-                Self { $($key: $default,)* known_feature_level: NEWEST, memory_limit: None }
+                Self { $($($key: $default,)+)+ known_feature_level: NEWEST, memory_limit: None }
             }
         }
 
-        pub(super) const SETTINGS: &[Setting] = &[$(Setting {
+        pub(super) const SETTINGS: &[Setting] = &[$($(Setting {
             key: stringify!($key),
+            #[cfg(test)]
+            subject: $subject,
             value: $value,
             help: $help,
             switch: matches!($value.as_bytes(), b"BOOL"),
@@ -95,15 +103,18 @@ macro_rules! settings {
                 Ok(())
             },
             show: |config| $syntax::show(&config.$key),
-        },)*];
+        },)+)+];
     };
 }
 
 settings! {
+    ["Storage"]
     data_dir: PathBuf = PathBuf::new(), path "DIRECTORY", OnRestart,
         "Data directory of this node, not shared with any other; required unless storage is memory";
     storage: StorageKind = StorageKind::RocksDb, storage "KIND", OnRestart,
         "rocksdb, or memory for a single node that uses no disk and loses all data when it stops";
+
+    ["Addresses"]
     listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7001)), socket "ADDRESS", OnRestart,
         "Address to listen on for gRPC";
     advertise: String = String::new(), plain "ADDRESS", OnRestart,
@@ -114,6 +125,8 @@ settings! {
         "HTTP address that clients connect to [default: http-listen]";
     http_hosts: Vec<String> = Vec::new(), list "NAMES", OnRestart,
         "Additional host names that REST and the console accept in an insecure cluster, comma-separated";
+
+    ["Redis"]
     redis_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
         "Address to listen on for Redis clients; disabled unless set";
     redis_cluster_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
@@ -123,6 +136,7 @@ settings! {
     redis_notifications: String = String::new(), plain "LETTERS", Live,
         "Redis keyspace notifications to publish, as in notify-keyspace-events: Ex, KEA";
 
+    ["Bootstrap and placement"]
     bootstrap: bool = false, plain "BOOL", OnRestart,
         "Create a new cluster if the data directory is empty; with join, only if this node is listed first and all \
          the others are empty too";
@@ -141,6 +155,7 @@ settings! {
     weight: Option<u32> = None, weight "FACTOR", OnRestart,
         "Relative capacity of this node, from 0.01 to 100; if set, each start overrides `kvctl node set --weight`";
 
+    ["Security"]
     cluster_secret_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
         "File with the cluster secret, from `kvctl cluster-secret`; enables TLS and authentication between nodes";
     join_token_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
@@ -168,6 +183,7 @@ settings! {
         "Allow creating or joining a cluster without a secret on a non-loopback address, and serve REST, the console \
          and Redis there: every client has full access";
 
+    ["Logging and tracing"]
     log: String = "info".to_owned(), plain "FILTER", Live,
         "Log level and per-module filter, as in info,kv_raft=debug";
     log_format: LogFormat = LogFormat::Text, log_format "FORMAT", OnRestart,
@@ -179,6 +195,7 @@ settings! {
     trace_one_in: u32 = 0, plain "NUMBER", Live,
         "Sample one in this many requests for tracing; 0: only requests that the client marks as sampled";
 
+    ["Elections and clocks"]
     heartbeat_interval: Duration = Duration::from_millis(100), duration "DURATION", OnRestart,
         "Interval between Raft heartbeats";
     election_timeout_min: Duration = Duration::from_millis(350), duration "DURATION", OnRestart,
@@ -189,6 +206,8 @@ settings! {
         "A shard stops its heartbeats after being idle for this long, and at least for election_timeout_max";
     clock_offset_max: Duration = Duration::from_millis(500), duration "DURATION", OnRestart,
         "Maximum clock skew: a node whose clock differs more from its peers' refuses to lead";
+
+    ["Repair, merges and backups"]
     node_silence_max: Duration = Duration::from_secs(600), duration "DURATION", Live,
         "The replicas of a node that is unreachable for longer are replaced on other nodes; 0: never";
     merge_after: Duration = Duration::from_secs(2 * 3600), duration "DURATION", Live,
@@ -196,6 +215,7 @@ settings! {
     backup_folder: PathBuf = PathBuf::new(), path "DIRECTORY", OnRestart,
         "Directory, shared by all nodes, below which scheduled backups may be written";
 
+    ["Memory and CPUs"]
     worker_threads: u32 = 0, plain "NUMBER", OnRestart,
         "Threads for requests and consensus; 0: half of the CPU cores, at least one";
     memory_budget: u64 = 0, size "SIZE", OnRestart,
@@ -209,6 +229,8 @@ settings! {
     data_write_buffer: u64 = 0, size "SIZE", OnRestart,
         "Memory for data that is not flushed yet; 0: an eighth of memory_budget, \
          at most 1GiB if that is automatic";
+
+    ["Raft log and replication"]
     flush_interval: Duration = Duration::from_secs(30), duration "DURATION", OnRestart,
         "Interval between flushes of applied data, after which the Raft log can be truncated";
     log_entries_kept: u64 = 10_000, plain "NUMBER", OnRestart,
@@ -223,16 +245,21 @@ settings! {
     compression: Compression = Compression::Auto, compression "MODE", OnRestart,
         "Compression on the wire: auto (Raft messages that shrink to half), eager (spends more CPU, for slow or \
          metered links) or off (also for clients that ask for it)";
+
+    ["Consistency checks"]
     check_interval: Duration = Duration::from_secs(600), duration "DURATION", OnRestart,
         "Minimum interval between consistency checks, which compare the replicas of a changed shard; \
          0: only on demand";
     check_bytes_per_second: u64 = 32 << 20, size "SIZE", Live,
         "Rate limit for the reads of consistency checks; 0: no limit";
+
+    ["Disk space"]
     disk_free_min: u64 = 256 << 20, size "SIZE", OnRestart,
         "The node refuses writes while it has less free disk space than this";
     disk_check_interval: Duration = Duration::from_secs(1), duration "DURATION", OnRestart,
         "Interval between checks of the free disk space";
 
+    ["Connections, requests and shutdown"]
     connections_max: u32 = 0, plain "NUMBER", OnRestart,
         "Maximum number of client connections; connections from other nodes are counted separately; 0: one per \
          384KiB of memory_budget and at least 8192, if the open file limit allows";

@@ -293,16 +293,20 @@ fn the_manual_has_every_setting_as_it_is() {
         let live = if setting.is_live() { " (live)" } else { "" };
         format!("| `{}`{live} | {default} | {} |\n", setting.key, setting.help)
     };
-    let rows: String = settings::SETTINGS.iter().map(row).collect();
-    let table = format!("| key | default | description |\n|---|---|---|\n{rows}");
+    let section = |group: &[settings::Setting]| {
+        let rows: String = group.iter().map(row).collect();
+        format!("### {}\n\n| key | default | description |\n|---|---|---|\n{rows}", group[0].subject)
+    };
+    let groups = settings::SETTINGS.chunk_by(|setting, next| setting.subject == next.subject);
+    let tables = groups.map(section).collect::<Vec<String>>().join("\n");
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_once(MARKS.0).unwrap();
     let (written, after) = rest.split_once(MARKS.1).unwrap();
     if std::env::var_os("WRITE_DOCS").is_some() {
-        std::fs::write(path, format!("{before}{}{table}{}{after}", MARKS.0, MARKS.1)).unwrap();
+        std::fs::write(path, format!("{before}{}{tables}{}{after}", MARKS.0, MARKS.1)).unwrap();
     } else {
-        assert_eq!(written, table, "docs/configuration.md is out of date: run this test with WRITE_DOCS=1");
+        assert_eq!(written, tables, "docs/configuration.md is out of date: run this test with WRITE_DOCS=1");
     }
 }
