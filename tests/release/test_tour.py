@@ -3,6 +3,7 @@
 import re
 import shutil
 import unittest
+from dataclasses import dataclass
 
 from new_user import NewUser, code_block
 from ports import FIRST_PORT
@@ -14,19 +15,26 @@ BASE_PORTS = {
     7200: ("KV_BASE_REDIS_PORT", FIRST_PORT + 30),
     7300: ("KV_BASE_REDIS_CLUSTER_PORT", FIRST_PORT + 40),
 }
-# Patterns of the output, by the start of the command. curl and redis-cli exit with 0 after an error reply.
-OUTPUTS = {
-    "kvctl get greeting": "^hello$",
-    "kvctl scan": "hello again",
-    "kvctl incr": "^1$",
-    "kvctl lock": "one at a time",
-    "curl": "hello again",
-    "redis-cli": "^OK$",
-    "kvctl -k redis0 get": "^1$",
-    "kvctl doctor": "node 1",
+# Patterns for the commands whose output depends on the machine. All other output must be what the README shows.
+VARYING_OUTPUTS = {
+    "scripts/cluster up": "The cluster is up",
+    "kvctl shard list": r"default +slots 0-16383 +[123] ",
+    "kvctl doctor": "node 2 .* does not answer",
 }
 # The tour runs `kvctl doctor` while a node is down.
 EXIT_CODES = {"kvctl doctor": 5}
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command of the README, and the output that follows it there."""
+
+    command: str
+    shown_output: str = ""
+
+
+def without_timestamps(output: str) -> str:
+    return re.sub(r"\d{13,}", "TIMESTAMP", output).strip()
 
 
 def with_own_port(port: re.Match[str]) -> str:
@@ -39,12 +47,13 @@ def with_own_port(port: re.Match[str]) -> str:
 class Tour(NewUser):
     """Only the ports and the data directory differ from a reader's."""
 
-    def commands(self) -> list[str]:
+    def steps(self) -> list[Step]:
         readme = self.directory / "README.md"
-        # The first block's other lines are about the source tree.
-        lines = re.findall(r"^(?:scripts/cluster|kvctl) .*", code_block(readme, "sh"), re.MULTILINE)
-        lines += code_block(readme, "sh", "tour").splitlines()
-        return [re.sub(r"\b7[0-3]0\d\b", with_own_port, line.split(" # ")[0].strip()) for line in lines if line]
+        # The first block's other line is about the source tree.
+        steps = [Step(code_block(readme, "sh").split(" # ")[0].strip())]
+        session = "".join(re.findall(r"^```console\n(.*?)^```", readme.read_text(), re.MULTILINE | re.DOTALL))
+        session = re.sub(r"\b7[0-3]0\d\b", with_own_port, session)
+        return steps + [Step(*step.split("\n", 1)) for step in re.split(r"^\$ ", session, flags=re.MULTILINE)[1:]]
 
     def test_each_command_does_what_the_readme_says(self) -> None:
         self.install("Archive")
@@ -52,11 +61,15 @@ class Tour(NewUser):
         self.env |= {variable: str(base) for variable, base in BASE_PORTS.values()}
         self.env |= {"KV_HOME": f"{self.directory}/cluster", "HOME": str(self.directory), "no_proxy": "127.0.0.1"}
         self.addCleanup(self.shell, "scripts/cluster wipe")
-        unseen = dict(OUTPUTS)
-        for command in self.commands():
-            output = self.shell(command, EXIT_CODES.get(command, 0))
+        steps = self.steps()
+        self.assertLessEqual(set(VARYING_OUTPUTS), {step.command for step in steps}, "the README lacks a command")
+        for step in steps:
+            # The script reports on standard error, where curl has its progress meter.
+            redirection = " 2>&1" if step.command.startswith("scripts/cluster") else ""
+            output = self.shell(step.command + redirection, EXIT_CODES.get(step.command, 0))
             self.env.update(re.findall(r"export (KV_ENDPOINTS)=(\S+)", output))
             self.assertTrue(self.env.get("KV_ENDPOINTS"), "kvctl would use its default ports")
-            for start in list(filter(command.startswith, unseen)):
-                self.assertRegex(output, unseen.pop(start), command)
-        self.assertEqual(unseen, {}, "the README no longer has these commands")
+            if step.command in VARYING_OUTPUTS:
+                self.assertRegex(output, VARYING_OUTPUTS[step.command], step.command)
+            else:
+                self.assertEqual(without_timestamps(output), without_timestamps(step.shown_output), step.command)

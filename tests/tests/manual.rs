@@ -1,4 +1,5 @@
-//! The manual leads where it says: every relative link names a file, and a heading in it if it names one.
+//! Checks that every relative link in the manual names a file, and a heading in it if it names one, and that the
+//! README's program is one that other tests run.
 //!
 //! Not here: whether what the pages say is true (guarantees; kv-node, config).
 
@@ -7,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -66,6 +67,22 @@ fn every_link_leads_somewhere() -> Result<()> {
         found.extend(broken(page)?);
     }
     ensure!(found.is_empty(), "links that lead nowhere:\n{}", found.join("\n"));
+    Ok(())
+}
+
+/// `tests/clients` and `tests/release` install the Python client and run the first program of its README.
+#[test]
+fn the_readme_shows_the_tested_python_program() -> Result<()> {
+    let first_program = |page: &str| -> Result<String> {
+        let text = fs::read_to_string(workspace().join(page))?;
+        let block = text.split("```").find(|block| block.starts_with("python\n"));
+        Ok(block.with_context(|| format!("{page} has no Python program"))?.to_owned())
+    };
+    let tested = "kv-client/python/README.md";
+    ensure!(
+        first_program("README.md")? == first_program(tested)?,
+        "the README's program differs from that of {tested}"
+    );
     Ok(())
 }
 

@@ -149,8 +149,8 @@ async fn load(keyspace: &Keyspace) -> Result<Duration> {
 /// Archives changes. Returns the archive's lag in seconds just before each advance.
 async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let behind = std::cell::RefCell::new((None, Vec::new()));
-    let told = |told: ArchiveEvent<'_>| {
-        if let ArchiveEvent::Reached(at) = told {
+    let on_event = |event: ArchiveEvent<'_>| {
+        if let ArchiveEvent::Reached(at) = event {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
             let (last, found) = &mut *behind.borrow_mut();
             found.extend(last.map(|last: f64| now - last));
@@ -164,7 +164,7 @@ async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result
     };
     let only = [NAME.to_owned()];
     tokio::select! {
-        ended = archive(&client, &target, &only, Duration::from_secs(5), &told) => ended?,
+        ended = archive(&client, &target, &only, Duration::from_secs(5), &on_event) => ended?,
         () = stopped => {}
     }
     Ok(behind.into_inner().1)

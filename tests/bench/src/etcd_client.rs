@@ -74,13 +74,13 @@ pub(crate) async fn watch(
         waiting -= usize::from(answer.created);
     }
     // Keep the request sender alive, or the stream ends.
-    let told = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
+    let events = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
         let Some(answer) = answers.message().await? else { return Ok(None) };
         ensure!(!answer.canceled, "etcd ended a watch: {}", answer.cancel_reason);
         let values = answer.events.into_iter().filter_map(|event| Some(event.kv?.value)).collect();
         Ok(Some((values, (answers, requests))))
     });
-    Ok(told.boxed())
+    Ok(events.boxed())
 }
 
 /// One connection.

@@ -3,7 +3,7 @@
 //! Not here: measuring.
 
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
-use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most};
+use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most, whole};
 use crate::scaling::{GET, PUT};
 
 /// The memory budget that the test harness gives each node.
@@ -12,13 +12,32 @@ const BUDGET_MIB: f64 = 512.0;
 /// One row of the table.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Goal {
-    /// "SUBJECT: detail". The README lists the subjects of missed goals.
+    /// "SUBJECT: detail".
     pub(crate) what: &'static str,
     pub(crate) goal: &'static str,
-    /// The result, or "not measured". A figure that has its own table appears only as a ratio.
+    /// The result, or "not measured". A ratio is followed by the figure and its baseline.
     pub(crate) measured: String,
     /// None if not measured.
     pub(crate) met: Option<bool>,
+}
+
+/// A figure and the baseline that its goal refers to.
+#[derive(Clone, Copy)]
+struct Comparison {
+    figure: f64,
+    baseline: f64,
+    /// Failed operations, on either side.
+    failed: u64,
+}
+
+impl Comparison {
+    /// Describes the ratio and both figures. A failed operation misses the goal.
+    fn verdict(self, is_met: impl Fn(f64) -> bool) -> (String, bool) {
+        let ratio = if self.baseline > 0.0 { self.figure / self.baseline } else { 0.0 };
+        let show = |value: f64| if value < 100.0 { format!("{value:.1}") } else { whole(value) };
+        let text = format!("{ratio:.2} x ({} / {})", show(self.figure), show(self.baseline));
+        if self.failed == 0 { (text, is_met(ratio)) } else { (format!("{text}, {} failed", self.failed), false) }
+    }
 }
 
 /// All goals, in their order.
@@ -103,17 +122,16 @@ fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>)
     Goal { what, goal, measured: measured.map_or_else(|| "not measured".to_owned(), |(text, _)| text), met }
 }
 
-/// Returns the ratio of kv's median to etcd's and the number of failed operations, if both were measured.
-fn ratio(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<(f64, u64)> {
+/// Compares kv's median with etcd's, if both were measured.
+fn with_etcd(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<Comparison> {
     let Versus { kv, etcd } = record.shapes.get(shape)?;
     let ours = median(kv.iter().map(&figure));
     let theirs = median(etcd.iter().map(&figure));
-    (ours > 0.0 && theirs > 0.0).then(|| (ours / theirs, failures(kv) + failures(etcd)))
-}
-
-/// Describes a ratio. A failed operation misses the goal.
-fn verdict(ratio: f64, is_met: bool, failed: u64) -> (String, bool) {
-    if failed == 0 { (format!("{ratio:.2} x"), is_met) } else { (format!("{ratio:.2} x, {failed} failed"), false) }
+    (ours > 0.0 && theirs > 0.0).then(|| Comparison {
+        figure: ours,
+        baseline: theirs,
+        failed: failures(kv) + failures(etcd),
+    })
 }
 
 fn at_least(figure: f64, goal: f64) -> (String, bool) {
@@ -125,8 +143,8 @@ fn at_most(figure: f64, limit: f64) -> (String, bool) {
 }
 
 fn throughput(record: &Record, shape: &str, what: &'static str, least: f64, goal: &'static str) -> Goal {
-    let found = ratio(record, shape, |sample| sample.per_second);
-    row(what, goal, found.map(|(ratio, failed)| verdict(ratio, ratio >= least, failed)))
+    let found = with_etcd(record, shape, |sample| sample.per_second);
+    row(what, goal, found.map(|found| found.verdict(|ratio| ratio >= least)))
 }
 
 fn latency(
@@ -137,13 +155,14 @@ fn latency(
     most: f64,
     goal: &'static str,
 ) -> Goal {
-    row(what, goal, ratio(record, shape, figure).map(|(ratio, failed)| verdict(ratio, ratio <= most, failed)))
+    row(what, goal, with_etcd(record, shape, figure).map(|found| found.verdict(|ratio| ratio <= most)))
 }
 
 fn group_commit(record: &Record) -> Goal {
     let limit = median(record.limits.get("rocksdb-64").into_iter().flatten().map(|limit| limit.per_second));
     let ours = record.shapes.get("put-256").map(|versus| median(versus.kv.iter().map(|sample| sample.per_second)));
-    let measured = ours.filter(|_| limit > 0.0).map(|ours| verdict(ours / limit, ours / limit >= 1.0 / 3.0, 0));
+    let found = ours.filter(|_| limit > 0.0).map(|figure| Comparison { figure, baseline: limit, failed: 0 });
+    let measured = found.map(|found| found.verdict(|ratio| ratio >= 1.0 / 3.0));
     row("puts: throughput, 256 clients", "at least a third of RocksDB's with 64 threads", measured)
 }
 
@@ -169,16 +188,16 @@ fn gaps(record: &Record) -> Goal {
 
 /// Compares a time in microseconds with its baseline, if both were measured.
 fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, bool)> {
-    let ratio = time_us / baseline_us;
-    (time_us > 0.0 && baseline_us > 0.0).then(|| verdict(ratio, ratio <= ratio_max, 0))
+    let found = Comparison { figure: time_us, baseline: baseline_us, failed: 0 };
+    (time_us > 0.0 && baseline_us > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
 }
 
 /// Compares the CPU time per operation on `shards` shards with one shard.
 fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64) -> Option<(String, bool)> {
     let many = results?.samples(Layout::new(3, shards), load);
     let one = results?.samples(Layout::new(3, 1), load);
-    let ratio = cpu_us(many)? / cpu_us(one)?;
-    Some(verdict(ratio, ratio <= ratio_max, failures(many) + failures(one)))
+    let found = Comparison { figure: cpu_us(many)?, baseline: cpu_us(one)?, failed: failures(many) + failures(one) };
+    Some(found.verdict(|ratio| ratio <= ratio_max))
 }
 
 fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
@@ -266,24 +285,20 @@ fn large(record: &Record) -> Goal {
     row("memory: 10 GiB of data", goal, measured)
 }
 
-/// Returns the Redis port's throughput relative to `other`, and the number of failed commands.
-fn resp_ratio(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<(f64, u64)> {
+/// Compares the Redis port's throughput with that of `other`, if both were measured.
+fn resp_throughput(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<Comparison> {
     let redis = record.redis.as_ref()?;
     let both = [redis.samples(load, Resp), redis.samples(other_load, other)];
     if both.iter().any(|samples| samples.is_empty()) {
         return None;
     }
-    let [ours, theirs] = both.map(|samples| median(samples.iter().map(|sample| sample.per_second)));
+    let [figure, baseline] = both.map(|samples| median(samples.iter().map(|sample| sample.per_second)));
     let failed: u64 = both.into_iter().flatten().map(|sample| sample.failed).sum();
-    Some((if theirs > 0.0 { ours / theirs } else { 0.0 }, failed))
+    Some(Comparison { figure, baseline, failed })
 }
 
 fn redis_goal(record: &Record, &(title, load, baseline, ratio_min, goal): &RedisGoal) -> Goal {
-    row(
-        title,
-        goal,
-        resp_ratio(record, load, baseline).map(|(ratio, failed)| verdict(ratio, ratio >= ratio_min, failed)),
-    )
+    row(title, goal, resp_throughput(record, load, baseline).map(|found| found.verdict(|ratio| ratio >= ratio_min)))
 }
 
 #[cfg(test)]
@@ -335,7 +350,7 @@ mod tests {
         record.shapes.insert("put-256".to_owned(), Versus { kv, etcd });
         let found = goals(&record);
         assert_eq!(found[0].met, Some(true), "{found:?}");
-        assert_eq!(found[0].measured, "8.00 x");
+        assert_eq!(found[0].measured, "8.00 x (8,000 / 1,000)");
         assert_eq!(found[1].met, Some(false), "{found:?}");
         assert_eq!(found[3].met, None);
         record.shapes.get_mut("put-256").unwrap().etcd.clear();

@@ -41,11 +41,11 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     let peak = Mutex::new(resident(&pids)?);
     let work = async {
         let began = Instant::now();
-        let mut told = 0;
+        let mut reported = 0;
         let progress = |keys: u64| {
             let done = keys * 20 / plan.keys;
-            if done > told {
-                told = done;
+            if done > reported {
+                reported = done;
                 eprintln!("  {} % after {:.0} s", done * 5, began.elapsed().as_secs_f64());
             }
         };

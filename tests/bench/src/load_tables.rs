@@ -89,7 +89,7 @@ pub(crate) fn background(record: &Record) -> String {
             let Some(system) = system else { continue };
             let other = format!(
                 "from put to event: {} ms; {} puts/s; {:.0} MiB more per node",
-                pair([system.told_p50_ms, system.told_p99_ms]),
+                pair([system.delivery_p50_ms, system.delivery_p99_ms]),
                 whole(system.writes_per_second),
                 system.node_mib
             );
@@ -121,15 +121,15 @@ mod tests {
 
     #[test]
     fn watches_are_shown_beside_those_of_etcd_if_it_was_there() {
-        let system = |told_p99_ms| WatchedSystem {
+        let system = |delivery_p99_ms| WatchedSystem {
             writes_per_second: 5_000.0,
             alone_p50_ms: 1.0,
             alone_p99_ms: 2.0,
             watched_p50_ms: 3.0,
             watched_p99_ms: 4.0,
-            told: 100,
-            told_p50_ms: 5.0,
-            told_p99_ms,
+            events: 100,
+            delivery_p50_ms: 5.0,
+            delivery_p99_ms,
             node_mib: 70.0,
         };
         let table = |etcd| {

@@ -73,8 +73,12 @@ fn replaced(text: &str, name: &str, figures: &str) -> Option<String> {
 }
 
 fn goal_table(record: &Record) -> String {
-    let mut text = header(4, &["measure", "goal", "measured", "result"]);
-    for goal in goals(record) {
+    let goals = goals(record);
+    let [met, unmeasured, missed] =
+        [Some(true), None, Some(false)].map(|result| goals.iter().filter(|goal| goal.met == result).count());
+    let mut text = format!("Of {} goals: {met} met, {unmeasured} not measured, **{missed} missed**.\n\n", goals.len());
+    text += &header(4, &["measure", "goal", "measured", "result"]);
+    for goal in goals {
         let result = match goal.met {
             Some(true) => "met",
             Some(false) => "**missed**",
@@ -121,6 +125,15 @@ mod tests {
             let page = fs::read_to_string(docs.join(name)).unwrap();
             assert_eq!(replaced(&page, block, &figures).unwrap(), page, "run scripts/bench --render --publish docs");
         }
+    }
+
+    #[test]
+    fn the_goals_are_counted_above_their_table() {
+        let text = goal_table(&record());
+        let total = goals(&record()).len();
+        let tally = format!("Of {total} goals: 1 met, {} not measured, **0 missed**.\n", total - 1);
+        assert!(text.starts_with(&tally), "{text}");
+        assert!(text.contains("| at least 8 x etcd | 9.00 x (90,000 / 10,000) | met |"), "{text}");
     }
 
     #[test]

@@ -223,10 +223,14 @@ pub(crate) struct WatchedSystem {
     pub(crate) alone_p99_ms: f64,
     pub(crate) watched_p50_ms: f64,
     pub(crate) watched_p99_ms: f64,
-    /// Events delivered. Their latency counts from when the write was sent.
-    pub(crate) told: u64,
-    pub(crate) told_p50_ms: f64,
-    pub(crate) told_p99_ms: f64,
+    /// Events delivered.
+    #[serde(alias = "told")]
+    pub(crate) events: u64,
+    /// The time from sending a write to receiving its event.
+    #[serde(alias = "told_p50_ms")]
+    pub(crate) delivery_p50_ms: f64,
+    #[serde(alias = "told_p99_ms")]
+    pub(crate) delivery_p99_ms: f64,
     /// The largest memory growth of any node.
     pub(crate) node_mib: f64,
 }
@@ -565,6 +569,17 @@ mod tests {
         let report = Report { seconds: 1.0, results: [(Kind::Put, stats)].into(), cost, unsent: 0, keys: 1 };
         let sample = Sample::from(&report);
         assert_eq!([sample.per_second, sample.keys_per_second, sample.nodes_us], [400.0, 4000.0, 2500.0]);
+    }
+
+    #[test]
+    fn results_with_former_key_names_still_load() {
+        let saved = r#"{
+            "writes_per_second": 1, "alone_p50_ms": 1, "alone_p99_ms": 1, "watched_p50_ms": 1, "watched_p99_ms": 1,
+            "told": 7, "told_p50_ms": 8, "told_p99_ms": 9, "node_mib": 1
+        }"#;
+        let system: WatchedSystem = serde_json::from_str(saved).unwrap();
+        assert_eq!((system.events, system.delivery_p50_ms, system.delivery_p99_ms), (7, 8.0, 9.0));
+        assert_eq!(serde_json::from_str::<Machine>(r#"{"processor": "EPYC"}"#).unwrap().cpu, "EPYC");
     }
 
     #[test]

@@ -4,33 +4,27 @@
 
 use crate::markdown::{header, line, tenth};
 use crate::on_disk::LOADS;
-use crate::record::{Layout, LoadSamples, OnDisk, Sample, Scaling, cpu_us, failures, median, most, rate, whole};
+use crate::record::{LoadSamples, OnDisk, Sample, Scaling, cpu_us, failures, median, most, rate, whole};
 use crate::scaling::{GET, MIXED, PUT};
 
 pub(crate) fn scaling(results: &Scaling) -> String {
     let clusters: Vec<_> = results.kv.iter().map(|one| (one.layout.to_string(), one.loads.clone())).collect();
-    let repeats_baseline = results.kv.first().is_some_and(|first| first.layout == Layout::new(3, 1));
-    comparison(&clusters, [(PUT, "puts/s"), (GET, "gets/s"), (MIXED, "mixed/s")], repeats_baseline)
+    comparison(&clusters, [(PUT, "puts/s"), (GET, "gets/s"), (MIXED, "mixed/s")])
 }
 
 pub(crate) fn security(clusters: &[(String, LoadSamples)]) -> String {
-    comparison(clusters, crate::security::LOADS, true)
+    comparison(clusters, crate::security::LOADS)
 }
 
-/// Returns each cluster's throughput and CPU time, with their ratios to the first cluster. A baseline that repeats the
-/// comparison with etcd shows no figures of its own.
-fn comparison(clusters: &[(String, LoadSamples)], loads: [(&str, &str); 3], repeats_baseline: bool) -> String {
+/// Returns each cluster's throughput and CPU time, with their ratios to the first cluster.
+fn comparison(clusters: &[(String, LoadSamples)], loads: [(&str, &str); 3]) -> String {
     let titles = loads.map(|(_, title)| [title, "CPU"]);
     let mut text = header(1, &[["cluster"].as_slice(), titles.as_flattened()].concat());
     for (index, (title, samples)) in clusters.iter().enumerate() {
         let cell = |load: &str, figure: fn(&[Sample]) -> Option<f64>, show: fn(f64) -> String| {
             let value = figure(samples.get(load)?)?;
             let baseline = figure(clusters.first()?.1.get(load)?)?;
-            Some(match index {
-                0 if repeats_baseline => "(1 x)".to_owned(),
-                0 => show(value),
-                _ => format!("{} ({:.2} x)", show(value), value / baseline),
-            })
+            Some(if index == 0 { show(value) } else { format!("{} ({:.2} x)", show(value), value / baseline) })
         };
         let mut cells = vec![title.clone()];
         for (load, _) in loads {
@@ -82,4 +76,27 @@ fn sample_cells(samples: &[Sample]) -> [String; 6] {
         format!("{least:.0} to {:.0}", most(&costs)),
         failures(samples).to_string(),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{Layout, LayoutSamples};
+
+    fn puts(keys_per_second: f64, nodes_us: f64) -> LoadSamples {
+        [(PUT.to_owned(), vec![Sample { keys_per_second, nodes_us, ..Sample::default() }])].into()
+    }
+
+    #[test]
+    fn a_comparison_prints_its_baseline() {
+        let kv = [(1, puts(60_000.0, 18.0)), (8, puts(45_000.0, 27.0))]
+            .map(|(shards, loads)| LayoutSamples { layout: Layout::new(3, shards), loads });
+        let text = scaling(&Scaling { kv: kv.into() });
+        assert!(text.contains("| 3 nodes, 1 shard | 60,000 | 18.0 |"), "{text}");
+        assert!(text.contains("| 3 nodes, 8 shards | 45,000 (0.75 x) | 27.0 (1.50 x) |"), "{text}");
+        let text =
+            security(&[("insecure".to_owned(), puts(50_000.0, 20.0)), ("secure".to_owned(), puts(40_000.0, 25.0))]);
+        assert!(text.contains("| insecure | 50,000 | 20.0 |"), "{text}");
+        assert!(text.contains("| secure | 40,000 (0.80 x) | 25.0 (1.25 x) |"), "{text}");
+    }
 }

@@ -3,7 +3,6 @@
 //! Not here: the benchmarks' tables (`load_tables`, `scale_tables`).
 
 use crate::benchmarks::is_standalone;
-use crate::goals::goals;
 use crate::machine::Machine;
 use crate::markdown::{header, line};
 use crate::record::{Conditions, Layout, Record, Run, Sample, Served, median, rate, whole};
@@ -11,6 +10,20 @@ use crate::scaling::{GET, PUT};
 
 const MIXED_BUILDS: &str =
     "**These figures come from several earlier builds, and must not be compared across tables.**";
+
+const PIPELINING: &str = "Part of the lead with many clients comes from pipelining: kv's client packs concurrent requests into shared messages,
+whereas etcd's API takes one call for each. Separate client processes would not benefit from it.";
+
+const SEPARATE_RUNS: &str = "The next table shows what costs throughput. Its baselines come from separate runs on a shared virtual machine, where the
+same load can differ by a factor of two, so **compare figures only within a row**.";
+
+/// A row of the README's second table: two throughputs from the same benchmark, each `None` if it was not measured.
+struct Cost {
+    load: String,
+    compared_with: String,
+    per_second: Option<f64>,
+    baseline: Option<f64>,
+}
 
 fn shared_runs(record: &Record) -> impl Iterator<Item = &Run> {
     record.runs.iter().filter(|run| !is_standalone(&run.benchmark))
@@ -92,63 +105,96 @@ pub(crate) fn headline(record: &Record) -> Option<String> {
     row("Durable puts per second, 256 clients", PUT, |sample| sample.per_second);
     row("Linearizable gets per second, 256 clients", GET, |sample| sample.per_second);
     row("Median latency of a put in µs, one client", "put-1", |sample| sample.p50_us);
+    text += &format!("\n{PIPELINING}\n\n{}", costs(record));
     text += &match single_build(record) {
-        Some(machine) => format!("\nAll figures come from one {machine}.\n\n"),
-        None => format!("\nThe table is from an earlier {}, and the list from other builds.\n\n", run.machine),
+        Some(machine) => format!("All figures come from one {machine}."),
+        None => format!("The comparison with etcd is from an earlier {}, and the rest from other builds.", run.machine),
     };
-    for item in [shards(record), security(record), redis(record), Some(missed_goals(record))].into_iter().flatten() {
-        text += &format!("- {item}\n");
-    }
     Some(text)
 }
 
-fn shards(record: &Record) -> Option<String> {
+/// Returns the table of costs with its introduction, or nothing if none was measured.
+fn costs(record: &Record) -> String {
+    let all = [shards(record), security(record), transactions(record), redis(record)];
+    let mut rows = String::new();
+    for cost in all.into_iter().flatten() {
+        let Some((per_second, baseline)) = cost.per_second.zip(cost.baseline) else { continue };
+        let ratio = format!("{:.2}", per_second / baseline);
+        line(&mut rows, &[cost.load, cost.compared_with, whole(per_second), whole(baseline), ratio]);
+    }
+    if rows.is_empty() {
+        return rows;
+    }
+    format!("{SEPARATE_RUNS}\n\n{}{rows}\n", header(2, &["Load", "Baseline", "Load/s", "Baseline/s", "Ratio"]))
+}
+
+fn shards(record: &Record) -> Vec<Cost> {
     let puts = |shards| rate(record.shards.as_ref()?.samples(Layout::new(3, shards), PUT));
-    Some(format!(
-        "On the same CPUs, 8 shards reach {:.2} times the put throughput of one shard, and 64 shards {:.2} times.",
-        puts(8)? / puts(1)?,
-        puts(64)? / puts(1)?
-    ))
+    let cost = |shards| Cost {
+        load: format!("Puts on {shards} shards"),
+        compared_with: "1 shard".to_owned(),
+        per_second: puts(shards),
+        baseline: puts(1),
+    };
+    [8, 64].map(cost).into()
 }
 
-fn security(record: &Record) -> Option<String> {
-    let mut puts = record.security.as_ref()?.iter().map(|(_, loads)| rate(loads.get(PUT)?));
-    let insecure = puts.next()??;
-    Some(format!(
-        "With TLS and API keys, puts reach {:.2} times the insecure throughput, and {:.2} times with encryption at rest.",
-        puts.next()?? / insecure,
-        puts.next()?? / insecure
-    ))
+fn security(record: &Record) -> Vec<Cost> {
+    let puts = |cluster: usize| rate(record.security.as_ref()?.get(cluster)?.1.get(PUT)?);
+    let cost = |(cluster, features): (usize, &str)| Cost {
+        load: format!("Puts with {features}"),
+        compared_with: "no security".to_owned(),
+        per_second: puts(cluster),
+        baseline: puts(0),
+    };
+    [(1, "TLS and API keys"), (2, "TLS, API keys and encryption at rest")].map(cost).into()
 }
 
-fn redis(record: &Record) -> Option<String> {
-    let redis = record.redis.as_ref()?;
-    let ratio = |load| Some(rate(redis.samples(load, Served::Resp))? / rate(redis.samples(load, Served::Single))?);
-    Some(format!(
-        "The Redis port reaches {:.2} times the SET and {:.2} times the GET throughput of one {} with `appendfsync always`.",
-        ratio("set-256")?,
-        ratio("get-256")?,
-        redis.version
-    ))
+fn transactions(record: &Record) -> Vec<Cost> {
+    let per_second = |what: &str| {
+        let load = record.transactions.iter().find(|load| load.what == what && load.clients == 64)?;
+        Some(load.per_second)
+    };
+    vec![Cost {
+        load: "Transactions across 2 of 8 shards, 64 clients".to_owned(),
+        compared_with: "single puts".to_owned(),
+        per_second: per_second("two keys in two shards"),
+        baseline: per_second("put of one key"),
+    }]
 }
 
-fn missed_goals(record: &Record) -> String {
-    let goals = goals(record);
-    let with = |met| goals.iter().filter(move |goal| goal.met == met);
-    let mut subjects: Vec<&str> = with(Some(false)).filter_map(|goal| goal.what.split(':').next()).collect();
-    subjects.dedup();
-    let counts = format!(
-        "[Goals](docs/performance.md#goals): {} met, {} not measured, **{} missed**",
-        with(Some(true)).count(),
-        with(None).count(),
-        with(Some(false)).count()
-    );
-    if subjects.is_empty() { counts + "." } else { format!("{counts} ({}).", subjects.join(", ")) }
+fn redis(record: &Record) -> Vec<Cost> {
+    let Some(redis) = &record.redis else { return Vec::new() };
+    let cost = |(load, command): (&str, &str)| Cost {
+        load: format!("Redis {command}"),
+        compared_with: format!("one {}, `appendfsync always`", redis.version),
+        per_second: rate(redis.samples(load, Served::Resp)),
+        baseline: rate(redis.samples(load, Served::Single)),
+    };
+    [("set-256", "SET"), ("get-256", "GET"), ("zadd-256", "ZADD")].map(cost).into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::{LayoutSamples, Scaling, Versus};
+
+    #[test]
+    fn each_ratio_of_the_headline_has_the_baseline_of_its_own_benchmark() {
+        let samples = |per_second| vec![Sample { per_second, keys_per_second: per_second, ..Sample::default() }];
+        let mut record = Record { runs: vec![Run::starting_now("etcd", &Machine::default())], ..Record::default() };
+        record.shapes.insert(PUT.to_owned(), Versus { kv: samples(30_000.0), etcd: samples(5_000.0) });
+        assert!(!headline(&record).unwrap().contains("Baseline"), "nothing else was measured");
+        let kv = [(1, 60_000.0), (8, 45_000.0)].map(|(shards, per_second)| LayoutSamples {
+            layout: Layout::new(3, shards),
+            loads: [(PUT.to_owned(), samples(per_second))].into(),
+        });
+        record.shards = Some(Scaling { kv: kv.into() });
+        let text = headline(&record).unwrap();
+        assert!(text.contains("| 30,000 | 5,000 |"), "{text}");
+        assert!(text.contains("| Puts on 8 shards | 1 shard | 45,000 | 60,000 | 0.75 |"), "{text}");
+        assert!(!text.contains("64 shards") && !text.contains("missed"), "{text}");
+    }
 
     #[test]
     fn a_caption_names_its_build_unless_the_whole_page_has_one() {

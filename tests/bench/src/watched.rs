@@ -91,7 +91,7 @@ struct System<T> {
     /// Write latencies with watches, in milliseconds.
     watched: Vec<f64>,
     /// Milliseconds from sending a write to receiving its event.
-    told: Vec<f64>,
+    deliveries: Vec<f64>,
     /// Memory of each node, in MiB.
     before: Vec<f64>,
     most: Vec<f64>,
@@ -140,7 +140,7 @@ impl<T: Target> System<T> {
     ) -> Result<Self> {
         let alone = Vec::new();
         let watched = Vec::new();
-        let told = Vec::new();
+        let deliveries = Vec::new();
         let mut system = Self {
             protocol,
             extent,
@@ -149,7 +149,7 @@ impl<T: Target> System<T> {
             pids,
             alone,
             watched,
-            told,
+            deliveries,
             before: Vec::new(),
             most: Vec::new(),
         };
@@ -165,11 +165,11 @@ impl<T: Target> System<T> {
         let mut readers = JoinSet::new();
         let mut stalled = Vec::new();
         for number in 0..self.extent.streams {
-            let told = self.open(number).await?;
+            let events = self.open(number).await?;
             if number < self.extent.stalled() {
-                stalled.push(told);
+                stalled.push(events);
             } else {
-                readers.spawn(read(told, began, Arc::clone(&ended)));
+                readers.spawn(read(events, began, Arc::clone(&ended)));
             }
         }
         self.watched.extend(self.write(began, self.extent.round).await?);
@@ -180,7 +180,7 @@ impl<T: Target> System<T> {
             .map(|number| self.put(usize::try_from(number).unwrap_or(0), key(number), vec![0; 8]));
         last.buffer_unordered(WRITERS).try_collect::<Vec<()>>().await?;
         while let Some(read) = readers.join_next().await {
-            self.told.extend(read??);
+            self.deliveries.extend(read??);
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ impl<T: Target> System<T> {
             all.sort_unstable_by(f64::total_cmp);
             all
         };
-        let [alone, watched, told] = [self.alone, self.watched, self.told].map(sorted);
+        let [alone, watched, deliveries] = [self.alone, self.watched, self.deliveries].map(sorted);
         let at = |sorted: &[f64], part: usize| {
             sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
         };
@@ -257,9 +257,9 @@ impl<T: Target> System<T> {
             alone_p99_ms: at(&alone, 99)?,
             watched_p50_ms: at(&watched, 50)?,
             watched_p99_ms: at(&watched, 99)?,
-            told: u64::try_from(told.len())?,
-            told_p50_ms: at(&told, 50)?,
-            told_p99_ms: at(&told, 99)?,
+            events: u64::try_from(deliveries.len())?,
+            delivery_p50_ms: at(&deliveries, 50)?,
+            delivery_p99_ms: at(&deliveries, 99)?,
             node_mib: grown.fold(0.0, f64::max),
         })
     }
@@ -286,20 +286,20 @@ async fn open_kv(address: &str, watches: Vec<WatchScope>) -> Result<EventStream>
         }
     }
     // Keep the request sender alive, or the stream ends.
-    let told = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
+    let events = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
         let Some(answer) = answers.message().await? else { return Ok(None) };
         let changes = if let Some(Response::Changes(changes)) = answer.response { changes.changes } else { Vec::new() };
         let values = changes.into_iter().filter_map(|change| Some(change.entry?.value)).collect();
         Ok(Some((values, (answers, requests))))
     });
-    Ok(told.boxed())
+    Ok(events.boxed())
 }
 
 /// Reads events up to the final writes, and returns their delivery latencies in milliseconds.
-async fn read(mut told: EventStream, began: Instant, ended: Arc<AtomicBool>) -> Result<Vec<f64>> {
+async fn read(mut events: EventStream, began: Instant, ended: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let mut took = Vec::new();
     let mut last = 0;
-    while let Some(values) = told.try_next().await? {
+    while let Some(values) = events.try_next().await? {
         for value in values {
             let nanos = value.first_chunk().map_or(0, |sent| u64::from_be_bytes(*sent));
             if nanos > 0 {

@@ -91,12 +91,17 @@ const GOALS: &[Goal] = &[
         reached: |sum| {
             let full = sum.of_kind("cluster");
             let mean = full.total("under_faults") / full.total("seconds").max(1);
-            let [operations, undecided] = ["operations", "undecided"].map(|name| sum.total(name));
+            let operations = sum.checked();
+            let undecided = sum.total("undecided");
+            let checked = if sum.runs.iter().any(|run| run.includes_unjudged) {
+                "operations not counted".to_owned()
+            } else {
+                format!("{} checked", number(operations))
+            };
             let figure = format!(
-                "{}/s (slowest storm {}/s), {} checked, {undecided} undecided",
+                "{}/s (slowest storm {}/s), {checked}, {undecided} undecided",
                 number(mean),
-                number(full.least("per_second")),
-                number(operations)
+                number(full.least("per_second"))
             );
             (figure, mean >= 2000 && operations >= 1_000_000 && undecided == 0)
         },
@@ -335,9 +340,21 @@ impl Goal {
     }
 }
 
-/// The names of the goals that have runs and are not met.
-pub(super) fn missed(parts: &[Part]) -> Vec<&'static str> {
-    GOALS.iter().filter(|goal| matches!(goal.judge(parts), Some((_, false)))).map(|goal| goal.name).collect()
+/// The names of the goals that have no runs although their part has a result.
+pub(super) fn omitted(parts: &[Part]) -> Vec<&'static str> {
+    let has_result = |goal: &Goal| parts.iter().any(|part| part.name == goal.part);
+    GOALS.iter().filter(|goal| has_result(goal) && goal.judge(parts).is_none()).map(|goal| goal.name).collect()
+}
+
+/// A sentence that counts the goals by their result, and names those that were missed.
+pub(super) fn tally(parts: &[Part]) -> String {
+    let with_result = |result: Option<bool>| -> Vec<&str> {
+        let goals = GOALS.iter().filter(|goal| goal.judge(parts).map(|(_, is_met)| is_met) == result);
+        goals.map(|goal| goal.name).collect()
+    };
+    let [met, not_run, missed] = [Some(true), None, Some(false)].map(with_result);
+    let names = if missed.is_empty() { String::new() } else { format!(" ({})", missed.join(", ")) };
+    format!("Of {} goals: {} met, {} not run, {} missed{names}.", GOALS.len(), met.len(), not_run.len(), missed.len())
 }
 
 /// The table of goals.

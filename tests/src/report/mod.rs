@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result};
 
 use self::parts::{Outcome, Part};
 use self::sums::{Run, Sum};
-use self::text::{counted, list, named, number, percent};
+use self::text::{counted, list, number, percent};
 
 /// The README's summary stands between these lines.
 const MARKS: (&str, &str) = ("<!-- proof -->\n", "<!-- /proof -->");
@@ -46,54 +46,90 @@ fn with_summary(readme: &str, parts: &[Part]) -> Result<String> {
     let (begin, end) = MARKS;
     let (before, rest) = readme.split_once(begin).with_context(|| format!("the README lacks {begin}"))?;
     let (_, after) = rest.split_once(end).with_context(|| format!("the README lacks {end}"))?;
-    Ok(format!("{before}{begin}{}[Results by goal](docs/proof.md).\n{end}{after}", summary(parts)))
+    Ok(format!("{before}{begin}{}{end}{after}", summary(parts)))
 }
 
 fn page(parts: &[Part]) -> String {
-    format!("{INTRODUCTION}\n{}\n## Goals\n\n{}{}", summary(parts), goals::table(parts), sections::all(parts))
+    format!(
+        "{INTRODUCTION}\n{}{}\n## Goals\n\n{}\n\n{}{}",
+        summary(parts),
+        lines(&highlights(&parts::runs(parts))),
+        goals::tally(parts),
+        goals::table(parts),
+        sections::all(parts)
+    )
 }
 
-/// The headline figures, the goals that were missed and the parts that did not pass; one sentence a line.
+/// Ends each sentence with a full stop and a line break.
+fn lines(sentences: &[String]) -> String {
+    sentences.iter().flat_map(|sentence| [sentence.as_str(), ".\n"]).collect()
+}
+
+/// What was tested, how much of it checkers verified, what did not pass and what has not run.
 fn summary(parts: &[Part]) -> String {
-    let runs = parts::runs(parts);
-    let violations = Sum::of(parts.iter().flat_map(|part| &part.runs)).total("violations");
-    let mut sentences = vec![headline(parts), format!("The tier found **{}**", counted(violations, "violation"))];
-    sentences.extend(highlights(&runs));
-    for scope in BTreeSet::from_iter(parts.iter().map(|part| &part.scope).filter(|scope| !scope.is_empty())) {
-        let names = parts::names(parts, |part| part.scope == *scope);
-        sentences.push(format!("Scope of the {}: {scope}", named("part", &names)));
-    }
-    let ended = |result: Outcome| parts::names(parts, |part| part.result == result);
-    let is_missing = |name: &&str| parts.iter().all(|part| part.name != *name);
+    let mut sentences = vec![tested(parts), verified(parts)];
     let exceptions = [
-        ("Goals missed", goals::missed(parts)),
-        ("**Failed** parts", ended(Outcome::Failed)),
-        ("Parts with an earlier failure on the same code", parts::names(parts, |part| part.earlier.contains("failed"))),
-        ("Incomplete parts", [ended(Outcome::Incomplete), ended(Outcome::Unfinished)].concat()),
-        ("Parts without a result", parts::NAMES.into_iter().filter(is_missing).collect()),
+        ("**Failed**", titles(parts, |part| part.result == Outcome::Failed)),
+        ("Failed earlier on the same code", titles(parts, |part| part.earlier.contains("failed"))),
+        ("Incomplete", titles(parts, |part| matches!(part.result, Outcome::Incomplete | Outcome::Unfinished))),
     ];
     for (label, names) in exceptions.into_iter().filter(|(_, names)| !names.is_empty()) {
-        sentences.push(format!("{label}: {}", names.join(", ")));
+        sentences.push(format!("{label}: {}", list(&names)));
     }
-    sentences.join(".\n") + ".\n"
+    for part in parts.iter().filter(|part| !part.predates.is_empty()) {
+        sentences.push(format!("The result for {} predates {}", parts::title(&part.name), part.predates));
+    }
+    let without_result = parts::NAMES.into_iter().filter(|name| parts.iter().all(|part| part.name != *name));
+    let not_run: Vec<&str> = goals::omitted(parts).into_iter().chain(without_result.map(parts::title)).collect();
+    if !not_run.is_empty() {
+        sentences.push(format!("No long run is recorded for {}", list(&not_run)));
+    }
+    lines(&sentences)
 }
 
-fn headline(parts: &[Part]) -> String {
-    let contributing = parts.iter().filter(|part| part.runs.iter().any(Run::is_judged));
-    let dates: BTreeSet<&str> = contributing.map(|part| part.date.as_str()).collect();
+/// The titles of the parts that meet a condition.
+fn titles(parts: &[Part], is_wanted: impl Fn(&Part) -> bool) -> Vec<&str> {
+    parts::names(parts, is_wanted).into_iter().map(parts::title).collect()
+}
+
+/// The parts that have a result, and the violations that any of their attempts found.
+fn tested(parts: &[Part]) -> String {
+    let dates: BTreeSet<&str> = parts.iter().map(|part| part.date.as_str()).collect();
     let Some((first, last)) = dates.first().zip(dates.last()) else {
-        return "The long test tier has no run in which checkers verified a history".to_owned();
+        return "The long test tier has no results".to_owned();
     };
-    let judged = parts::runs(parts).only(Run::is_judged);
-    let settings = judged.grouped(|run| kinds::setting(&run.kind)).into_iter();
-    let shares = settings.map(|(setting, sum)| format!("{} {setting}", number(sum.total("operations"))));
     format!(
-        "In the long test tier ({}), checkers verified **{}** under {}:\n{}",
+        "The latest long test runs ({}, on {} of the code) found **{}** in {}",
         if first == last { (*first).to_owned() } else { format!("{first} to {last}") },
-        counted(judged.total("operations"), "operation"),
-        counted(judged.faults(), "injected fault"),
-        list(&Vec::from_iter(shares))
+        counted(parts::versions(parts), "version"),
+        counted(Sum::of(parts.iter().flat_map(|part| &part.runs)).total("violations"), "violation"),
+        list(&titles(parts, |_| true))
     )
+}
+
+/// The operations that checkers judged, the faults of the same runs, and the parts whose counts are left out.
+fn verified(parts: &[Part]) -> String {
+    let judged = parts::runs(parts).only(Run::is_judged);
+    let settings = judged.grouped(|run| kinds::setting(&run.kind));
+    let shares = settings.iter().map(|(setting, sum)| {
+        let share = if settings.len() == 1 { "all".to_owned() } else { number(sum.checked()) };
+        format!("{share} {setting}")
+    });
+    let count = if settings.is_empty() {
+        "No run has a count of verified operations".to_owned()
+    } else {
+        format!(
+            "Checkers verified **{}** under {}, {}",
+            counted(judged.checked(), "operation"),
+            counted(judged.faults(), "injected fault"),
+            list(&Vec::from_iter(shares))
+        )
+    };
+    let left_out = titles(parts, |part| part.includes_unjudged);
+    if left_out.is_empty() {
+        return count;
+    }
+    format!("{count}; the counts for {} are left out, because they include unjudged requests", list(&left_out))
 }
 
 /// A sentence each on the soak, the mutants and coverage, if they ran.

@@ -5,6 +5,7 @@
 //!
 //! Not here: what the runs add up to (sums, goals).
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -28,6 +29,25 @@ pub(super) const NAMES: [&str; 12] = [
     "leaks",
     "soak",
 ];
+
+/// What a part tests, for readers who do not know the parts' names.
+pub(super) fn title(name: &str) -> &str {
+    match name {
+        "cluster" => "cluster tests",
+        "storms" => "fault storms",
+        "disks" => "disk faults",
+        "failpoints" => "crashes at failpoints",
+        "simulation" => "deterministic simulation",
+        "outside" => "client and deployment tests",
+        "servers" => "tests against third-party servers",
+        "mutants" => "mutation tests",
+        "fuzz" => "fuzzing",
+        "coverage" => "line coverage",
+        "leaks" => "a leak check",
+        "soak" => "a soak test",
+        _ => name,
+    }
+}
 
 /// How a part ended.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
@@ -61,16 +81,22 @@ pub(super) struct Part {
     #[serde(default)]
     pub(super) earlier: String,
     pub(super) machine: String,
-    /// A caveat for a result that is much older than the product.
+    /// A remark on the conditions of the run.
     #[serde(default)]
     pub(super) scope: String,
+    /// The features that the tested build did not have yet.
+    #[serde(default)]
+    pub(super) predates: String,
+    /// The `operations` of its runs include requests that no checker judged, so the report does not count them.
+    #[serde(default)]
+    pub(super) includes_unjudged: bool,
     #[serde(skip)]
     pub(super) runs: Vec<Run>,
 }
 
 impl Part {
     /// Equal for parts that tested the same code.
-    pub(super) fn version(&self) -> &str {
+    fn version(&self) -> &str {
         if self.code.is_empty() { &self.commit } else { &self.code }
     }
 }
@@ -103,7 +129,8 @@ fn read_part(file: &Path) -> Result<Part> {
     let runs = file.with_extension("jsonl");
     let runs = if runs.is_file() { fs::read_to_string(runs)? } else { String::new() };
     for line in runs.lines().filter(|line| !line.trim().is_empty()) {
-        let run = serde_json::from_str(line).with_context(|| format!("the run {line}"))?;
+        let mut run: Run = serde_json::from_str(line).with_context(|| format!("the run {line}"))?;
+        run.includes_unjudged = part.includes_unjudged;
         part.runs.push(run);
     }
     Ok(part)
@@ -112,6 +139,11 @@ fn read_part(file: &Path) -> Result<Part> {
 /// The runs whose figures count.
 pub(super) fn runs<'p>(parts: impl IntoIterator<Item = &'p Part>) -> Sum<'p> {
     Sum::of(parts.into_iter().flat_map(|part| &part.runs).filter(|run| !run.superseded))
+}
+
+/// The number of different versions of the code that the parts tested.
+pub(super) fn versions(parts: &[Part]) -> u64 {
+    parts.iter().map(Part::version).collect::<BTreeSet<_>>().len() as u64
 }
 
 /// The names of the parts that meet a condition.

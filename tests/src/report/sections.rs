@@ -6,18 +6,21 @@ use std::collections::BTreeSet;
 
 use super::kinds;
 use super::parts::{self, Outcome, Part};
-use super::sums::Sum;
+use super::sums::{Run, Sum};
 use super::text::{counted, list, minutes, number, percent, seconds, table, yes_or_no};
 
 const OPERATIONS_LEGEND: &str = "An operation counts if it was answered and a checker judged its result. Failed requests, reads of one key with unbounded
 staleness and the negative control do not count. Tests without a history only read values back. The simulation's minutes
 are simulated.";
 
+const UNJUDGED_LEGEND: &str = "\"Not counted\" marks runs whose histories were checked, but whose recorded totals also include requests that no checker
+judged. The totals at the top of this page leave out their operations and their faults.";
+
 pub(super) fn all(parts: &[Part]) -> String {
     let runs = parts::runs(parts);
     [
         operations(&runs),
-        simulation(&runs.of_kind("simulation")),
+        simulation(&runs.of_kind("simulation").only(Run::is_judged)),
         soak(&runs),
         fuzzing(&runs.of_kind("fuzz")),
         mutants(&runs.of_kind("mutants")),
@@ -33,21 +36,27 @@ fn section(title: &str, introduction: &str, tables: &str) -> String {
 
 fn operations(runs: &Sum<'_>) -> String {
     let cell = |value: u64| if value > 0 { number(value) } else { String::new() };
+    let has_unjudged = |sum: &Sum<'_>| sum.runs.iter().any(|run| run.has_history() && !run.is_judged());
     let tests = runs.grouped(|run| kinds::title(&run.kind)).into_iter();
-    let tests = tests.filter(|(_, sum)| sum.runs.iter().any(|run| run.is_judged() || run.count("read_back") > 0));
+    let tests = tests.filter(|(_, sum)| sum.runs.iter().any(|run| run.has_history() || run.count("read_back") > 0));
     let rows = tests.map(|(title, sum)| {
         [
             title.to_owned(),
             number(sum.count()),
             minutes(sum.total("seconds")),
-            cell(sum.total("operations")),
+            if sum.checked() == 0 && has_unjudged(&sum) { "not counted".to_owned() } else { cell(sum.checked()) },
             cell(sum.total("read_back")),
             cell(sum.faults()),
             number(sum.total("violations")),
         ]
     });
     let titles = ["test", "runs:", "minutes:", "operations checked:", "values read back:", "faults:", "violations:"];
-    section("Checked operations", OPERATIONS_LEGEND, &table(titles, rows))
+    let legend = if has_unjudged(runs) {
+        format!("{OPERATIONS_LEGEND}\n\n{UNJUDGED_LEGEND}")
+    } else {
+        OPERATIONS_LEGEND.to_owned()
+    };
+    section("Checked operations", &legend, &table(titles, rows))
 }
 
 fn simulation(seeds: &Sum<'_>) -> String {
@@ -141,17 +150,22 @@ fn results(parts: &[Part]) -> String {
             Outcome::Unfinished => "unfinished",
         }
         .to_owned();
-        let details = [("failed stages", &part.failed_steps), ("not run", &part.not_run), ("earlier", &part.earlier)];
+        let details = [
+            ("failed stages", &part.failed_steps),
+            ("not run", &part.not_run),
+            ("earlier", &part.earlier),
+            ("predates", &part.predates),
+            ("scope", &part.scope),
+        ];
         for (label, detail) in details.into_iter().filter(|(_, detail)| !detail.is_empty()) {
             result.push_str(&format!("; {label}: {detail}"));
         }
         [part.name.clone(), part.commit.clone(), part.date.clone(), part.seed.clone(), minutes(part.seconds), result]
     });
     let machines: BTreeSet<String> = parts.iter().map(|part| format!("`{}`", part.machine)).collect();
-    let versions: BTreeSet<&str> = parts.iter().map(Part::version).collect();
     let introduction = format!(
         "These commits hold {} of the code, documentation aside. The parts ran on\n{}.",
-        counted(versions.len() as u64, "version"),
+        counted(parts::versions(parts), "version"),
         list(&Vec::from_iter(machines))
     );
     section("Parts", &introduction, &table(["part", "commit", "date", "seed", "minutes:", "result"], rows))

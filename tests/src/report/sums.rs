@@ -19,14 +19,22 @@ pub(super) struct Run {
     /// Its stage was repeated, so only its violations count.
     #[serde(default)]
     pub(super) superseded: bool,
+    /// Its `operations` include requests that no checker judged. Copied from its part.
+    #[serde(skip)]
+    pub(super) includes_unjudged: bool,
     #[serde(flatten)]
     fields: Map<String, Value>,
 }
 
 impl Run {
-    /// Whether a checker judged operations of the product in this run.
-    pub(super) fn is_judged(&self) -> bool {
+    /// Whether this run recorded a history of the product's operations.
+    pub(super) fn has_history(&self) -> bool {
         self.kind != NEGATIVE_CONTROL && self.count("operations") > 0
+    }
+
+    /// Whether this run has a history, and a checker judged every operation that it counts.
+    pub(super) fn is_judged(&self) -> bool {
+        self.has_history() && !self.includes_unjudged
     }
 
     /// A figure; 0 if the run lacks it.
@@ -99,6 +107,11 @@ impl<'r> Sum<'r> {
     /// One of the [`Sum::counts`].
     pub(super) fn entry(&self, field: &str, name: &str) -> u64 {
         self.counts(field).get(name).copied().unwrap_or_default()
+    }
+
+    /// The operations whose result a checker judged.
+    pub(super) fn checked(&self) -> u64 {
+        self.only(Run::is_judged).total("operations")
     }
 
     /// The injected faults. The simulation also lists how many of them completed, as `NAME_done`.

@@ -70,31 +70,69 @@ fn the_headline_counts_only_what_a_checker_judged_of_the_product() {
     let page = page(&parts_of(&[("storms", "passed", &runs)]));
     assert_shows(
         &page,
-        "(2026-01-02), checkers verified **30 operations** under 2 injected faults:\n30 in fault storms",
+        "Checkers verified **30 operations** under 2 injected faults, all in fault storms on real clusters.",
     );
     assert_shows(&page, "| saturation | 1 | 0.0 |  | 8 | 5 | 0 |");
     assert!(!page.contains("| 70 |"), "{page}");
 }
 
 #[test]
-fn the_summary_names_dates_scope_and_parts_that_did_not_pass() {
+fn a_count_that_includes_unjudged_requests_is_left_out_with_its_faults() {
+    let storm = json!({
+        "kind": "cluster", "seconds": 60, "under_faults": 180_000, "per_second": 3000,
+        "operations": 7_654_321, "faults": {"kill": 5}, "violations": 0,
+    });
+    let result = result_of("storms", "passed").replacen('{', r#"{"includes_unjudged":true,"#, 1);
+    let mut parts =
+        read_files(&[("storms.json".to_owned(), result), ("storms.jsonl".to_owned(), storm.to_string())]).unwrap();
+    assert_shows(&summary(&parts), "No run has a count of verified operations; the counts for fault storms are left");
+    parts.extend(parts_of(&[("disks", "passed", &[CUTS])]));
+    let page = page(&parts);
+    assert_shows(&page, "**12 operations** under 20 injected faults, all under disk faults");
+    assert_shows(&page, "| storm: full load | 1 | 1.0 | not counted |  | 5 | 0 |");
+    assert_shows(&page, "\"Not counted\" marks");
+    assert_shows(&page, "| 3,000/s (slowest storm 3,000/s), operations not counted, 0 undecided | **no** |");
+    assert!(!page.contains("7,654,3"), "{page}");
+}
+
+#[test]
+fn the_summary_names_what_has_not_run_and_leaves_goals_to_the_page() {
+    let parts = parts_of(&[("disks", "passed", &[CUTS]), ("soak", "passed", &[r#"{"kind":"soak","seconds":60}"#])]);
+    let summary = summary(&parts);
+    assert_shows(
+        &summary,
+        "(2026-01-02, on 1 version of the code) found **0 violations** in disk faults and a soak test.",
+    );
+    assert_shows(&summary, "No long run is recorded for disk faults, saturation, requests served in the soak,");
+    assert_shows(&summary, "cluster tests, fault storms, crashes at failpoints,");
+    assert_eq!(summary.lines().count(), 3, "{summary}");
+    assert!(!summary.contains("missed"), "{summary}");
+    assert_shows(&page(&parts), "goals: 1 met, 20 not run, 1 missed (soak).");
+}
+
+#[test]
+fn the_summary_names_dates_old_builds_and_parts_that_did_not_pass() {
     let storm = r#"{"kind":"cluster","operations":30}"#;
     let mut parts = parts_of(&[("storms", "failed", &[storm]), ("disks", "incomplete", &[CUTS])]);
     parts[0].date = "2026-01-01".to_owned();
-    parts[0].scope = "no transactions".to_owned();
+    parts[0].predates = "transactions".to_owned();
+    parts[1].scope = "on a busy machine".to_owned();
     parts[0].failed_steps = "saturation".to_owned();
     parts[1].not_run = "growth".to_owned();
     let summary = summary(&parts);
-    assert_shows(&summary, "(2026-01-01 to 2026-01-02)");
+    assert_shows(&summary, "(2026-01-01 to 2026-01-02, ");
     assert_shows(&summary, "30 in fault storms on real clusters and 12 under disk faults");
-    assert_shows(&summary, "Scope of the part storms: no transactions.\nGoals missed: storms, load during faults,");
     assert_shows(
         &summary,
-        "**Failed** parts: storms.\nIncomplete parts: disks.\nParts without a result: cluster, failpoints,",
+        "**Failed**: fault storms.\nIncomplete: disk faults.\nThe result for fault storms predates transactions.\n",
     );
     let page = page(&parts);
-    assert_shows(&page, "| storms | c1 | 2026-01-01 |  | 1.5 | **failed**; failed stages: saturation |");
-    assert_shows(&page, "| disks | c1 | 2026-01-02 |  | 1.5 | incomplete; not run: growth |");
+    assert_shows(&page, " missed (storms, load during faults,");
+    assert_shows(
+        &page,
+        "| storms | c1 | 2026-01-01 |  | 1.5 | **failed**; failed stages: saturation; predates: transactions |",
+    );
+    assert_shows(&page, "| disks | c1 | 2026-01-02 |  | 1.5 | incomplete; not run: growth; scope: on a busy machine |");
 }
 
 #[test]
@@ -146,7 +184,7 @@ fn a_repeated_stage_keeps_its_violations_and_counts_nothing_twice() {
     let page = page(&parts);
     assert_shows(&page, "**12 operations**");
     assert_shows(&page, "**1 violation**");
-    assert_shows(&page, "Parts with an earlier failure on the same code: disks.");
+    assert_shows(&page, "Failed earlier on the same code: disk faults.");
     assert_shows(&page, ", 9 writes; violations in part disks | **no** |");
     assert_shows(&page, "| passed; earlier: failed on 2026-01-01 (tests:power_cut) |");
 }
@@ -203,7 +241,7 @@ fn fuzz_targets_mutants_and_coverage_are_listed() {
     assert_shows(&page, "| `a` | 900 | 5 | 0 |");
     assert_shows(&page, "| kv-raft | 2 | 1 | two |");
     assert_shows(&page, "| kv-raft | 3,000 | 66.6% |");
-    assert_shows(&page, "Goals missed: fuzzing, mutants.");
+    assert_shows(&page, "2 missed (fuzzing, mutants).");
 }
 
 #[test]
