@@ -258,9 +258,9 @@ class Coverage(unittest.TestCase):
         await_catalog(nodes)
         stopped = ok(nodes[2], "GET /v1/node")["node"]
         nodes[2].stop()
-        # The put of the cluster's setup counts unless it went to the stopped node.
         expected = (
-            r"no advice\nexamined the last 30s on 2 nodes: (few or no requests|about \d+ requests in 1 keyspace)\n"
+            r"no advice\nexamined the last 30s on 2 nodes: "
+            r"too few requests to count, as only 1 in 64 is sampled\n"
             rf"not examined: requests to node {stopped} \(no response\)\n"
         )
         until(lambda: self.assertRegex(kvctl(nodes[:1], "advise", "--window=25s"), expected))

@@ -16,6 +16,9 @@ use crate::document::document;
 use crate::human;
 use crate::text::{binary, utf8};
 
+/// A total from fewer than four samples is not put into words: a single request can count as 64.
+const ESTIMATE_MIN: u64 = 256;
+
 document! {
     /// Advice on the recent requests of applications.
     AdviceReport(stats: &GetQueryStatsResponse) {
@@ -73,11 +76,17 @@ fn requests(stats: &GetQueryStatsResponse) -> u64 {
 
 fn examined(stats: &GetQueryStatsResponse) -> String {
     let window = humantime::format_duration(Duration::from_secs(stats.window_seconds.into()));
+    // The total is sampled, whereas every costly request is counted. A request can belong to several groups.
+    let costly = stats.groups.iter().filter(|group| group.kind() != QueryKind::Key);
+    let counted = costly.map(|group| group.requests).max().unwrap_or(0);
     let traffic = match requests(stats) {
-        0 => "few or no requests".to_owned(),
-        requests => format!(
+        0..ESTIMATE_MIN if counted == 0 => "too few requests to count, as only 1 in 64 is sampled".to_owned(),
+        estimate if estimate < ESTIMATE_MIN.max(counted) => {
+            format!("at least {} {}", human::grouped(counted), if counted == 1 { "request" } else { "requests" })
+        }
+        estimate => format!(
             "about {} requests in {}",
-            human::grouped(requests),
+            human::grouped(estimate),
             human::count(stats.keyspaces.len(), "keyspace")
         ),
     };

@@ -76,3 +76,14 @@ fn a_report_without_advice_says_what_was_examined_and_what_was_not() {
         ["requests to node 2 (no response)", "requests to node 3 (older build without query statistics)"]
     );
 }
+
+#[test]
+fn the_sampled_total_does_not_contradict_the_evidence() {
+    let examined = |groups, keyspaces| AdviceReport::of(&GetQueryStatsResponse { keyspaces, ..stats(groups) }).examined;
+    let sampled = |requests| vec![KeyspaceTraffic { requests, ..Default::default() }];
+    assert_eq!(examined(vec![group(Scan, 1)], vec![]), "the last 10m on 1 node: at least 1 request");
+    assert_eq!(examined(vec![group(Conflict, 400)], sampled(320)), "the last 10m on 1 node: at least 400 requests");
+    for keyspaces in [vec![], sampled(64)] {
+        assert!(examined(vec![], keyspaces).ends_with("too few requests to count, as only 1 in 64 is sampled"));
+    }
+}

@@ -112,7 +112,7 @@ fn lease_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
         .text("Lease", |lease| html! {
             a href={ "keys?keyspace=" (keyspace) "&key=" (url::encode(lease.id.key())) } { code { (lease.id.to_string()) } }
         })
-        .prose("Owner", |lease| owner(&lease.owner))
+        .prose("Label", |lease| owner(&lease.owner))
         .right("TTL", |lease| human::duration(lease.ttl))
         .right("Expires unless renewed", |lease| format!("in {}", human::left(lease.left)))
         .render(context, "No leases found.");

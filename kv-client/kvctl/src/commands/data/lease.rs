@@ -32,7 +32,7 @@ pub(crate) enum LeaseCommand {
         /// Time to live after each renewal; at least 1s
         #[arg(value_name = "DURATION", value_parser = parse_lease)]
         ttl: Duration,
-        /// Owner name shown in `lease list`
+        /// Label shown in `lease list`; in a secure cluster the lease still belongs to the calling user
         #[arg(long, default_value = "kvctl", value_name = "OWNER")]
         owner: String,
     },
@@ -123,8 +123,9 @@ fn to_json(lease: &LeaseInfo) -> Value {
     })
 }
 
+/// The name that a client gave is called a label, because it is not the user that owns the lease.
 fn table(leases: &[LeaseInfo]) -> Grid {
-    let mut grid = Grid::new(&["ID", "OWNER", ">TTL", ">LEFT"]);
+    let mut grid = Grid::new(&["ID", "LABEL", ">TTL", ">LEFT"]);
     for lease in leases {
         let ttl = human::left(lease.ttl);
         let left = human::left(lease.left);

@@ -144,10 +144,29 @@ fn warnings(view: &EncryptionView) -> Vec<String> {
     }
     if !view.old_backup_keys.is_empty() {
         warnings.push(format!(
-            "Backups may depend on other cluster secrets than the current one ({}). To restore them after the loss of \
-             this cluster, keep those secrets or run `kvctl encryption export-keys`.",
+            "Backups may depend on cluster secrets that are not current: {}. To restore such backups after the loss of \
+             this cluster, keep those secrets, or a file from `kvctl encryption export-keys FILE`.",
             view.old_backup_keys.iter().cloned().collect::<Vec<_>>().join(", ")
         ));
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::{EncryptionStatus, Node, NodeListing, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn an_earlier_secret_is_not_presented_as_the_current_one() {
+        let encryption = EncryptionStatus { is_enabled: true, old_backup_key_ids: vec![0xab], ..Default::default() };
+        let status = NodeStatus { encryption: Some(encryption), ..Default::default() };
+        let listing = NodeListing { node: Some(Node::default()), status: Some(status), ..Default::default() };
+        let warning = warnings(&EncryptionView::of(0, &[listing])).concat();
+        assert!(
+            warning.starts_with("Backups may depend on cluster secrets that are not current: sha256:000000ab."),
+            "{warning}"
+        );
+    }
 }
