@@ -1,4 +1,5 @@
-//! The rows of consumers, leases and Redis values in the output of backups, in imports, and in a renamed Redis database.
+//! The rows of consumers, leases and Redis values in the output of backups, in imports, and in a renamed Redis database;
+//! and the keyspace settings that the rows of Redis values rule out.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
@@ -25,9 +26,13 @@ impl Site {
 
     /// Runs kvctl. `@` stands for the directory.
     async fn run(&self, line: &str) -> Result<Ran> {
+        self.expect(line, 0).await
+    }
+
+    async fn expect(&self, line: &str, code: i32) -> Result<Ran> {
         let directory = self.directory.path().display().to_string();
         let words: Vec<String> = line.split(' ').map(|word| word.replace('@', &directory)).collect();
-        kvctl::expect(&self.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>(), 0).await
+        kvctl::expect(&self.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>(), code).await
     }
 
     /// Creates three keys in `redis0`, of which the list has pages.
@@ -107,6 +112,8 @@ async fn backups_and_restores_count_only_the_keys_of_users() -> Result<()> {
     site.run("consumer read mails --prefix order/ --idle 100ms").await?;
     site.client.put("setting", "good").await?;
     site.run("lease grant 1h").await?;
+    let leases = site.run("lease list").await?.stdout;
+    ensure!(leases.contains("LABEL") && !leases.contains("OWNER"), "kvctl is not the owning user: {leases}");
     let created = site.run("backup create @/backups").await?;
     ensure!(created.stdout.contains(": 4 keys,"), "{created:?}");
     let listed = site.run("backup list @/backups").await?.stdout;
@@ -144,5 +151,41 @@ async fn the_time_that_a_restore_of_the_latest_state_prints_can_be_restored() ->
     let latest = restore("latest").await?.stdout;
     let (time, _) = time_and_keys(&latest)?;
     ensure!(time_and_keys(&restore(time).await?.stdout)?.0 == time);
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_that_block_a_redis_database_are_refused_once_there_is_a_redis_port() -> Result<()> {
+    let mut site = Site::start().await?;
+    site.fill_database().await?;
+    let created = site.run("keyspace create redis1 --max-age 1d").await?;
+    ensure!(created.stderr.contains("Redis commands"), "{created:?}");
+    site.run("-k redis1 put key value").await?;
+    site.run("backup create @/backups --only redis1").await?;
+    let noted = site.run("doctor --quick").await?;
+    ensure!(noted.stdout.contains("kvctl keyspace update redis1 --max-age 0s"), "{noted:?}");
+
+    site.cluster.enable_redis_ports().await?;
+    std::fs::write(site.directory.path().join("age.yaml"), "keyspaces: {other: {}, redis0: {max_age: 1d}}")?;
+    for line in [
+        "keyspace update redis0 --max-age 1d",
+        "keyspace create redis2 --max-age 1d",
+        "keyspace create redis2 --range",
+        "apply @/age.yaml",
+    ] {
+        let refused = site.expect(line, 2).await?;
+        ensure!(refused.stderr.contains("Redis database"), "{refused:?}");
+    }
+    let listed = site.run("keyspace list").await?.stdout;
+    ensure!(!listed.contains("redis2") && !listed.contains("other"), "{listed}");
+    site.run("redis GET text").await?;
+
+    site.run("backup restore @/backups --only redis1 --rename redis1=redis2").await?;
+    let found = site.expect("doctor --quick", 5).await?;
+    for remedy in ["keyspace update redis1 --max-age 0s", "keyspace update redis2 --max-age 0s"] {
+        ensure!(found.stdout.contains(remedy), "{found:?}");
+        site.run(remedy).await?;
+    }
+    ensure!(site.run("redis -n 2 GET key").await?.stdout.contains("value"));
     site.cluster.finish().await
 }

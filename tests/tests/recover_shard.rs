@@ -91,6 +91,7 @@ fn content(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_left() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
+    expect(&endpoints, &["keyspace", "create", "redis0", "--shards", "1"], 0).await?;
     let all = shards(&cluster).await?;
     write_and_settle(&cluster).await?;
     for lost in [1, 2] {
@@ -103,6 +104,7 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
     gate::eventually("doctor to name the command", || async {
         let said = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
         ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir DIR"), "{said}");
+        ensure!(said.contains("redis-values-unchecked") && !said.contains("--all-values"), "{said}");
         Ok(())
     })
     .await?;
@@ -114,6 +116,10 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
         ensure!(says(&format!("shard {shard}: replica")) && says("only voter") && says("Start this node"), "{ran:?}");
     }
     cluster.node_mut(LEFT).start().await?;
+    // The catalog does not show the recovery yet, which must not get the removal refused.
+    for lost in ["1", "2"] {
+        expect(&left, &["--timeout", "60s", "node", "remove", lost, "--force", "not-drained", "--no-wait"], 0).await?;
+    }
     wait::until("the shards to be served again", WITHIN, || async {
         expect(&endpoints, &["put", "after", "x"], 0).await?;
         everything_is_there(&cluster).await
@@ -121,12 +127,6 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
     .await?;
 
     // The lost are replaced: their ids never come back, and every shard has three voters again.
-    for lost in ["1", "2"] {
-        wait::until(&format!("node {lost} to be given up"), WITHIN, || async {
-            expect(&left, &["node", "remove", lost, "--force", "not-drained", "--no-wait"], 0).await
-        })
-        .await?;
-    }
     let (fourth, fifth) = (cluster.join_node().await?, cluster.join_node().await?);
     let wanted = [LEFT as u64, fourth as u64, fifth as u64];
     wait::until("every shard to have three voters", WITHIN, || async {

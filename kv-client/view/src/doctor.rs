@@ -28,6 +28,7 @@ mod distance;
 mod leaders;
 mod memory;
 mod nodes;
+pub mod redis_keyspaces;
 pub mod redis_values;
 mod security;
 mod shards;
@@ -75,6 +76,9 @@ pub struct Facts {
     pub full_tenants: Vec<FullTenant>,
     /// The standby keyspaces if there are any, or the error from reading their state.
     pub standbys: Option<Result<Vec<Standby>, String>>,
+    /// Whether the queried node has a Redis port. Needed only if a keyspace [blocks](redis_keyspaces::blocks_redis) a
+    /// Redis database.
+    pub has_redis_port: bool,
     /// The time of the observations, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
@@ -222,6 +226,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(leaders::finding_of(&cluster));
         findings.extend(actions(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
+        findings.extend(redis_keyspaces::findings(facts));
         findings.extend(backups::findings(&cluster));
         findings.extend(standbys::findings(&cluster));
     }

@@ -12,6 +12,7 @@ mod gather;
 mod audit;
 mod security;
 mod placement;
+mod recovery;
 mod backups;
 mod settings;
 mod loads;
@@ -107,6 +108,10 @@ impl AdminApi {
         self.shared.host.context().transport().alive(NodeId(node))
     }
 
+    fn has_redis_port(&self) -> bool {
+        self.shared.config.redis_listen.is_some() || self.shared.config.redis_cluster_listen.is_some()
+    }
+
     /// Waits at most `within` for the catalog view to satisfy `done`.
     async fn wait(&self, within: Duration, done: impl Fn(&CatalogView) -> bool) {
         let mut version = self.shared.current.watch();
@@ -121,6 +126,9 @@ impl AdminApi {
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node), now_ms())?;
+            if self.has_redis_port() {
+                keyspaces::check_redis_creation(message)?;
+            }
             Ok((change, CreateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.at_leader(request, decide, |mut leader, request| {
@@ -236,6 +244,9 @@ impl AdminService for AdminApi {
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
+        if !request.get_ref().force.is_empty() {
+            self.await_recorded_recoveries(request.get_ref().node_id, until(&request)).await?;
+        }
         let decide = |records: &Records, message: &RemoveNodeRequest| {
             let (change, node) = nodes::remove(records, message.node_id, &message.force, |node| self.is_alive(node))?;
             Ok((change, RemoveNodeResponse { node: Some(node) }))
@@ -315,6 +326,9 @@ impl AdminService for AdminApi {
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
+            if self.has_redis_port() {
+                keyspaces::check_redis_update(records, message)?;
+            }
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.at_leader(request, decide, |mut leader, request| {

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetCatalogRequest, GetCatalogResponse, ListKeyspacesRequest, ListLoadsRequest, ListNodesRequest,
-    ListShardsRequest, NodeListing, NodeState, ShardListing,
+    ListSettingsRequest, ListShardsRequest, NodeListing, NodeState, ShardListing,
 };
 use kv_view::capacity::{CapacityView, LoadFactor, Observations, plan};
+use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::doctor::{Facts, Finding, diagnose};
 use kv_view::human::now_ms;
 use kv_view::shards::{Kinds, kinds};
@@ -63,6 +64,9 @@ impl Summary {
             now_ms: now_ms(),
             ..Facts::default()
         };
+        if facts.keyspaces.iter().any(blocks_redis) {
+            facts.has_redis_port = has_redis_port(&call.ask(ListSettingsRequest {}).await?.settings);
+        }
         let findings = diagnose(&facts);
         facts.earlier = Vec::new();
         let since = |finding: &Finding| {

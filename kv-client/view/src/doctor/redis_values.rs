@@ -1,5 +1,7 @@
 //! Doctor findings for large Redis values with missing pages. Only kvctl reports them, since the check reads the data.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::{Finding, Severity, finding};
@@ -17,7 +19,18 @@ pub struct ValueCheck {
     /// The keys whose pages are missing.
     pub damaged: Vec<Bytes>,
     /// Why the check ended early; None if it read all values.
-    pub unfinished: Option<String>,
+    pub unfinished: Option<Unfinished>,
+}
+
+/// Why not all values of a database were checked.
+#[derive(Clone, Debug)]
+pub enum Unfinished {
+    /// The check did not start, because a shard of the database serves no requests.
+    Unavailable,
+    /// The check reached this time limit.
+    TimeLimit(Duration),
+    /// A read failed with this error.
+    Failed(String),
 }
 
 /// Names the first keys, and counts the others.
@@ -47,12 +60,24 @@ impl ValueCheck {
                     .help("or delete the key", format!("kvctl redis -n {database} DEL KEY")),
             );
         }
-        if let Some(why) = &self.unfinished {
+        if let Some(unfinished) = &self.unfinished {
+            let (why, when, command) = match unfinished {
+                Unfinished::Unavailable => (
+                    "some of its shards serve no requests".to_owned(),
+                    "check again when they have a quorum and a leader",
+                    "kvctl doctor",
+                ),
+                Unfinished::TimeLimit(limit) => {
+                    (format!("the check stops after {limit:?}"), "check all of them", "kvctl doctor --all-values")
+                }
+                Unfinished::Failed(error) => (
+                    error.clone(),
+                    "check again, as a user who may read the whole keyspace",
+                    "kvctl doctor --all-values",
+                ),
+            };
             let what = format!("not all values of Redis database {database} were checked for missing pages: {why}");
-            findings.push(
-                finding(Severity::Note, "redis-values-unchecked", &subject, what)
-                    .help("check all of them, as a user who may read the whole keyspace", "kvctl doctor --all-values"),
-            );
+            findings.push(finding(Severity::Note, "redis-values-unchecked", &subject, what).help(when, command));
         }
         findings
     }
@@ -66,7 +91,9 @@ mod tests {
     fn damaged_keys_are_a_problem_and_an_unfinished_check_is_a_note() {
         assert_eq!(ValueCheck::default().findings(), []);
         let damaged = (0..12).map(|number| format!("k{number}").into()).collect();
-        let findings = ValueCheck { database: 2, damaged, unfinished: Some("timeout".into()) }.findings();
+        let findings =
+            ValueCheck { database: 2, damaged, unfinished: Some(Unfinished::TimeLimit(Duration::from_secs(5))) }
+                .findings();
         assert_eq!((findings[0].severity, findings[1].severity), (Severity::Critical, Severity::Note));
         assert!(findings[0].what.contains("12 damaged keys") && findings[0].what.ends_with("k9 and 2 more"));
     }

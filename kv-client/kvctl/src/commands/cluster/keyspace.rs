@@ -13,6 +13,7 @@ use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
     SplitMode, UpdateKeyspaceRequest,
 };
+use kv_view::doctor::redis_keyspaces::blocks_redis;
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
 use serde_json::json;
@@ -190,6 +191,7 @@ impl Context {
             KeyspaceCommand::Update { name, changes } => {
                 let doing = format!("change keyspace {}", values::show(name.as_bytes()));
                 let changed = self.write(&doing, self.admin().update_keyspace(changes.request(name))).await?;
+                self.note_blocked_database(changed.keyspace.as_ref());
                 let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
                 self.output.show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| {
                     format!("keyspace {name} is changed")
@@ -197,6 +199,14 @@ impl Context {
                 Ok(Exit::Ok)
             }
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
+        }
+    }
+
+    /// A cluster without a Redis port accepts settings that block a database, but serves Redis commands over gRPC.
+    fn note_blocked_database(&self, keyspace: Option<&Keyspace>) {
+        if let Some(Keyspace { name, .. }) = keyspace.filter(|keyspace| blocks_redis(keyspace)) {
+            self.output
+                .note(&format!("Redis commands on {name} are refused: it is a range keyspace or has a maximum age"));
         }
     }
 
@@ -218,6 +228,7 @@ impl Context {
         let name = values::show(args.name.as_bytes());
         let doing = format!("create keyspace {name}");
         let response = self.write(&doing, self.admin().create_keyspace(request)).await?;
+        self.note_blocked_database(response.keyspace.as_ref());
         let mut listing = KeyspaceListing { keyspace: response.keyspace, shards };
         if !args.no_wait {
             self.if_stopped(

@@ -11,9 +11,11 @@ use std::time::Duration;
 use kv_mirror::standby::standbys;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
-    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
+    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, ListSettingsRequest, NodeListing, NodeState,
+    ShardListing,
 };
 use kv_proto::timestamp;
+use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
 use kv_view::shards::leader_of;
@@ -52,7 +54,7 @@ impl Context {
         let facts = self.facts(args.quick).await?;
         let mut findings = diagnose(&facts);
         let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
-        findings.extend(redis_values::findings(&self.client, &facts.keyspaces, limit).await);
+        findings.extend(redis_values::findings(&self.client, &facts, limit).await);
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
@@ -107,6 +109,10 @@ impl Context {
         // Older builds have no backup schedules.
         facts.schedules = schedules.unwrap_or_default().schedules;
         facts.full_tenants = catalog.unwrap_or_default().full_tenants;
+        if facts.keyspaces.iter().any(blocks_redis) {
+            let listed = admin.list_settings(ListSettingsRequest {}).await;
+            facts.has_redis_port = listed.is_ok_and(|listed| has_redis_port(&listed.settings));
+        }
         if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
             facts.standbys = Some(standbys(&self.client, &[]).await.map(following).map_err(|error| error.to_string()));
         }
@@ -114,12 +120,14 @@ impl Context {
     }
 }
 
-/// Returns whether this is the catalog's shard and it cannot serve. Its leader may not have noticed yet that most
-/// replicas are down.
-fn is_unavailable_catalog(listing: &ShardListing) -> bool {
+/// Returns whether a shard can serve requests. Its leader may not have noticed yet that most replicas are down.
+fn serves(listing: &ShardListing) -> bool {
     let down = listing.replicas.iter().filter(|replica| replica.role == "down").count();
-    let serves = leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len();
-    !serves && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
+    leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len()
+}
+
+fn is_unavailable_catalog(listing: &ShardListing) -> bool {
+    !serves(listing) && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
 }
 
 fn following(linked: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {

@@ -9,17 +9,29 @@ use kv_backup::redis_values::find_damaged;
 use kv_client::Client;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState, LinkRole};
 use kv_proto::redis_rows::database;
-use kv_view::doctor::Finding;
-use kv_view::doctor::redis_values::ValueCheck;
+use kv_view::doctor::redis_values::{Unfinished, ValueCheck};
+use kv_view::doctor::{Facts, Finding};
 use tokio::time::timeout;
 
+use super::serves;
+
 /// Checks all databases at the same time, each for at most `limit`.
-pub(super) async fn findings(client: &Client, keyspaces: &[Keyspace], limit: Duration) -> Vec<Finding> {
+pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) -> Vec<Finding> {
     // A standby gets heads before their pages while it copies. Its values are those of its primary.
     let is_standby = |keyspace: &Keyspace| keyspace.link.as_ref().is_some_and(|link| link.role() == LinkRole::Follows);
     let checked =
-        keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
-    let checks = checked.filter_map(|keyspace| Some(check(client, &keyspace.name, database(&keyspace.name)?, limit)));
+        facts.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
+    let checks = checked.filter_map(|keyspace| {
+        let is_served = facts.shards.iter().filter(|listing| listing.keyspace == keyspace.name).all(serves);
+        let database = database(&keyspace.name)?;
+        Some(async move {
+            if is_served {
+                check(client, &keyspace.name, database, limit).await
+            } else {
+                ValueCheck { database, damaged: Vec::new(), unfinished: Some(Unfinished::Unavailable) }
+            }
+        })
+    });
     join_all(checks).await.iter().flat_map(ValueCheck::findings).collect()
 }
 
@@ -28,8 +40,8 @@ async fn check(client: &Client, name: &str, database: u32, limit: Duration) -> V
     let ended = timeout(limit, find_damaged(&client.keyspace(name), |key| damaged.push(key))).await;
     let unfinished = match ended {
         Ok(Ok(())) => None,
-        Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("the check stops after {limit:?}")),
+        Ok(Err(error)) => Some(Unfinished::Failed(error.to_string())),
+        Err(_) => Some(Unfinished::TimeLimit(limit)),
     };
     ValueCheck { database, damaged, unfinished }
 }

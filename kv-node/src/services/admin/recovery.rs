@@ -1,0 +1,54 @@
+//! Delays the removal of a node until the catalog shows what `kv-node unsafe-recover-shard` did.
+//!
+//! A recovery changes only the Raft group. Until the controller has updated the catalog, a recovered shard seems to
+//! need its lost voters for a quorum, and their removal would be refused.
+//!
+//! Not here: updating the catalog (`cluster::controller`); the rules for a removal (`catalog::edits::nodes`).
+
+use futures::future::join_all;
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::pb::admin::v1::GetNodeStatusRequest;
+use tokio::time::Instant;
+
+use super::{AdminApi, RETRY_DELAY};
+use crate::catalog::edits::voter_nodes;
+use crate::catalog::{CatalogView, ShardInfo};
+
+impl AdminApi {
+    /// Waits while the catalog wrongly shows that a recovered shard needs `node` for a quorum.
+    pub(super) async fn await_recorded_recoveries(&self, node: u64, until: Instant) -> Result<(), ServiceError> {
+        let needs_node = |shard: &ShardInfo| {
+            let voters = voter_nodes(&shard.descriptor);
+            voters.contains(&node) && voters.iter().filter(|voter| self.is_alive(**voter)).count() * 2 <= voters.len()
+        };
+        if self.is_alive(node) || !self.shared.view.load().shards().any(|shard| needs_node(shard)) {
+            return Ok(());
+        }
+        let recovered = self.shards_with_a_sole_voter().await;
+        let outdated = |view: &CatalogView| {
+            recovered.iter().copied().find(|id| view.shard(*id).is_some_and(|shard| needs_node(shard)))
+        };
+        let within = until.saturating_duration_since(Instant::now()).saturating_sub(RETRY_DELAY);
+        self.wait(within, |view| outdated(view).is_none()).await;
+        let Some(shard) = outdated(&self.shared.view.load()) else { return Ok(()) };
+        let why = format!("the catalog does not show yet that shard {shard} was recovered: try again in a few seconds");
+        Err(ServiceError::NotReady { why, retry_after: RETRY_DELAY })
+    }
+
+    /// Returns the shards of which a reachable replica is the only voter. Other nodes are not asked, because waiting
+    /// for them would use up the request's time.
+    async fn shards_with_a_sole_voter(&self) -> Vec<ShardId> {
+        let members: Vec<u64> = self.shared.view.load().members().map(|node| node.node_id).collect();
+        let request = GetNodeStatusRequest { without_sizes: true, ..Default::default() };
+        let mut queries = Vec::new();
+        for node in members {
+            if self.is_alive(node) {
+                queries.push(self.shared.peers.status(NodeId(node), request));
+            }
+        }
+        let replicas = join_all(queries).await.into_iter().flatten().flat_map(|status| status.replicas);
+        let sole_voters = replicas.filter(|replica| replica.voter_replica_ids == [replica.replica_id]);
+        sole_voters.map(|replica| ShardId(replica.shard_id)).collect()
+    }
+}
