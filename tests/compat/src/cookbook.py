@@ -2,6 +2,9 @@
 
 The Rust programs are built with the workspace. The others are built here, against what `scripts/clients/LANGUAGE build`
 leaves in the target directory.
+
+A release may also have programs that use the calls which it added and its cookbook lacks. They are laid out like a
+cookbook, and run on a secure cluster with the range keyspace `calls` and the variables CA_FILE and TOKEN_FILE.
 """
 
 import json
@@ -12,11 +15,12 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from cluster import running
-from version import KIT, ROOT, Finding, Version, build_folder, records, skip
+from cluster import Cluster, running
+from version import HANG_SECONDS, KIT, ROOT, Finding, Version, build_folder, records, skip
 
 # In the directory of a release: a directory for each language, and what each recipe prints.
 COOKBOOK = "cookbook"
+CALLS = "calls"
 OUTPUT = "output.json"
 
 SOURCES = {
@@ -45,8 +49,8 @@ TYPESCRIPT_OPTIONS = {
 
 RUST_TARGET = """
 [[bin]]
-name = "compat-cookbook-{release}"
-path = "releases/{release}/cookbook/rust/main.rs"
+name = "compat-{programs}-{release}"
+path = "releases/{release}/{programs}/rust/main.rs"
 test = false
 doc = false
 """
@@ -66,22 +70,37 @@ def check(language: str, version: Version) -> Iterator[Finding]:
         return
     if language in TOOLCHAINS:
         build(version, [ROOT / "scripts/clients" / language, "build"])
-    for release, sources in records(f"{COOKBOOK}/{language}"):
+    for release, sources in (*records(f"{COOKBOOK}/{language}"), *records(f"{CALLS}/{language}")):
+        programs = sources.parent.name
         with tempfile.TemporaryDirectory(prefix="kv-compat-") as scratch:
-            project = Path(shutil.copytree(sources, Path(scratch) / release))
+            project = Path(shutil.copytree(sources, Path(scratch) / f"{programs}-{release}"))
             try:
                 launcher = COMPILERS[language](version, project)
             except BuildError as error:
-                yield f"{release}: compiles", str(error).splitlines()
+                yield f"{release} {programs}: compiles", str(error).splitlines()
                 continue
-            yield f"{release}: compiles", []
-            with running(version) as cluster:
+            yield f"{release} {programs}: compiles", []
+            with running(version, secure=programs == CALLS) as cluster:
+                variables = prepare_calls(cluster) if programs == CALLS else ""
                 for recipe, expected in json.loads((sources.parent / OUTPUT).read_text()).items():
-                    done = cluster.run(launcher(recipe))
+                    done = cluster.run(f"{variables} {launcher(recipe)}")
                     faults = [] if done.stdout == expected else [f"it prints {done.stdout!r}, not {expected!r}"]
                     if done.returncode != 0:
                         faults += [f"it ends with {done.returncode}", *done.stderr.splitlines()]
-                    yield f"{release}: {recipe}", faults
+                    yield f"{release} {programs}: {recipe}", faults
+
+
+def prepare_calls(cluster: Cluster) -> str:
+    """Creates the keyspace and the credentials. Returns the variables that name their files, as words of shell."""
+    cluster.json("keyspace create calls --range")
+    cluster.json("user create app --admin --no-password")
+    cluster.json('api-key create app --out "$SCRATCH/api-key"')
+    cluster.must('kvctl cluster-secret --show "$KV_HOME/secret" --certificate >"$SCRATCH/ca.pem"')
+    # Each node learns of the API key a moment after it is created.
+    for endpoint in cluster.endpoints():
+        whoami = f'KV_TLS_CA="$SCRATCH/ca.pem" KV_TOKEN_FILE="$SCRATCH/api-key" kvctl --endpoints {endpoint} whoami'
+        cluster.must(f"until {whoami}; do ((SECONDS < {HANG_SECONDS})) || exit 1; sleep 0.2; done")
+    return 'CA_FILE="$SCRATCH/ca.pem" TOKEN_FILE="$SCRATCH/api-key"'
 
 
 def record(version: Version, release: Path) -> None:
@@ -99,9 +118,10 @@ def record(version: Version, release: Path) -> None:
         raise RuntimeError("docs/cookbook.md shows the output of no recipe")
     (release / COOKBOOK / OUTPUT).write_text(json.dumps(output, indent=1) + "\n")
     manifest = KIT / "Cargo.toml"
-    target = RUST_TARGET.format(release=release.name)
-    if target not in manifest.read_text():
-        manifest.write_text(manifest.read_text() + target)
+    for programs in (COOKBOOK, CALLS):
+        target = RUST_TARGET.format(programs=programs, release=release.name)
+        if (release / programs / "rust").exists() and target not in manifest.read_text():
+            manifest.write_text(manifest.read_text() + target)
 
 
 def build(
@@ -119,7 +139,7 @@ def join(*words: str | Path) -> str:
 
 
 def compile_rust(version: Version, project: Path) -> Launcher:
-    program = version.program(f"compat-cookbook-{project.name}")
+    program = version.program(f"compat-{project.name}")
     return lambda recipe: join(program, recipe)
 
 
@@ -147,7 +167,10 @@ def compile_go(version: Version, project: Path) -> Launcher:
     # Files that are named one by one may lie outside of the module that resolves their imports.
     files = sorted(project.glob("*.go"))
     flags = {"GOFLAGS": "-trimpath -buildvcs=false", "GOWORK": "off"}
-    build(version, ["go", "build", "-o", program, *files], ROOT / "kv-client/go", flags)
+    # The OpenTelemetry hook is a module of its own, which requires the client.
+    uses_hook = any("kv/kvotel" in file.read_text() for file in files)
+    module = ROOT / "kv-client/go" / ("kvotel" if uses_hook else "")
+    build(version, ["go", "build", "-o", program, *files], module, flags)
     return lambda recipe: join(program, recipe)
 
 
@@ -160,7 +183,7 @@ def compile_java(version: Version, project: Path) -> Launcher:
     return lambda recipe: join("java", "-XX:TieredStopAtLevel=1", "-cp", path, "kv.cookbook.Cookbook", recipe)
 
 
-# Each takes a copy of the sources in a directory that is named after the release.
+# Each takes a copy of the sources in a directory such as cookbook-10bc577.
 COMPILERS: dict[str, Callable[[Version, Path], Launcher]] = {
     "rust": compile_rust,
     "python": compile_python,
