@@ -162,8 +162,9 @@ async fn settings_that_block_a_redis_database_are_refused_once_there_is_a_redis_
     ensure!(created.stderr.contains("Redis commands"), "{created:?}");
     site.run("-k redis1 put key value").await?;
     site.run("backup create @/backups --only redis1").await?;
-    let noted = site.run("doctor --quick").await?;
-    ensure!(noted.stdout.contains("kvctl keyspace update redis1 --max-age 0s"), "{noted:?}");
+    // Doctor always warns about the catalog of this cluster, which has a single voter.
+    let noted = site.expect("doctor --quick", 5).await?;
+    ensure!(noted.stdout.contains("note      all commands on Redis database 1 are refused"), "{noted:?}");
 
     site.cluster.enable_redis_ports().await?;
     std::fs::write(site.directory.path().join("age.yaml"), "keyspaces: {other: {}, redis0: {max_age: 1d}}")?;
@@ -182,6 +183,7 @@ async fn settings_that_block_a_redis_database_are_refused_once_there_is_a_redis_
 
     site.run("backup restore @/backups --only redis1 --rename redis1=redis2").await?;
     let found = site.expect("doctor --quick", 5).await?;
+    ensure!(found.stdout.contains("critical  all commands on Redis database 1 are refused"), "{found:?}");
     for remedy in ["keyspace update redis1 --max-age 0s", "keyspace update redis2 --max-age 0s"] {
         ensure!(found.stdout.contains(remedy), "{found:?}");
         site.run(remedy).await?;
