@@ -1,6 +1,7 @@
 //! Compiles the .proto files with protox, so that no machine needs protoc.
 
 use prost::Message as _;
+use protox::prost_reflect::prost_types::ServiceDescriptorProto;
 
 const FILES: [&str; 7] = [
     "kv/v1/kv.proto",
@@ -12,24 +13,27 @@ const FILES: [&str; 7] = [
     "kv/raft/v1/raft.proto",
 ];
 
+/// The services that get a function in the module `encoded`. All their methods are unary.
+const ENCODED_SERVICES: [&str; 5] =
+    ["AccessService", "ActivityService", "AdminService", "PeerService", "SettingsService"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut calls = String::new();
+    let mut services = String::new();
     for file in &descriptors.file {
-        for (service, call) in
-            file.service.iter().flat_map(|service| service.method.iter().map(move |call| (service, call)))
-        {
-            let [request, response] = [call.input_type(), call.output_type()]
-                .map(|name| name.replacen(".kv", "crate.pb", 1).replace('.', "::"));
-            let path = format!("/{}.{}/{}", file.package(), service.name(), call.name());
-            calls +=
-                &format!("impl Rpc for {request} {{ const PATH: &str = {path:?}; type Response = {response}; }}\n");
+        for service in &file.service {
+            calls += &rpc_impls(file.package(), service);
+            if ENCODED_SERVICES.contains(&service.name()) {
+                services += &encoded_service(file.package(), service);
+            }
         }
     }
     std::fs::write(out.join("rpc.rs"), calls)?;
+    std::fs::write(out.join("encoded.rs"), services)?;
     // `bytes` fields are zero-copy slices of the received message. Rarely used fields are boxed to keep requests small.
     let build = tonic_prost_build::configure()
         .bytes(".")
@@ -38,4 +42,52 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".kv.v1.RequestHeader.trace");
     build.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Generates the implementations of `Rpc` for the requests of a service.
+fn rpc_impls(package: &str, service: &ServiceDescriptorProto) -> String {
+    let mut code = String::new();
+    for method in &service.method {
+        let request = rust_path(method.input_type());
+        let response = rust_path(method.output_type());
+        let path = format!("/{package}.{}/{}", service.name(), method.name());
+        code += &format!("impl Rpc for {request} {{ const PATH: &str = {path:?}; type Response = {response}; }}\n");
+    }
+    code
+}
+
+/// Generates the function that turns an implementation of a service into an `encoded::Service`.
+fn encoded_service(package: &str, service: &ServiceDescriptorProto) -> String {
+    let name = service.name();
+    let function = snake_case(name);
+    let module = rust_path(&format!(".{package}"));
+    let mut methods = String::new();
+    for method in &service.method {
+        let request = rust_path(method.input_type());
+        let call = snake_case(method.name());
+        methods += &format!("Method::new::<S, {request}>(&service, |service, request| service.{call}(request)),\n");
+    }
+    format!(
+        "/// Wraps an implementation of `{package}.{name}`.
+        pub fn {function}<S: {module}::{function}_server::{name}>(service: S) -> Service {{
+            let service = Arc::new(service);
+            Service {{ name: \"{package}.{name}\", methods: vec![{methods}] }}
+        }}\n"
+    )
+}
+
+/// Converts a qualified protobuf name, such as `.kv.v1.GetRequest`, to its path in this crate.
+fn rust_path(name: &str) -> String {
+    name.replacen(".kv", "crate.pb", 1).replace('.', "::")
+}
+
+fn snake_case(name: &str) -> String {
+    let mut words = String::new();
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push('_');
+        }
+        words.push(letter.to_ascii_lowercase());
+    }
+    words
 }

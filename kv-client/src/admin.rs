@@ -12,15 +12,22 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kv_proto::codec::BytesCodec;
+use kv_proto::encoded::{decode, encode};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::{SPLITS, of_catalog};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::access::v1 as access;
-use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::admin::v1 as latest;
-use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_proto::rpc::Rpc as _;
+use parking_lot::Mutex;
+use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -87,32 +94,38 @@ enum Effect {
     InSession,
 }
 
-/// Generates the calls once for each set of message types. A row may end with a method that adjusts the client.
+/// A request of any unary method.
+#[derive(Clone)]
+struct EncodedRequest {
+    path: &'static str,
+    message: Bytes,
+}
+
+/// Decodes and keeps a response. A malformed response fails the attempt.
+#[derive(Clone)]
+struct Receiver(Arc<dyn Fn(Bytes) -> Result<(), Status> + Send + Sync>);
+
+/// Generates the calls once for each set of message types. `$schema` is the module of the current messages. A row may
+/// end with a method that adjusts the client.
 macro_rules! calls {
-    ($($kind:ident: $messages:ident, $service:ty);+ => $calls:tt) => {
-        $(calls!(@$kind $messages $service, $calls);)+
+    ($schema:ident: $($kind:ident with $messages:ident),+ => $calls:tt) => {
+        $(calls!(@$schema $kind $messages $calls);)+
     };
-    (@$kind:ident $messages:ident $service:ty, {$($(#[$doc:meta])* $effect:ident $name:ident($request:ident) -> $response:ident $(, $adjust:ident)?;)+}) => {
+    (@$schema:ident $kind:ident $messages:ident {$($(#[$doc:meta])* $effect:ident $name:ident($request:ident) -> $response:ident $(, $adjust:ident)?;)+}) => {
         impl Admin<$kind> {
             $($(#[$doc])*
             ///
             /// # Errors
             /// If the cluster returns an error, or no endpoint responds.
             pub async fn $name(&self, request: $messages::$request) -> Result<$messages::$response> {
-                let send = async |channel, request| {
-                    let client = <$service>::new(channel);
-                    let client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
-                    client.max_encoding_message_size(MESSAGE_BYTES_MAX).$name(request).await
-                };
-                self$(.$adjust())?.call(Effect::$effect, request, send).await
+                let request = EncodedRequest { path: $schema::$request::PATH, message: encode(&request) };
+                self$(.$adjust())?.call_unary(Effect::$effect, request).await
             })+
         }
     };
 }
 
-calls! {
-    Released: pb, pb::admin_service_client::AdminServiceClient<Channel>;
-    Latest: latest, AdminServiceClient<Channel> => {
+calls! { latest: Released with pb, Latest with latest => {
     /// Returns one node's copy of the catalog.
     Reads get_catalog(GetCatalogRequest) -> GetCatalogResponse;
     /// Lists all nodes, with the status of those that are reachable.
@@ -153,7 +166,7 @@ calls! {
     Changes cancel_action(CancelActionRequest) -> CancelActionResponse;
 } }
 
-calls! { Latest: latest, AdminServiceClient<Channel> => {
+calls! { latest: Latest with latest => {
     /// Changes the mutable options of a keyspace.
     Changes update_keyspace(UpdateKeyspaceRequest) -> UpdateKeyspaceResponse;
     /// Raises the feature level to the highest that all nodes support. Nodes cannot be downgraded below it afterwards.
@@ -178,7 +191,7 @@ calls! { Latest: latest, AdminServiceClient<Channel> => {
     Changes delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse;
 } }
 
-calls! { Latest: access, AccessServiceClient<Channel> => {
+calls! { access: Latest with access => {
     /// Returns this client's user and permissions.
     Reads get_caller(GetCallerRequest) -> GetCallerResponse;
     /// Lists all users.
@@ -230,7 +243,7 @@ calls! { Latest: access, AccessServiceClient<Channel> => {
 } }
 
 calls! {
-    Latest: latest, latest::settings_service_client::SettingsServiceClient<Channel> => {
+    latest: Latest with latest => {
         /// Lists the effective settings of one node. Choose the node with [`Admin::only`].
         Reads list_settings(ListSettingsRequest) -> ListSettingsResponse;
         /// Changes settings on all nodes without a restart.
@@ -241,7 +254,7 @@ calls! {
 }
 
 calls! {
-    Latest: latest, latest::activity_service_client::ActivityServiceClient<Channel> => {
+    latest: Latest with latest => {
         /// Lists the slowest requests of the last hour, or the latest requests.
         Reads list_requests(ListRequestsRequest) -> ListRequestsResponse;
         /// Explains where a request spent its time; see [`crate::Trace`].
@@ -270,12 +283,23 @@ impl Admin {
     /// Switches to the current message types, which also enables the calls added since the first release.
     #[must_use]
     pub fn latest(self) -> Admin<Latest> {
-        let Self { core, timeout, only, is_dry_run, .. } = self;
-        Admin { core, timeout, only, is_dry_run, messages: PhantomData }
+        self.with_latest_messages()
     }
 }
 
 impl Admin<Latest> {
+    /// Makes a call with an encoded request. This function is not generic and its future is boxed, so that the retry
+    /// loop is compiled once instead of for every method in every caller's crate.
+    fn call_encoded(
+        self,
+        effect: Effect,
+        request: EncodedRequest,
+        receive: Receiver,
+    ) -> BoxFuture<'static, Result<()>> {
+        let send = move |channel, request| send_encoded(channel, request, receive.clone());
+        Box::pin(async move { self.call(effect, request, send).await })
+    }
+
     /// Makes all changes dry runs: each returns its plan or its refusal and changes nothing. Calls that do more than
     /// change the catalog, such as a leader transfer, are refused.
     ///
@@ -322,6 +346,19 @@ impl<M> Admin<M> {
     /// Returns the timeout of one attempt of a retryable call.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         self.core.timeouts.attempt.max(self.timeout / 2)
+    }
+
+    async fn call_unary<A: Message + Default + 'static>(&self, effect: Effect, request: EncodedRequest) -> Result<A> {
+        let response = Arc::new(Mutex::new(A::default()));
+        let received = Arc::clone(&response);
+        let receive = Receiver(Arc::new(move |message| decode(message).map(|decoded| *received.lock() = decoded)));
+        self.clone().with_latest_messages().call_encoded(effect, request, receive).await?;
+        Ok(std::mem::take(&mut response.lock()))
+    }
+
+    fn with_latest_messages(self) -> Admin<Latest> {
+        let Self { core, timeout, only, is_dry_run, .. } = self;
+        Admin { core, timeout, only, is_dry_run, messages: PhantomData }
     }
 
     /// Sends a write that carries a session, and retries until a node responds.
@@ -461,6 +498,19 @@ impl EndpointRotation {
         self.all_asked |= addresses.iter().all(|address| self.asked.contains(address));
         Some(address)
     }
+}
+
+async fn send_encoded(
+    channel: Channel,
+    request: Request<EncodedRequest>,
+    receive: Receiver,
+) -> Result<Response<()>, Status> {
+    let path = PathAndQuery::from_static(request.get_ref().path);
+    let grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut grpc = grpc.max_encoding_message_size(MESSAGE_BYTES_MAX);
+    grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+    let response = grpc.unary(request.map(|request| request.message), path, BytesCodec).await?;
+    receive.0(response.into_inner()).map(Response::new)
 }
 
 async fn flatten<A>(

@@ -23,6 +23,7 @@ use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
 use kv_net::tls::authority::PeerIdentity;
 use kv_raft::panics::{Scope, contain_future};
+use kv_raft::tasks::SpawnBoxed as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -122,7 +123,7 @@ pub fn accept(
     let keepalive = keepalive::Keepalive::new(config);
     let owner = serving.tasks().clone();
     let stop = serving.stop_accepting().clone();
-    serving.tasks().spawn(async move {
+    serving.tasks().spawn_boxed(async move {
         let mut has_warned = false;
         let pacer = Pacer::new(ACCEPTS_PER_ROUND);
         let next = || async {

@@ -17,6 +17,7 @@ pub mod requests;
 pub mod backups;
 pub mod node;
 pub mod cluster;
+mod unary;
 pub mod connections;
 pub mod admission;
 pub mod contention;

@@ -30,6 +30,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use kv_raft::failpoint;
+use kv_raft::tasks::SpawnBoxed as _;
 use kv_raft::transport::Transport;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,7 +64,7 @@ struct TaskGroup {
 
 impl TaskGroup {
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, run: impl FnOnce(CancellationToken) -> F) {
-        self.tasks.spawn(run(self.cancel.clone()));
+        self.tasks.spawn_boxed(run(self.cancel.clone()));
     }
 
     /// Spawns a job that is restarted if it panics.

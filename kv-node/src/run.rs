@@ -22,6 +22,7 @@ use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, share};
 use kv_raft::log_store::LogMetrics;
 use kv_raft::panics::{Scope, contain};
+use kv_raft::tasks::SpawnBoxed as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -198,7 +199,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     let keyring = Arc::new(Keyring::open(&config)?);
     let watchers = TaskTracker::new();
     let reloads = reload_on_hangup(hangups, Arc::clone(&keyring), Arc::clone(&config));
-    watchers.spawn(cancel.clone().run_until_cancelled_owned(reloads));
+    watchers.spawn_boxed(cancel.clone().run_until_cancelled_owned(reloads));
     let http = Http::start(http_listener, Arc::clone(&status), Arc::clone(keyring.acceptor()), files.probes);
     let port = |listener| Port {
         listener,
@@ -228,22 +229,22 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     };
     let shared = Arc::clone(node.shared());
     let serving = cancel.child_token();
-    watchers.spawn(catch_up::check(Arc::clone(&shared), serving.clone()));
+    watchers.spawn_boxed(catch_up::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let redis = RedisPorts::new(server.clone());
     let services = Services { server, others: redis.add_services(services::node_routes(&node)) };
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
     redis.start(&grpc, redis_ports, port);
     status.started(Arc::clone(&shared), &grpc);
-    watchers.spawn(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
-    watchers.spawn(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
-    watchers.spawn(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
+    watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
+    watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
+    watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
     let report_disk = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());
         shared.admission.set_read_only(why);
     };
-    watchers.spawn(supervise(
+    watchers.spawn_boxed(supervise(
         "key files",
         (keyring, Arc::clone(&config)),
         cancel.clone(),
@@ -255,12 +256,13 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     let measure = move || disk::node_space(&measured);
     // A memory node measures its engines, which close during the shutdown.
     let until = if config.is_in_memory() { serving.clone() } else { cancel.clone() };
-    watchers.spawn(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));
+    watchers.spawn_boxed(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));
     #[cfg(not(kv_sim))]
-    watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
+    watchers.spawn_boxed(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
     if config.is_in_memory() {
-        watchers.spawn(serving.clone().run_until_cancelled_owned(ports::print_when_ready(Arc::clone(node.shared()))));
+        watchers
+            .spawn_boxed(serving.clone().run_until_cancelled_owned(ports::print_when_ready(Arc::clone(node.shared()))));
     }
 
     let ended = tokio::select! {

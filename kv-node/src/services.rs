@@ -18,26 +18,25 @@ pub mod malformed;
 
 use std::sync::Arc;
 
+use kv_proto::encoded;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::access::v1::access_service_server::AccessServiceServer;
-use kv_proto::pb::admin::v1::activity_service_server::ActivityServiceServer;
-use kv_proto::pb::admin::v1::admin_service_server::AdminServiceServer;
-use kv_proto::pb::admin::v1::settings_service_server::SettingsServiceServer;
-use kv_proto::pb::raft::v1::peer_service_server::PeerServiceServer;
 use tonic::service::Routes;
 
 use crate::node::Node;
+use crate::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
 
 /// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport.
 #[must_use]
 pub fn node_routes(node: &Node) -> Routes {
-    let admin = admin::AdminApi::new(Arc::clone(node.shared()));
-    let access = access::AccessApi::new(admin::AdminApi::new(Arc::clone(node.shared())));
-    let peer = peer::PeerApi::new(Arc::clone(node.shared()));
-    Routes::new(AdminServiceServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .add_service(AccessServiceServer::new(access))
-        .add_service(SettingsServiceServer::new(admin::AdminApi::new(Arc::clone(node.shared()))))
-        .add_service(ActivityServiceServer::new(activity::ActivityApi(Arc::clone(node.shared()))))
-        .add_service(PeerServiceServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .add_service(node.transport().service())
+    let shared = || Arc::clone(node.shared());
+    let admin = || admin::AdminApi::new(shared());
+    let services = [
+        (encoded::admin_service(admin()), MESSAGE_BYTES_MAX),
+        (encoded::access_service(access::AccessApi::new(admin())), SMALL_REQUEST_BYTES_MAX),
+        (encoded::settings_service(admin()), SMALL_REQUEST_BYTES_MAX),
+        (encoded::activity_service(activity::ActivityApi(shared())), SMALL_REQUEST_BYTES_MAX),
+        (encoded::peer_service(peer::PeerApi::new(shared())), MESSAGE_BYTES_MAX),
+    ];
+    let routes = Routes::new(node.transport().service());
+    services.into_iter().fold(routes, |routes, (service, limit)| add_service(routes, service, limit))
 }

@@ -29,6 +29,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::keys::Layout;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::Replica;
+use kv_raft::tasks::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -87,7 +88,7 @@ impl Feeds {
         let feeds = Arc::clone(self);
         let own = Arc::clone(&feed);
         let leader = replica.watch_leader();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             // After a panic too, the watches continue from their positions with a new feed.
             let _ = contain_future(Scope::Job, own.run(leader, &feeds.stop)).await;
             own.end();

@@ -11,6 +11,8 @@ pub mod bookmark;
 pub mod redis_copy;
 pub mod redis_rows;
 
+#[doc(hidden)] // Public for kv-node and kv-client.
+pub mod encoded;
 pub mod codec;
 pub mod keys;
 pub mod slot;

@@ -28,6 +28,8 @@ pub mod admin_command;
 pub mod transaction;
 pub mod failpoint;
 pub mod panics;
+pub mod tasks;
+pub mod opaque;
 mod direct;
 mod failure;
 mod pins;

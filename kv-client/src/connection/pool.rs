@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kv_net::dial::{Pings, Settings, dial};
 use kv_net::tls::connector::{Connector, UNKNOWN_CA};
 use kv_proto::errors::ServiceError;
@@ -140,7 +141,7 @@ impl NodePool {
     /// Runs a background task, which is cancelled when the pool closes.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.0.owner.stop.clone();
-        self.0.owner.tasks.spawn(async move { stop.run_until_cancelled(work).await });
+        self.0.owner.tasks.spawn(stop.run_until_cancelled_owned(work.boxed()));
     }
 
     /// Like [`Self::spawn`], for the deletion of a lock claim or lease that other clients may be waiting for.

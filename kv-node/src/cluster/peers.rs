@@ -11,33 +11,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use axum::http::uri::PathAndQuery;
 use kv_client::connection::NodePool;
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, ShardLoad};
-use kv_proto::pb::raft::v1::peer_service_client::PeerServiceClient;
 use kv_proto::pb::raft::v1::{
     DropTenantKeysRequest, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchTenantKeysRequest, Hello,
     IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, ReplicaStepRequest,
     ReplicaStepResponse, TenantKey,
 };
 use kv_proto::rpc::Rpc;
+use kv_raft::opaque::Opaque;
 use tokio::time::Instant;
-use tonic::client::Grpc;
+use tonic::Request;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
-use tonic_prost::ProstCodec;
 
 use crate::catalog::CatalogView;
 use crate::config::Config;
-
-/// A catalog of a thousand keyspaces with a thousand shards each still fits.
-const CATALOG_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
+use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,10 +38,10 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The client for other nodes. Clones share their connections.
 #[derive(Clone)]
 pub struct Peers {
-    pool: NodePool,
+    pool: Opaque<NodePool>,
     view: Arc<ArcSwap<CatalogView>>,
     own: Arc<LocalAddresses>,
-    tls: Connector,
+    tls: Opaque<Connector>,
 }
 
 /// This node's advertised and local addresses. The advertised one may be routable only from outside.
@@ -73,7 +66,8 @@ impl Peers {
     /// Creates a client that uses this connection pool and the catalog's addresses.
     #[must_use]
     pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, (config, tls): (&Config, &Connector)) -> Self {
-        Self { pool, view, own: Arc::new(LocalAddresses::of(config)), tls: tls.clone() }
+        let own = Arc::new(LocalAddresses::of(config));
+        Self { pool: Opaque::new(pool), view, own, tls: Opaque::new(tls.clone()) }
     }
 
     /// Returns a member's address.
@@ -96,8 +90,7 @@ impl Peers {
         } else {
             self.unpooled_channel(address, within).await?
         };
-        let mut client = PeerServiceClient::new(channel).max_decoding_message_size(CATALOG_BYTES_MAX);
-        Ok(client.join(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
+        call_on(channel, request, within).await
     }
 
     /// Identifies the node at an address; a member sends its own handshake as `hello`. Uses a new connection, because a
@@ -108,10 +101,7 @@ impl Peers {
         hello: Option<Hello>,
         within: Duration,
     ) -> Result<IntroduceResponse, ServiceError> {
-        let channel = self.unpooled_channel(address, within).await?;
-        let mut client = PeerServiceClient::new(channel);
-        let asked = client.introduce(timed(IntroduceRequest { hello }, within)).await;
-        Ok(asked.map_err(|status| failure(&status))?.into_inner())
+        call_on(self.unpooled_channel(address, within).await?, IntroduceRequest { hello }, within).await
     }
 
     async fn unpooled_channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
@@ -127,9 +117,7 @@ impl Peers {
         request: FetchCatalogRequest,
     ) -> Result<FetchCatalogResponse, ServiceError> {
         let within = Duration::from_millis(u64::from(request.wait_ms)) + STATUS_TIMEOUT;
-        let channel = self.channel(&self.address(node)?, within).await?;
-        let mut client = PeerServiceClient::new(channel).max_decoding_message_size(CATALOG_BYTES_MAX);
-        Ok(client.fetch_catalog(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
+        self.request(node, request, within).await
     }
 
     /// Executes a controller step at a shard's leader.
@@ -139,45 +127,32 @@ impl Peers {
         request: ReplicaStepRequest,
         within: Duration,
     ) -> Result<ReplicaStepResponse, ServiceError> {
-        let channel = self.channel(&self.address(node)?, within).await?;
-        let mut client = PeerServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(client.replica_step(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
+        self.request(node, request, within).await
     }
 
     /// Stores a tenant's encryption keys on a node.
     pub async fn keep_tenant_keys(&self, node: NodeId, keys: Vec<TenantKey>) -> Result<(), ServiceError> {
-        let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
-        let request = timed(KeepTenantKeysRequest { keys }, STATUS_TIMEOUT);
-        client.keep_tenant_keys(request).await.map(drop).map_err(|status| failure(&status))
+        self.request(node, KeepTenantKeysRequest { keys }, STATUS_TIMEOUT).await.map(drop)
     }
 
     /// Fetches a tenant's encryption keys from a node.
     pub async fn fetch_tenant_keys(&self, node: NodeId, tenant_id: u64) -> Result<Vec<TenantKey>, ServiceError> {
-        let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
-        let request = timed(FetchTenantKeysRequest { tenant_id }, STATUS_TIMEOUT);
-        Ok(client.fetch_tenant_keys(request).await.map_err(|status| failure(&status))?.into_inner().keys)
+        Ok(self.request(node, FetchTenantKeysRequest { tenant_id }, STATUS_TIMEOUT).await?.keys)
     }
 
     /// Fetches the load of the shards that a node leads.
     pub async fn fetch_loads(&self, node: NodeId, request: FetchLoadsRequest) -> Result<Vec<ShardLoad>, ServiceError> {
-        let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
-        let request = timed(request, STATUS_TIMEOUT);
-        Ok(client.fetch_loads(request).await.map_err(|status| failure(&status))?.into_inner().shards)
+        Ok(self.request(node, request, STATUS_TIMEOUT).await?.shards)
     }
 
     /// Destroys a tenant's encryption keys on a node.
     pub async fn drop_tenant_keys(&self, node: NodeId, tenant_id: u64) -> Result<(), ServiceError> {
-        let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
-        let request = timed(DropTenantKeysRequest { tenant_id }, STATUS_TIMEOUT);
-        client.drop_tenant_keys(request).await.map(drop).map_err(|status| failure(&status))
+        self.request(node, DropTenantKeysRequest { tenant_id }, STATUS_TIMEOUT).await.map(drop)
     }
 
     /// Fetches a node's status.
     pub async fn status(&self, node: NodeId, asked: GetNodeStatusRequest) -> Result<NodeStatus, ServiceError> {
-        let mut client = self.admin(&self.address(node)?, STATUS_TIMEOUT).await?;
-        let request = timed(asked, STATUS_TIMEOUT);
-        let response = client.get_node_status(request).await.map_err(|status| failure(&status))?.into_inner();
-        let status = response.status.unwrap_or_default();
+        let status = self.request(node, asked, STATUS_TIMEOUT).await?.status.unwrap_or_default();
         if status.node_id != node.0 {
             let why = format!("node {} responds at the address of node {node}", status.node_id);
             return Err(ServiceError::Internal { why, outcome: Outcome::NotApplied });
@@ -187,18 +162,12 @@ impl Peers {
 
     /// Makes a best-effort call. Returns `None` on an error or timeout.
     pub async fn call<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Option<M::Response> {
-        let asked = async {
-            let mut grpc = Grpc::new(self.channel(&self.address(node).ok()?, within).await.ok()?);
-            grpc.ready().await.ok()?;
-            grpc.unary(timed(message, within), PathAndQuery::from_static(M::PATH), ProstCodec::default()).await.ok()
-        };
-        Some(tokio::time::timeout(within, asked).await.ok()??.into_inner())
+        tokio::time::timeout(within, self.request(node, message, within)).await.ok()?.ok()
     }
 
-    /// Returns a client for forwarding admin requests.
-    pub async fn admin(&self, address: &str, within: Duration) -> Result<AdminServiceClient<Channel>, ServiceError> {
-        let client = AdminServiceClient::new(self.channel(address, within).await?);
-        Ok(client.max_decoding_message_size(CATALOG_BYTES_MAX))
+    /// Calls a member. Connecting and the call itself may each take `within`.
+    async fn request<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Result<M::Response, ServiceError> {
+        call_on(self.channel(&self.address(node)?, within).await?, message, within).await
     }
 
     /// Returns a pooled connection to an address.
@@ -219,6 +188,6 @@ pub fn timed<T>(message: T, within: Duration) -> Request<T> {
     request
 }
 
-fn failure(status: &Status) -> ServiceError {
-    ServiceError::from_status(status)
+async fn call_on<M: Rpc>(channel: Channel, message: M, within: Duration) -> Result<M::Response, ServiceError> {
+    unary::call(channel, timed(message, within)).await.map_err(|status| ServiceError::from_status(&status))
 }

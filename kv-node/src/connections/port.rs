@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kv_net::listen::TcpListener;
 use kv_net::tls::acceptor::Acceptor;
+use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -67,7 +68,7 @@ impl Serving {
         server: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
         let stop = self.stop.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let grace_expired = async {
                 stop.cancelled().await;
                 tokio::time::sleep(grace_period).await;

@@ -17,6 +17,7 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1::kv_service_server::KvServiceServer;
 use kv_raft::metrics::CompressionMetrics;
 use kv_raft::panics::{Scope, contain_future};
+use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -85,19 +86,19 @@ impl Grpc {
         let compression = services.server.metrics().compression.clone();
         let tasks = grpc.serving.tasks();
         let stop = grpc.serving.stop();
-        tasks.spawn(supervise(
+        tasks.spawn_boxed(supervise(
             "transaction recovery",
             services.server.clone(),
             stop.clone(),
             Server::resolve_transactions,
         ));
-        tasks.spawn(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
+        tasks.spawn_boxed(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
         let api = KvServiceServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let routes = with_reflection(services.others.add_service(api).add_service(health_service));
         let unsent = UnsentResponses::default();
-        grpc.serving.tasks().spawn(unsent.clone().run(admission, grpc.serving.stop().clone()));
+        grpc.serving.tasks().spawn_boxed(unsent.clone().run(admission, grpc.serving.stop().clone()));
         let state = Arc::new(CallState { shared, unsent, compression });
         grpc.routes = routes
             .into_axum_router()
@@ -117,7 +118,7 @@ impl Grpc {
         let stop = self.serving.stop().clone();
         let mut said = readiness.is_ready();
         set_serving(&health, said).await;
-        self.serving.tasks().spawn(async move {
+        self.serving.tasks().spawn_boxed(async move {
             while stop.run_until_cancelled(readiness.changed()).await.is_some() {
                 if said != readiness.is_ready() {
                     said = !said;

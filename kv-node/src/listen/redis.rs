@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use kv_net::listen::TcpListener;
+use kv_raft::tasks::SpawnBoxed as _;
 use kv_redis::{Frontend, Port as Clients};
 use tokio::io::AsyncWriteExt as _;
 use tonic::service::Routes;
@@ -81,15 +82,15 @@ impl RedisPorts {
             let frontend = Arc::clone(&self.frontend);
             let routes = grpc.routes.clone();
             let tasks = self.serving.tasks().clone();
-            self.serving.tasks().spawn(async move {
+            self.serving.tasks().spawn_boxed(async move {
                 while let Some(Ok(connection)) = connections.next().await {
                     let peer = connection.connect_info();
                     let shared = redis.shared();
                     let addresses = (peer.address, address);
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
-                        tasks.spawn(refuse(connection, REMOTE_DENIED));
+                        tasks.spawn_boxed(refuse(connection, REMOTE_DENIED));
                     } else if peer.permit.is_overflow() {
-                        tasks.spawn(refuse(connection, TOO_MANY_CLIENTS));
+                        tasks.spawn_boxed(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
                         let caller = Arc::new(ConnectionCaller::new(Arc::clone(&redis), routes.clone(), peer));
                         tasks.spawn(Arc::clone(&frontend).serve(Box::new(connection), (clients, addresses), caller));

@@ -14,6 +14,7 @@ use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::DiskForecast;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
+use kv_raft::opaque::Opaque;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
@@ -74,7 +75,7 @@ pub struct NodeShared {
     /// The replicas of this node.
     pub host: Arc<Host>,
     /// Connections to other nodes.
-    pub pool: NodePool,
+    pub pool: Opaque<NodePool>,
     /// Admission control for requests.
     pub admission: Arc<Admission>,
     /// The number of open gRPC and Redis connections.
@@ -100,13 +101,13 @@ pub struct NodeShared {
     /// This node's audit log.
     pub audit: Audit,
     /// The keys of this node's files.
-    pub encryption: Arc<StorageEncryption>,
+    pub encryption: Opaque<StorageEncryption>,
     /// The keys of encrypted tenants, and the backup keys.
     pub key_store: TenantKeyStore,
     /// Tenants' usage and rate limits.
     pub quotas: Quotas,
     /// The cluster secret and TLS credentials.
-    pub keyring: Arc<Keyring>,
+    pub keyring: Opaque<Keyring>,
     /// Clients that recently connected without credentials.
     pub anonymous_clients: AnonymousClients,
     /// The readiness checks.

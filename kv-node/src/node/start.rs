@@ -21,6 +21,7 @@ use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError};
 use kv_raft::failpoint;
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpenError};
 use kv_raft::metrics::RaftMetrics;
+use kv_raft::opaque::Opaque;
 use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::storage::Storage;
 use kv_raft::timing::Timing;
@@ -260,7 +261,7 @@ impl Node {
             current,
             leaders,
             host,
-            pool,
+            pool: Opaque::new(pool),
             admission,
             connections,
             retry_queue: RetryQueue::default(),
@@ -271,10 +272,10 @@ impl Node {
             editor,
             clock,
             audit,
-            encryption,
+            encryption: encryption.into(),
             key_store: TenantKeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             quotas: Quotas::default(),
-            keyring,
+            keyring: keyring.into(),
             anonymous_clients: AnonymousClients::default(),
             readiness: Arc::clone(&readiness),
             observation: SharedObservation::default(),

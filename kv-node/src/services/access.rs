@@ -13,12 +13,10 @@ mod passwords;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use kv_net::tls::authority::Authority;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::limits::USER_NAME_BYTES_MAX;
-use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::access::v1::access_service_server::AccessService;
 use kv_proto::pb::access::v1::{
     CreateDataKeyRequest, CreateDataKeyResponse, CreateKeyRequest, CreateKeyResponse, CreateNodeTokenRequest,
@@ -32,14 +30,14 @@ use kv_proto::pb::access::v1::{
     SaveTenantResponse, SaveUserRequest, SaveUserResponse, SecurityMode, SetSecurityRequest, SetSecurityResponse, User,
     VerifyAuditRequest, VerifyAuditResponse,
 };
-use tonic::transport::Channel;
+use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
 
 use self::passwords::PasswordQueue;
-use super::admin::{AdminApi, AuditSubject, ForwardedCall, version_of};
+use super::admin::{AdminApi, AuditSubject, Decide, version_of};
 use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
-use crate::catalog::{CatalogView, Change, Records};
+use crate::catalog::{CatalogView, Records};
 use crate::connections::limits::Peer;
 use crate::security::access::caller::{Caller, CallerPermissions, unknown};
 use crate::security::access::credentials::{
@@ -74,17 +72,12 @@ impl AccessApi {
 
     /// Commits a catalog change and waits for it to reach every node. The response lists the nodes that it did not
     /// reach.
-    async fn propagate<M, T>(
+    async fn propagate<M: Rpc<Response: PropagatedResponse> + AuditSubject>(
         &self,
         request: Request<M>,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<Response<T>, Status>
-    where
-        M: Clone + Sync + AuditSubject,
-        T: PropagatedResponse,
-    {
-        let mut response = self.admin.commit_change(request, decide, call).await?;
+        decide: impl Decide<M>,
+    ) -> Result<Response<M::Response>, Status> {
+        let mut response = self.admin.commit_change(request, decide).await?;
         let version = version_of(&response);
         *response.get_mut().unreached() = self.admin.propagate(version).await;
         Ok(response)
@@ -165,10 +158,6 @@ propagated_responses!(
     DeleteTenantResponse,
     SetSecurityResponse
 );
-
-fn client(leader: Channel) -> AccessServiceClient<Channel> {
-    AccessServiceClient::new(leader)
-}
 
 fn no_randomness() -> ServiceError {
     ServiceError::Internal {
@@ -254,16 +243,14 @@ impl AccessService for AccessApi {
             let (change, user) = access::save_user(records, message)?;
             Ok((change, SaveUserResponse { user: Some(public(user)), ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).save_user(request).await }.boxed();
-        self.propagate(with(request, hashed), decide, call).await
+        self.propagate(with(request, hashed), decide).await
     }
 
     async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
         let decide = |records: &Records, message: &DeleteUserRequest| {
             Ok((access::delete_user(records, &message.name)?, DeleteUserResponse::default()))
         };
-        let call = |leader, request| async move { client(leader).delete_user(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 
     async fn list_roles(&self, _: Request<ListRolesRequest>) -> Result<Response<ListRolesResponse>, Status> {
@@ -276,16 +263,14 @@ impl AccessService for AccessApi {
             let (change, role) = access::save_role(records, message)?;
             Ok((change, SaveRoleResponse { role: Some(role), ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).save_role(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 
     async fn delete_role(&self, request: Request<DeleteRoleRequest>) -> Result<Response<DeleteRoleResponse>, Status> {
         let decide = |records: &Records, message: &DeleteRoleRequest| {
             Ok((access::delete_role(records, &message.name)?, DeleteRoleResponse::default()))
         };
-        let call = |leader, request| async move { client(leader).delete_role(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 
     async fn create_key(&self, request: Request<CreateKeyRequest>) -> Result<Response<CreateKeyResponse>, Status> {
@@ -301,8 +286,7 @@ impl AccessService for AccessApi {
             let (change, key) = access::create_key(records, message, now_ms())?;
             Ok((change, CreateKeyResponse { key_id: key.key_id, expires_ms: key.expires_ms, ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).create_key(request).await }.boxed();
-        let mut response = self.propagate(with(request, message), decide, call).await?;
+        let mut response = self.propagate(with(request, message), decide).await?;
         response.get_mut().key = text;
         Ok(response)
     }
@@ -311,8 +295,7 @@ impl AccessService for AccessApi {
         let decide = |records: &Records, message: &DeleteKeyRequest| {
             Ok((access::delete_key(records, &message.key_id)?, DeleteKeyResponse::default()))
         };
-        let call = |leader, request| async move { client(leader).delete_key(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 
     async fn list_tenants(&self, _: Request<ListTenantsRequest>) -> Result<Response<ListTenantsResponse>, Status> {
@@ -430,8 +413,7 @@ impl AccessService for AccessApi {
                 SetSecurityResponse { mode: message.mode, ..Default::default() },
             ))
         };
-        let call = |leader, request| async move { client(leader).set_security(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 }
 

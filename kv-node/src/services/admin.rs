@@ -22,7 +22,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::pb::admin::v1::admin_service_server::AdminService;
@@ -48,7 +47,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::at_leader::until;
-pub(super) use self::at_leader::{ForwardedCall, refuse_dry, version_of};
+pub(super) use self::at_leader::{Decide, refuse_dry, version_of};
 pub(super) use self::subjects::AuditSubject;
 use super::peer::lost;
 use crate::catalog::edits::{actions, keyspaces, levels, nodes};
@@ -131,10 +130,7 @@ impl AdminApi {
             }
             Ok((change, CreateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.create_keyspace(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn transfer(&self, message: &TransferLeaderRequest, until: Instant) -> Result<u64, ServiceError> {
@@ -227,8 +223,7 @@ impl AdminService for AdminApi {
             let (change, node, actions) = nodes::drain(records, message.node_id, &message.force, now_ms())?;
             Ok((change, DrainNodeResponse { node: Some(node), actions }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.drain_node(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn undrain_node(
@@ -239,8 +234,7 @@ impl AdminService for AdminApi {
             let (change, node) = nodes::undrain(records, message.node_id, now_ms())?;
             Ok((change, UndrainNodeResponse { node: Some(node) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.undrain_node(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
@@ -251,8 +245,7 @@ impl AdminService for AdminApi {
             let (change, node) = nodes::remove(records, message.node_id, &message.force, |node| self.is_alive(node))?;
             Ok((change, RemoveNodeResponse { node: Some(node) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.remove_node(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn finish_upgrade(
@@ -265,10 +258,7 @@ impl AdminService for AdminApi {
             let (feature_level, next_feature_level) = levels::of_cluster(&cluster);
             Ok((change, FinishUpgradeResponse { feature_level, next_feature_level }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.finish_upgrade(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn create_keyspace(
@@ -314,10 +304,7 @@ impl AdminService for AdminApi {
             let (change, keyspace) = keyspaces::delete(records, &message.name)?;
             Ok((change, DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.delete_keyspace(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn update_keyspace(
@@ -331,10 +318,7 @@ impl AdminService for AdminApi {
             }
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.update_keyspace(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn list_shards(&self, request: Request<ListShardsRequest>) -> Result<Response<ListShardsResponse>, Status> {
@@ -347,8 +331,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::add_learner(records, message, now_ms())?;
             Ok((change, AddLearnerResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.add_learner(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn promote_learner(
@@ -359,10 +342,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::promote(records, message, now_ms())?;
             Ok((change, PromoteLearnerResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.promote_learner(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn change_voters(
@@ -373,10 +353,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::change_voters(records, message, now_ms())?;
             Ok((change, ChangeVotersResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.change_voters(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn remove_replica(
@@ -387,10 +364,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::remove_replica(records, message, now_ms())?;
             Ok((change, RemoveReplicaResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.remove_replica(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn move_replica(
@@ -401,8 +375,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::move_replica(records, message, now_ms())?;
             Ok((change, MoveReplicaResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.move_replica(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn transfer_leader(
@@ -460,10 +433,7 @@ impl AdminService for AdminApi {
             let (change, action) = actions::cancel(records, message.action_id, now_ms())?;
             Ok((change, CancelActionResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.cancel_action(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn split_shard(&self, request: Request<SplitShardRequest>) -> Result<Response<SplitShardResponse>, Status> {

@@ -22,6 +22,7 @@ use kv_proto::slot::{SLOTS, Slots};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
+use kv_raft::tasks::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -262,7 +263,7 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
     let running = Arc::clone(running);
     let feeds = Arc::clone(&watcher.feeds);
     let tasks = feeds.tasks.clone();
-    tasks.spawn(async move {
+    tasks.spawn_boxed(async move {
         feeds.metrics.watches.inc();
         let goes_on = async {
             let run = contain_future(Scope::Request, async {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::tls::connector::Connector;
@@ -38,11 +39,17 @@ pub struct Pings {
 #[error("{0}")]
 pub struct DialError(String);
 
-/// Connects to HOST:PORT, or to a URL.
+/// Connects to HOST:PORT, or to a URL. The future is boxed, or every caller's crate would compile an HTTP/2 client.
 ///
 /// # Errors
 /// Fails if the address is invalid or the connection is not established in time.
-pub async fn dial(address: &str, settings: Settings<'_>) -> Result<Channel, DialError> {
+pub fn dial<'a>(address: &'a str, settings: Settings<'a>) -> BoxFuture<'a, Result<Channel, DialError>> {
+    Box::pin(
+        async move { connect(&endpoint(address, settings)?, settings.tls).await.map_err(|error| innermost(&error)) },
+    )
+}
+
+fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError> {
     let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
     let endpoint = Endpoint::from_shared(url).map_err(|_| DialError("not an address".to_owned()))?;
     let mut endpoint = endpoint.tcp_nodelay(true).tcp_keepalive(Some(TCP_KEEPALIVE));
@@ -56,7 +63,7 @@ pub async fn dial(address: &str, settings: Settings<'_>) -> Result<Channel, Dial
     if !settings.user_agent.is_empty() {
         endpoint = endpoint.user_agent(settings.user_agent).map_err(|error| innermost(&error))?;
     }
-    connect(&endpoint, settings.tls).await.map_err(|error| innermost(&error))
+    Ok(endpoint)
 }
 
 #[cfg(not(kv_sim))]

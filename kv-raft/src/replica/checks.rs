@@ -32,6 +32,7 @@ use crate::command::{CHECKSUM_ALGORITHM, CommandBatch};
 use crate::data_engine::DataError;
 use crate::data_engine::checksum::NewestView;
 use crate::failpoint;
+use crate::tasks::SpawnBoxed as _;
 use crate::transport::{self, ChecksumReport};
 use crate::types::ReplicaState;
 
@@ -227,7 +228,7 @@ impl Replica {
             due
         };
         if due && let Some(replica) = self.arc() {
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 let admin = AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM };
                 let proposed = replica.stopping.run_until_cancelled(replica.propose_admin(&admin)).await;
                 if let Some(Err(error)) = proposed {
@@ -314,7 +315,7 @@ impl Replica {
             && let Some(replica) = self.arc()
         {
             tracing::error!(shard = %self.shard, ?verdict, "quarantining replicas that differ from the majority");
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 if let Some(Err(error)) = replica.stopping.run_until_cancelled(replica.propose_admin(&verdict)).await {
                     tracing::warn!(shard = %replica.shard, %error, "cannot propose the quarantine; the next check retries");
                 }

@@ -27,6 +27,8 @@ use crate::data_engine::{DataEngine, DataError};
 use crate::failure::Failure;
 use crate::log_store::LogEngine;
 use crate::metrics::RaftMetrics;
+use crate::opaque::Opaque;
+use crate::tasks::SpawnBoxed as _;
 use crate::timeline::Timeline;
 use crate::timing::Timing;
 use crate::transport::{Inbound, Transport};
@@ -53,7 +55,7 @@ pub struct ContextParts {
 /// The resources that all replicas of a node share. Clones refer to the same context.
 #[derive(Clone)]
 pub struct RaftContext {
-    shared: Arc<Shared>,
+    shared: Opaque<Shared>,
 }
 
 pub(super) struct Shared {
@@ -125,20 +127,20 @@ impl RaftContext {
             let registry = shared.transport.registry().clone();
             crate::simulated::began(move || registry.clear());
         }
-        shared.tasks.spawn(maintenance::watch_storage(Arc::clone(&shared)));
-        shared.tasks.spawn(maintenance::beat(Arc::clone(&shared)));
-        shared.tasks.spawn(maintenance::watch_elections(Arc::clone(&shared)));
-        shared.tasks.spawn(maintenance::flush(Arc::clone(&shared)));
-        shared.tasks.spawn(maintenance::expire(Arc::clone(&shared)));
-        shared.tasks.spawn(purge::run(Arc::clone(&shared)));
-        shared.tasks.spawn(maintenance::follow_nodes(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::watch_storage(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::beat(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::watch_elections(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::flush(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::expire(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(purge::run(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::follow_nodes(Arc::clone(&shared)));
         if shared.timing.hibernate_after.is_some() {
-            shared.tasks.spawn(maintenance::hibernate_idle(Arc::clone(&shared)));
+            shared.tasks.spawn_boxed(maintenance::hibernate_idle(Arc::clone(&shared)));
         }
         if let Some(interval) = shared.timing.check_interval {
-            shared.tasks.spawn(maintenance::compare(Arc::clone(&shared), interval));
+            shared.tasks.spawn_boxed(maintenance::compare(Arc::clone(&shared), interval));
         }
-        Ok(Self { shared })
+        Ok(Self { shared: shared.into() })
     }
 
     /// Completes once a replica or the storage of this node has failed, with the reason: the process must end.
@@ -286,7 +288,7 @@ impl RaftContext {
         self.shared.tasks.wait().await;
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Opaque<Shared> {
         &self.shared
     }
 }

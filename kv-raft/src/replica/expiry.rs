@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::{ProposeError, ReadError, Replica};
 use crate::blocking::spawn_blocking;
 use crate::command::{Command, EncodedCommand, Operation};
+use crate::tasks::SpawnBoxed as _;
 
 /// The keys per deletion command while deletion keeps up.
 const COMMAND_KEYS_MIN: usize = 16;
@@ -48,7 +49,7 @@ impl Replica {
         } else if !self.removes_expired.swap(true, Ordering::AcqRel)
             && let Some(replica) = self.arc()
         {
-            self.tasks.spawn(replica.remove_expired());
+            self.tasks.spawn_boxed(replica.remove_expired());
         }
     }
 

@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 
 use super::Replica;
 use super::quorum::has_majority;
+use crate::tasks::SpawnBoxed as _;
 use crate::transport::{self, Alive, CallError, Hibernate};
 use crate::types::Role;
 
@@ -146,7 +147,7 @@ impl Replica {
         if let HibernatedRole::Leads(_) = slept
             && let Some(replica) = self.arc()
         {
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 // Fails only if the replica is stopping.
                 let _ = replica.raft.trigger().heartbeat().await;
             });
@@ -183,7 +184,7 @@ impl Replica {
             return;
         }
         if let Some(replica) = self.arc() {
-            self.tasks.spawn(replica.agree_on_sleep());
+            self.tasks.spawn_boxed(replica.agree_on_sleep());
         }
     }
 
@@ -296,7 +297,7 @@ impl Replica {
         let Some(leader) = self.leader().filter(|leader| leader.replica != self.replica) else { return };
         let within = self.context.timing.election_min;
         let told = self.send(leader.node, leader.replica.0, FrameKind::Wake, Bytes::new(), within);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if let Err(error) = told.await {
                 tracing::debug!(%error, "cannot wake the leader");
             }
@@ -329,7 +330,7 @@ impl Replica {
         }
         let Some(replica) = self.arc() else { return };
         let wait = self.context.timing.election_min * rank;
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if replica.stopping.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
                 replica.wake();
             }

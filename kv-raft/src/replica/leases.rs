@@ -21,6 +21,7 @@ use kv_proto::timestamp::Timestamp;
 use super::{ProposeError, Replica};
 use crate::blocking::spawn_blocking;
 use crate::command::{LEASED, Operation};
+use crate::tasks::SpawnBoxed as _;
 
 /// The maximum interval between entries while leases exist. The session clock counts at most ten seconds per entry.
 const TICK_MS: u64 = 8_000;
@@ -60,7 +61,7 @@ impl Replica {
             return;
         }
         if let Some(replica) = self.arc() {
-            self.tasks.spawn(replica.end_leases());
+            self.tasks.spawn_boxed(replica.end_leases());
         }
     }
 
@@ -140,7 +141,7 @@ impl Replica {
             std::mem::replace(&mut queue.has_task, true)
         };
         if !had_task {
-            self.tasks.spawn(replica.release_queued());
+            self.tasks.spawn_boxed(replica.release_queued());
         }
     }
 

@@ -61,7 +61,7 @@ pub(super) async fn flush(shared: Arc<Shared>) {
 }
 
 /// Makes the applied data durable and notifies openraft, so that the logs can be purged.
-pub(super) async fn flush_once(shared: &Arc<Shared>) -> Result<(), String> {
+pub(super) async fn flush_once(shared: &Shared) -> Result<(), String> {
     let flushed = shared.data.flush().await.map_err(|e| e.to_string())?;
     failpoint!("purge.flushed");
     for (shard, applied) in flushed {

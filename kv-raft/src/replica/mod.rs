@@ -62,6 +62,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::blocking::spawn_blocking;
+use crate::opaque::Opaque;
+use crate::tasks::SpawnBoxed as _;
+use futures::future::BoxFuture;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use openraft::async_runtime::WatchReceiver as _;
@@ -118,8 +121,8 @@ pub struct ReplicaSpec {
 pub struct Replica {
     shard: ShardId,
     replica: ReplicaId,
-    context: Arc<Shared>,
-    raft: openraft::Raft<ShardRaft, StateMachine>,
+    context: Opaque<Shared>,
+    raft: Opaque<openraft::Raft<ShardRaft, StateMachine>>,
     this: Weak<Self>,
     proposals: Proposals,
     reads: Reads,
@@ -158,9 +161,14 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens or creates a local replica. It accepts messages when this returns.
-    pub async fn start(context: &RaftContext, spec: ReplicaSpec) -> Result<Arc<Self>, StartError> {
-        let shared = Arc::clone(context.shared());
+    /// Opens or creates a local replica. It accepts messages when this returns. The future is boxed, or the caller's
+    /// crate would compile all of openraft.
+    pub fn start(context: &RaftContext, spec: ReplicaSpec) -> BoxFuture<'_, Result<Arc<Self>, StartError>> {
+        Box::pin(Self::open(context, spec))
+    }
+
+    async fn open(context: &RaftContext, spec: ReplicaSpec) -> Result<Arc<Self>, StartError> {
+        let shared = context.shared().clone();
         let shard = spec.shard;
         let replica = spec.replica;
         if shared.replica(shard).is_some() {
@@ -202,7 +210,7 @@ impl Replica {
         let started = Arc::new_cyclic(|this| Self {
             shard,
             replica,
-            raft,
+            raft: Opaque::new(raft),
             this: Weak::clone(this),
             proposals: Proposals::default(),
             reads: Reads::default(),
@@ -238,11 +246,11 @@ impl Replica {
             let _ = started.raft.shutdown().await;
             return Err(StartError::Running(shard));
         }
-        started.tasks.spawn(Arc::clone(&started).observe());
-        started.tasks.spawn(Arc::clone(&started).take_checks(views));
-        started.tasks.spawn(Arc::clone(&started).follow_quarantine());
+        started.tasks.spawn_boxed(Arc::clone(&started).observe());
+        started.tasks.spawn_boxed(Arc::clone(&started).take_checks(views));
+        started.tasks.spawn_boxed(Arc::clone(&started).follow_quarantine());
         if let Some(from) = votes_from {
-            started.tasks.spawn(Arc::clone(&started).stand_from(from));
+            started.tasks.spawn_boxed(Arc::clone(&started).stand_from(from));
         }
         if let Some(voters) = spec.initialize {
             started.initialize(voters).await?;
@@ -307,7 +315,7 @@ impl Replica {
         }
         self.set_elections();
         if !may_lead && let Some(replica) = self.arc() {
-            self.tasks.spawn(replica.step_aside());
+            self.tasks.spawn_boxed(replica.step_aside());
         }
     }
 
@@ -416,7 +424,7 @@ impl Replica {
             if !self.leads_if_elected()
                 && let Some(replica) = self.arc()
             {
-                self.tasks.spawn(replica.step_aside());
+                self.tasks.spawn_boxed(replica.step_aside());
             }
         } else if leads(before) {
             tracing::info!(shard = %self.shard, replica = %self.replica, ?leader, "lost leadership");

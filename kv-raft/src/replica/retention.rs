@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::Replica;
 use crate::admin_command::AdminCommand;
 use crate::clock::millis;
+use crate::tasks::SpawnBoxed as _;
 
 /// A shard that was written to within this time is not idle.
 const IDLE_MS: u64 = 60_000;
@@ -56,7 +57,7 @@ impl Replica {
             return;
         }
         if let Some(replica) = self.arc() {
-            self.tasks.spawn(replica.change_retention(admin, now));
+            self.tasks.spawn_boxed(replica.change_retention(admin, now));
         }
     }
 

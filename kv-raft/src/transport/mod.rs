@@ -80,6 +80,7 @@ use crate::clock::{Clock, ClockSample};
 use crate::commit_groups::CommitGroups;
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
+use crate::tasks::SpawnBoxed as _;
 use crate::timing::Timing;
 
 /// The transport protocol version. Peers reject versions that they do not support.
@@ -191,8 +192,8 @@ impl Transport {
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         });
-        inner.tasks.spawn(sweep(Arc::clone(&inner)));
-        inner.tasks.spawn(handshake::remember(Arc::clone(&inner)));
+        inner.tasks.spawn_boxed(sweep(Arc::clone(&inner)));
+        inner.tasks.spawn_boxed(handshake::remember(Arc::clone(&inner)));
         Self { inner }
     }
 
@@ -336,7 +337,7 @@ impl Inner {
         }
         let (link, queue) = Link::new(node, self.cancel.child_token());
         links.insert(node, Arc::clone(&link));
-        self.tasks.spawn(link::run(Arc::clone(self), Arc::clone(&link), queue));
+        self.tasks.spawn_boxed(link::run(Arc::clone(self), Arc::clone(&link), queue));
         link
     }
 

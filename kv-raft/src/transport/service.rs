@@ -26,6 +26,7 @@ use super::peers::PeerStreamGuard;
 use super::registry::Origin;
 use super::{Inner, MESSAGE_BYTES_TARGET, compression, snapshot};
 use crate::failpoint;
+use crate::tasks::SpawnBoxed as _;
 
 /// The maximum frames in flight per stream: a full append window for many shards. They wait for an fsync, so a lower
 /// limit would delay unrelated shards.
@@ -87,7 +88,7 @@ impl TransportService for Service {
         answers.try_send(Ok(introduction)).map_err(|e| Status::internal(e.to_string()))?;
         let stream = Stream { inner: Arc::clone(&self.inner), node, presence };
         let cancel = self.inner.cancel.child_token();
-        self.inner.tasks.spawn(async move {
+        self.inner.tasks.spawn_boxed(async move {
             cancel.run_until_cancelled(stream.serve(incoming, answers)).await;
         });
         Ok(Response::new(ReceiverStream::new(responses)))

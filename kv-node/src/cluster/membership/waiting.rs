@@ -8,8 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_proto::encoded;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::raft::v1::peer_service_server::{PeerService, PeerServiceServer};
+use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::{
     DropTenantKeysRequest, DropTenantKeysResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest,
     FetchLoadsResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, IntroduceRequest, IntroduceResponse,
@@ -23,6 +24,7 @@ use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, limits};
 use crate::observe::readiness::Readiness;
+use crate::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
 
 /// Retry hint for clients: the node may be admitted at any time.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -43,7 +45,7 @@ impl StartupServer {
         let readiness = Arc::clone(&port.readiness);
         let serving = Serving::default();
         let waits = StartupPeerService { introduce, readiness: Arc::clone(&readiness) };
-        let routes = Routes::new(PeerServiceServer::new(waits))
+        let routes = add_service(Routes::default(), encoded::peer_service(waits), SMALL_REQUEST_BYTES_MAX)
             .into_axum_router()
             .fallback(async move || Status::from(not_ready(&readiness)).into_http::<axum::body::Body>())
             .layer(axum::middleware::from_fn(limits::admit));

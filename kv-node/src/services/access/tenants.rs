@@ -19,7 +19,7 @@ use kv_proto::pb::raft::v1::TenantKey;
 use kv_proto::words;
 use tonic::{Request, Response, Status};
 
-use super::{AccessApi, client, no_randomness, with};
+use super::{AccessApi, no_randomness, with};
 use crate::catalog::Records;
 use crate::catalog::edits::tenants;
 use crate::cluster::peers::Peers;
@@ -63,8 +63,7 @@ impl AccessApi {
             let (change, tenant) = tenants::save(records, message)?;
             Ok((change, SaveTenantResponse { tenant: Some(tenant), ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).save_tenant(request).await }.boxed();
-        let mut saved = self.propagate(request, decide, call).await?;
+        let mut saved = self.propagate(request, decide).await?;
         // If the request was forwarded, the leader has already created the key.
         if is_new && saved.get_ref().tenant.as_ref().is_some_and(|tenant| tenant.key_ids.is_empty()) {
             let of_caller = |extensions: &mut tonic::Extensions| {
@@ -94,8 +93,7 @@ impl AccessApi {
         let decide = |records: &Records, message: &DeleteTenantRequest| {
             Ok((tenants::delete(records, &message.name)?, DeleteTenantResponse::default()))
         };
-        let call = |leader, request| async move { client(leader).delete_tenant(request).await }.boxed();
-        self.propagate(request, decide, call).await
+        self.propagate(request, decide).await
     }
 
     /// Generates a key, stores it on every node, and then activates it.
@@ -129,8 +127,7 @@ impl AccessApi {
             let (change, tenant) = tenants::add_key(records, tenant_id, (message.key_id, message.only_opens))?;
             Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).rotate_tenant_key(request).await }.boxed();
-        self.propagate(with(request, message), decide, call).await
+        self.propagate(with(request, message), decide).await
     }
 
     /// Stores keys on every node.
@@ -161,8 +158,7 @@ impl AccessApi {
             let (change, tenant) = tenants::erase(records, &message.name)?;
             Ok((change, EraseTenantResponse { tenant: Some(tenant), ..Default::default() }))
         };
-        let call = |leader, request| async move { client(leader).erase_tenant(request).await }.boxed();
-        let mut erased = self.propagate(request, decide, call).await?;
+        let mut erased = self.propagate(request, decide).await?;
         let answer = erased.get_mut();
         let unnamed = || refused("the leader did not name the erased tenant".to_owned());
         let tenant = answer.tenant.as_ref().ok_or_else(unnamed)?.tenant_id;

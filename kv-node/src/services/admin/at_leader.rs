@@ -9,16 +9,16 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use kv_proto::encoded::{decode, encode};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::levels::SPLITS;
 use kv_proto::limits::HOPS_MAX;
-use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_proto::rpc::Rpc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::subjects::AuditSubject;
@@ -32,6 +32,7 @@ use crate::security::access::caller::Caller;
 use crate::security::access::permission_guard::PermissionGuard;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
+use crate::unary::call_encoded;
 
 /// Timeout if the client sets none: enough for an election in shard 1 and the change itself.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,8 +58,50 @@ const DRY_RUN: &str = "kv-dry-run";
 /// Request header of a forwarded request: the user's permission to recheck at commit.
 const GUARD_HEADER: &str = "kv-warrant";
 
-/// The pending response to a forwarded request.
-pub(in crate::services) type ForwardedCall<T> = BoxFuture<'static, Result<Response<T>, Status>>;
+/// Computes the change that a request makes to the catalog, and its response.
+pub(in crate::services) trait Decide<M: Rpc>:
+    Fn(&Records, &M) -> Result<(Change, M::Response), ServiceError> + Send + Sync
+{
+}
+
+impl<M: Rpc, F> Decide<M> for F where F: Fn(&Records, &M) -> Result<(Change, M::Response), ServiceError> + Send + Sync {}
+
+/// A request with its decision. Messages are encoded, so that all methods share one copy of the code that runs them.
+trait Edit: Sync {
+    /// The path of the request's gRPC method.
+    fn path(&self) -> &'static str;
+
+    /// Encodes the request, to forward it.
+    fn request(&self) -> Bytes;
+
+    /// Computes the change and the encoded response.
+    fn decide(&self, records: &Records) -> Result<(Change, Bytes), ServiceError>;
+}
+
+struct TypedEdit<M, D> {
+    message: M,
+    decide: D,
+}
+
+impl<M: Rpc, D: Decide<M>> Edit for TypedEdit<M, D> {
+    fn path(&self) -> &'static str {
+        M::PATH
+    }
+
+    fn request(&self) -> Bytes {
+        encode(&self.message)
+    }
+
+    fn decide(&self, records: &Records) -> Result<(Change, Bytes), ServiceError> {
+        (self.decide)(records, &self.message).map(|(change, response)| (change, encode(&response)))
+    }
+}
+
+/// What the audit log records about a request.
+struct AuditedCall {
+    method: &'static str,
+    fields: String,
+}
 
 /// The metadata that accompanies an administrative request from node to node.
 #[derive(Clone, Copy)]
@@ -76,7 +119,7 @@ impl ForwardContext {
         Ok(Self { hops: hops(request)?, until: until(request), guard: guard(request), is_dry: false })
     }
 
-    fn onward<T>(self, message: T) -> Request<T> {
+    fn onward(self, message: Bytes) -> Request<Bytes> {
         let mut request = timed(message, self.until.saturating_duration_since(Instant::now()));
         let metadata = request.metadata_mut();
         metadata.insert(HOPS, MetadataValue::from(self.hops + 1));
@@ -91,30 +134,16 @@ impl ForwardContext {
 }
 
 impl AdminApi {
-    /// Like [`Self::commit_or_dry_run`], for methods of `AdminService`.
-    pub(super) async fn at_leader<M, T>(
-        &self,
-        request: Request<M>,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(AdminServiceClient<Channel>, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<Response<T>, Status>
-    where
-        M: Clone + Sync + AuditSubject,
-    {
-        self.commit_or_dry_run(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
-    }
-
     /// Like [`Self::commit_change`], for methods that support dry runs.
-    pub(super) async fn commit_or_dry_run<M: Clone + Sync + AuditSubject, T>(
+    pub(super) async fn commit_or_dry_run<M: Rpc + AuditSubject>(
         &self,
         request: Request<M>,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<Response<T>, Status> {
+        decide: impl Decide<M>,
+    ) -> Result<Response<M::Response>, Status> {
         if self.is_dry(&request)? {
-            return self.dry_run(request, decide, call).await;
+            return self.dry_run(request, decide).await;
         }
-        self.commit_change(request, decide, call).await
+        self.commit_change(request, decide).await
     }
 
     /// Returns whether the request is a dry run. Fails if the cluster's feature level does not support that.
@@ -132,45 +161,50 @@ impl AdminApi {
     }
 
     /// Evaluates a request on the catalog leader without committing anything.
-    pub(super) async fn dry_run<M, T>(
+    pub(super) async fn dry_run<M: Rpc>(
         &self,
         request: Request<M>,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<Response<T>, Status>
-    where
-        M: Clone + Sync,
-    {
+        decide: impl Decide<M>,
+    ) -> Result<Response<M::Response>, Status> {
         let context = ForwardContext { is_dry: true, ..ForwardContext::of(&request)? };
-        let made = self.decided(&request.into_inner(), context, decide, call).await;
-        made.map(|(answer, _)| Response::new(answer)).map_err(|error| self.explained(error))
+        let made = self.decided(&TypedEdit { message: request.into_inner(), decide }, context).await;
+        let (response, _) = made.map_err(|error| self.explained(error))?;
+        decode(response).map(Response::new)
     }
 
-    /// Commits and audits a change. Runs `decide` if this node leads the catalog, and otherwise forwards the request
-    /// with `call`.
-    pub(in crate::services) async fn commit_change<M, T>(
+    /// Commits and audits a change. Runs `decide` if this node leads the catalog, and otherwise forwards the request.
+    pub(in crate::services) async fn commit_change<M: Rpc + AuditSubject>(
         &self,
         request: Request<M>,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<Response<T>, Status>
-    where
-        M: Clone + Sync + AuditSubject,
-    {
+        decide: impl Decide<M>,
+    ) -> Result<Response<M::Response>, Status> {
+        let (metadata, extensions, message) = request.into_parts();
+        let call = AuditedCall { method: M::CALL, fields: message.about(self.shared.encryption.is_enabled()) };
+        let request = Request::from_parts(metadata, extensions, ());
+        let (metadata, response, extensions) =
+            self.commit(request, &TypedEdit { message, decide }, call).await?.into_parts();
+        Ok(Response::from_parts(metadata, decode(response)?, extensions))
+    }
+
+    async fn commit(
+        &self,
+        request: Request<()>,
+        edit: &dyn Edit,
+        call: AuditedCall,
+    ) -> Result<Response<Bytes>, Status> {
         refuse_dry(&request)?;
         let context = ForwardContext::of(&request)?;
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let from = Peer::origin(request.extensions().get());
-        let message = request.into_inner();
-        let made = self.decided(&message, context, decide, call).await;
+        let made = self.decided(edit, context).await;
         // The node that the client contacted audits the change, not the node that it was forwarded to.
         if caller != Caller::Node {
             let event = Event {
                 time_ms: now_ms(),
                 who: caller.name(self.shared.view.load().access()),
                 from,
-                does: M::CALL.to_owned(),
-                on: message.about(self.shared.encryption.is_enabled()),
+                does: call.method.to_owned(),
+                on: call.fields,
                 outcome: made.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned()),
                 ..Event::default()
             };
@@ -186,18 +220,8 @@ impl AdminApi {
     }
 
     /// Returns the catalog leader's response, and a catalog version that includes the change.
-    async fn decided<M, T>(
-        &self,
-        message: &M,
-        context: ForwardContext,
-        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
-    ) -> Result<(T, u64), ServiceError>
-    where
-        M: Clone + Sync,
-    {
+    async fn decided(&self, edit: &dyn Edit, context: ForwardContext) -> Result<(Bytes, u64), ServiceError> {
         let send_on = |leader| {
-            let call = &call;
             async move {
                 let address = self.shared.peers.address(leader).map_err(ForwardError::Failed)?;
                 let within = context.until.saturating_duration_since(Instant::now());
@@ -205,7 +229,7 @@ impl AdminApi {
                     self.shared.editor.forget(leader);
                     ForwardError::NotApplied(error)
                 })?;
-                match call(channel, context.onward(message.clone())).await {
+                match call_encoded(channel, edit.path(), context.onward(edit.request())).await {
                     Ok(response) => {
                         let version = version_of(&response);
                         Ok((response.into_inner(), version))
@@ -217,7 +241,7 @@ impl AdminApi {
         };
         let limits = EditOptions { may_forward: context.hops < HOPS_MAX, until: context.until, is_dry: context.is_dry };
         let decide = |records: &Records| {
-            let (mut change, answer) = decide(records, message)?;
+            let (mut change, answer) = edit.decide(records)?;
             if let Some(guard) = context.guard {
                 guard.bind(records, &mut change)?;
             }
@@ -241,7 +265,7 @@ impl AdminApi {
     }
 
     /// Delays a response until this node's view includes the change, so that the client can read its own write.
-    async fn await_visible<T>(&self, mut response: Response<T>, version: u64, until: Instant) -> Response<T> {
+    async fn await_visible(&self, mut response: Response<Bytes>, version: u64, until: Instant) -> Response<Bytes> {
         let within = LOCAL_VIEW_TIMEOUT.min(until.saturating_duration_since(Instant::now()));
         self.wait(within, |view| view.version() >= version).await;
         response.metadata_mut().insert(VERSION, MetadataValue::from(version));

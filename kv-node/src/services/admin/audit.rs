@@ -11,7 +11,6 @@ use futures::future::{BoxFuture, join_all};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::access::v1::{
     AuditMark, NodeAudit, NodeMark, QueryAuditRequest, QueryAuditResponse, VerifyAuditRequest, VerifyAuditResponse,
 };
@@ -22,14 +21,13 @@ use super::AdminApi;
 use crate::cluster::peers::timed;
 use crate::security::audit::chain::{ChainVerifier, Event, Line};
 use crate::security::audit::keyed;
+use crate::unary;
 
 /// Timeout for a node to read its log. The full 256 MiB take a few seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-type Client = AccessServiceClient<Channel>;
 
 /// Default and maximum number of lines in a response.
 const LINES: u32 = 1000;
@@ -49,9 +47,9 @@ impl AdminApi {
             return Ok(QueryAuditResponse { lines: own, unreached_node_ids: Vec::new() });
         }
         let asked = QueryAuditRequest { only_own: true, ..request.clone() };
-        let ask = |_, mut node: Client| {
+        let ask = |_, channel| {
             let asked = timed(asked.clone(), READ_TIMEOUT);
-            async move { Ok(node.query_audit(asked).await?.into_inner().lines) }.boxed()
+            async move { Ok(unary::call(channel, asked).await?.lines) }.boxed()
         };
         let (answers, unreached_node_ids) = self.ask_others(ask).await;
         let mut lines: Vec<(u64, String)> =
@@ -73,13 +71,13 @@ impl AdminApi {
             return Ok(VerifyAuditResponse { nodes: vec![own], unreached_node_ids: Vec::new() });
         }
         // First collect the hashes that the nodes recorded for each other, then verify each log against them.
-        let (reported, _) = self.ask_others(|_, node| own_audit(node, Vec::new())).await;
+        let (reported, _) = self.ask_others(|_, channel| own_audit(channel, Vec::new())).await;
         let mut marks: BTreeMap<u64, Vec<AuditMark>> = BTreeMap::new();
         for NodeMark { node_id, mark } in reported.into_values().chain([own]).flat_map(|node| node.marks) {
             marks.entry(node_id).or_default().extend(mark);
         }
         let own = self.own_log(marks.remove(&self.shared.node().0).unwrap_or_default()).await?;
-        let ask = |id, node| own_audit(node, marks.get(&id).cloned().unwrap_or_default());
+        let ask = |id, channel| own_audit(channel, marks.get(&id).cloned().unwrap_or_default());
         let (others, unreached_node_ids) = self.ask_others(ask).await;
         let mut nodes: Vec<NodeAudit> = others.into_values().chain([own]).collect();
         nodes.sort_by_key(|node| node.node_id);
@@ -157,7 +155,7 @@ impl AdminApi {
     /// Queries all other nodes in parallel. Returns their responses, and the nodes that did not respond.
     async fn ask_others<T>(
         &self,
-        ask: impl Fn(u64, Client) -> BoxFuture<'static, Result<T, Status>>,
+        ask: impl Fn(u64, Channel) -> BoxFuture<'static, Result<T, Status>>,
     ) -> (BTreeMap<u64, T>, Vec<u64>) {
         let view = self.shared.view.load_full();
         let others = view.members().map(|node| node.node_id).filter(|node| *node != self.shared.node().0);
@@ -166,8 +164,7 @@ impl AdminApi {
         for id in &others {
             let Ok(address) = self.shared.peers.address(NodeId(*id)) else { continue };
             let Ok(channel) = self.shared.peers.channel(&address, CONNECT_TIMEOUT).await else { continue };
-            let client = AccessServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            asked.push(ask(*id, client).map(|answer| answer.ok().map(|answer| (*id, answer))));
+            asked.push(ask(*id, channel).map(|answer| answer.ok().map(|answer| (*id, answer))));
         }
         let answers: BTreeMap<u64, T> = join_all(asked).await.into_iter().flatten().collect();
         let unreachable = others.into_iter().filter(|id| !answers.contains_key(id)).collect();
@@ -176,9 +173,9 @@ impl AdminApi {
 }
 
 /// Asks a node to verify its own log against `marks`.
-fn own_audit(mut node: Client, marks: Vec<AuditMark>) -> BoxFuture<'static, Result<NodeAudit, Status>> {
+fn own_audit(channel: Channel, marks: Vec<AuditMark>) -> BoxFuture<'static, Result<NodeAudit, Status>> {
     let request = timed(VerifyAuditRequest { only_own: true, marks }, READ_TIMEOUT);
-    async move { Ok(node.verify_audit(request).await?.into_inner().nodes.pop().unwrap_or_default()) }.boxed()
+    async move { Ok(unary::call(channel, request).await?.nodes.pop().unwrap_or_default()) }.boxed()
 }
 
 async fn read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {

@@ -2,7 +2,6 @@
 //!
 //! Not here: running the backups (`crate::backups`).
 
-use futures::FutureExt as _;
 use kv_proto::pb::admin::v1::{
     CreateBackupScheduleRequest, CreateBackupScheduleResponse, DeleteBackupScheduleRequest,
     DeleteBackupScheduleResponse, ListBackupSchedulesRequest, ListBackupSchedulesResponse,
@@ -33,10 +32,7 @@ impl AdminApi {
             let (change, schedule) = backups::create(records, &asked, now_ms())?;
             Ok((change, CreateBackupScheduleResponse { schedule: Some(schedule) }))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.create_backup_schedule(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     pub(super) async fn unschedule(
@@ -46,9 +42,6 @@ impl AdminApi {
         let decide = |records: &Records, message: &DeleteBackupScheduleRequest| {
             Ok((backups::delete(records, &message.name)?, DeleteBackupScheduleResponse {}))
         };
-        self.at_leader(request, decide, |mut leader, request| {
-            async move { leader.delete_backup_schedule(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 }

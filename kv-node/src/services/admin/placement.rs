@@ -4,11 +4,9 @@
 //! Not here: carrying out these changes (`cluster::controller`).
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::keys::{self, Layout};
-use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetBalanceResponse, ListLoadsRequest, ListLoadsResponse, MergeShardsRequest,
     MergeShardsResponse, SetBalanceRequest, SetBalanceResponse, SplitShardRequest, SplitShardResponse,
@@ -39,8 +37,7 @@ impl AdminApi {
             let (change, action) = splits::split(records, message, "", now_ms())?;
             Ok((change, SplitShardResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.split_shard(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     pub(super) async fn merge(&self, request: Request<MergeShardsRequest>) -> RpcResult<MergeShardsResponse> {
@@ -48,8 +45,7 @@ impl AdminApi {
             let (change, action) = merges::merge(records, message, "", now_ms())?;
             Ok((change, MergeShardsResponse { action: Some(action) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.merge_shards(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     /// Returns the user key that divides a shard's data in half, or an empty key if there is none.
@@ -74,8 +70,7 @@ impl AdminApi {
             let (change, node) = nodes::update(records, message)?;
             Ok((change, UpdateNodeResponse { node: Some(node) }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.update_node(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     pub(super) async fn loads(&self, request: Request<ListLoadsRequest>) -> RpcResult<ListLoadsResponse> {
@@ -89,17 +84,13 @@ impl AdminApi {
         let decide = |records: &Records, _: &GetBalanceRequest| {
             Ok((Change::default(), outlook(records, observation.load().as_deref())))
         };
-        self.dry_run(request, decide, |leader, request| {
-            async move { AdminServiceClient::new(leader).get_balance(request).await }.boxed()
-        })
-        .await
+        self.dry_run(request, decide).await
     }
 
     pub(super) async fn balance_set(&self, request: Request<SetBalanceRequest>) -> RpcResult<SetBalanceResponse> {
         let decide = |records: &Records, message: &SetBalanceRequest| {
             Ok((balance::pause(records, message.paused)?, SetBalanceResponse { paused: message.paused }))
         };
-        self.at_leader(request, decide, |mut leader, request| async move { leader.set_balance(request).await }.boxed())
-            .await
+        self.commit_or_dry_run(request, decide).await
     }
 }

@@ -3,8 +3,6 @@
 //!
 //! Not here: the definitions of the settings (`config`).
 
-use futures::FutureExt as _;
-use kv_proto::pb::admin::v1::settings_service_client::SettingsServiceClient;
 use kv_proto::pb::admin::v1::settings_service_server::SettingsService;
 use kv_proto::pb::admin::v1::{
     ListSettingsRequest, ListSettingsResponse, RotateStorageKeysRequest, RotateStorageKeysResponse,
@@ -32,10 +30,7 @@ impl SettingsService for AdminApi {
         let decide = |records: &Records, message: &UpdateSettingsRequest| {
             settings::update(records, message, &self.shared.config)
         };
-        self.commit_or_dry_run(request, decide, |leader, request| {
-            async move { SettingsServiceClient::new(leader).update_settings(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 
     async fn rotate_storage_keys(
@@ -45,9 +40,6 @@ impl SettingsService for AdminApi {
         let decide = |records: &Records, _: &RotateStorageKeysRequest| {
             settings::rotate_storage_keys(records, &self.shared.config)
         };
-        self.commit_or_dry_run(request, decide, |leader, request| {
-            async move { SettingsServiceClient::new(leader).rotate_storage_keys(request).await }.boxed()
-        })
-        .await
+        self.commit_or_dry_run(request, decide).await
     }
 }

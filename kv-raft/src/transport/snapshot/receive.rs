@@ -28,6 +28,7 @@ use crate::codec;
 use crate::data_engine::DataError;
 use crate::failpoint;
 use crate::state_machine::SnapshotSink;
+use crate::tasks::SpawnBoxed as _;
 use crate::transport::registry::Inbound;
 use crate::transport::{Inner, messages};
 use crate::types::{SnapshotMeta, Vote};
@@ -72,7 +73,7 @@ pub(in crate::transport) async fn serve(
     let Some(incoming) = hand_over(&inner, &header, incoming)? else { return Ok(ReceiverStream::new(stream)) };
     let announced = Announced::read(header).map_err(Status::invalid_argument)?;
     let permit = receive_permit(&inner)?;
-    inner.clone().tasks.spawn(async move {
+    inner.clone().tasks.spawn_boxed(async move {
         let cancel = inner.cancel.child_token();
         let begun = begin(&inner, replica, announced, incoming, permit);
         cancel.run_until_cancelled(begun).await;
