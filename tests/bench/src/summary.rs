@@ -14,8 +14,13 @@ const MIXED_BUILDS: &str =
 const PIPELINING: &str = "Part of the lead with many clients comes from pipelining: kv's client packs concurrent requests into shared messages,
 whereas etcd's API takes one call for each. Separate client processes would not benefit from it.";
 
-const SEPARATE_RUNS: &str = "The next table shows what costs throughput. Its baselines come from separate runs on a shared virtual machine, where the
-same load can differ by a factor of two, so **compare figures only within a row**.";
+const COSTS_INTRODUCTION: &str =
+    "The next table shows what costs throughput. Contended transactions are especially slow.";
+
+/// The positions of the clusters in the results of the benchmark `security`.
+const INSECURE: usize = 0;
+const SECURE: usize = 1;
+const ENCRYPTED: usize = 2;
 
 /// A row of the README's second table: two throughputs from the same benchmark, each `None` if it was not measured.
 struct Cost {
@@ -125,7 +130,27 @@ fn costs(record: &Record) -> String {
     if rows.is_empty() {
         return rows;
     }
-    format!("{SEPARATE_RUNS}\n\n{}{rows}\n", header(2, &["Load", "Baseline", "Load/s", "Baseline/s", "Ratio"]))
+    let titles = header(2, &["Load", "Baseline", "Load/s", "Baseline/s", "Ratio"]);
+    let notes: String = [encryption_note(record), replicas_note(record)].into_iter().flatten().collect();
+    format!("{COSTS_INTRODUCTION}\n\n{titles}{rows}\n{notes}")
+}
+
+/// Returns a line that calls the cost of encryption at rest noise, if its median is within the rounds of TLS alone.
+fn encryption_note(record: &Record) -> Option<String> {
+    let encrypted = rate(security_puts(record, ENCRYPTED)?)?;
+    let mut rounds = security_puts(record, SECURE)?.iter().map(|sample| sample.keys_per_second);
+    let is_noise = rounds.clone().any(|round| round <= encrypted) && rounds.any(|round| round >= encrypted);
+    is_noise.then(|| "The difference between the two TLS rows is noise.\n".to_owned())
+}
+
+/// Returns a line with the throughput of the Redis baseline when it replicates.
+fn replicas_note(record: &Record) -> Option<String> {
+    let redis = record.redis.as_ref()?;
+    let sets = whole(rate(redis.samples("set-256", Served::Replicated))?);
+    Some(format!(
+        "{} syncs every write. When it also waits for two replicas (`WAIT 2`), it reaches {sets} SETs a second.\n",
+        redis.version
+    ))
 }
 
 fn shards(record: &Record) -> Vec<Cost> {
@@ -136,18 +161,22 @@ fn shards(record: &Record) -> Vec<Cost> {
         per_second: puts(shards),
         baseline: puts(1),
     };
-    [8, 64].map(cost).into()
+    [8, 256].map(cost).into()
+}
+
+fn security_puts(record: &Record, cluster: usize) -> Option<&[Sample]> {
+    record.security.as_ref()?.get(cluster)?.1.get(PUT).map(Vec::as_slice)
 }
 
 fn security(record: &Record) -> Vec<Cost> {
-    let puts = |cluster: usize| rate(record.security.as_ref()?.get(cluster)?.1.get(PUT)?);
+    let puts = |cluster: usize| rate(security_puts(record, cluster)?);
     let cost = |(cluster, features): (usize, &str)| Cost {
         load: format!("Puts with {features}"),
         compared_with: "no security".to_owned(),
         per_second: puts(cluster),
-        baseline: puts(0),
+        baseline: puts(INSECURE),
     };
-    [(1, "TLS and API keys"), (2, "TLS, API keys and encryption at rest")].map(cost).into()
+    [(SECURE, "TLS and API keys"), (ENCRYPTED, "TLS, API keys and encryption at rest")].map(cost).into()
 }
 
 fn transactions(record: &Record) -> Vec<Cost> {
@@ -155,19 +184,24 @@ fn transactions(record: &Record) -> Vec<Cost> {
         let load = record.transactions.iter().find(|load| load.what == what && load.clients == 64)?;
         Some(load.per_second)
     };
-    vec![Cost {
-        load: "Transactions across 2 of 8 shards, 64 clients".to_owned(),
-        compared_with: "single puts".to_owned(),
-        per_second: per_second("two keys in two shards"),
+    let cost = |(load, what): (&str, &str)| Cost {
+        load: format!("{load}, 64 clients"),
+        compared_with: "puts of one key, 64 clients".to_owned(),
+        per_second: per_second(what),
         baseline: per_second("put of one key"),
-    }]
+    };
+    let loads = [
+        ("Transactions across 2 of 8 shards", "two keys in two shards"),
+        ("Contended transactions: payments among ten accounts", "payment between two of ten accounts"),
+    ];
+    loads.map(cost).into()
 }
 
 fn redis(record: &Record) -> Vec<Cost> {
     let Some(redis) = &record.redis else { return Vec::new() };
     let cost = |(load, command): (&str, &str)| Cost {
         load: format!("Redis {command}"),
-        compared_with: format!("one {}, `appendfsync always`", redis.version),
+        compared_with: format!("unreplicated {}", redis.version),
         per_second: rate(redis.samples(load, Served::Resp)),
         baseline: rate(redis.samples(load, Served::Single)),
     };
@@ -177,7 +211,7 @@ fn redis(record: &Record) -> Vec<Cost> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{LayoutSamples, Scaling, Versus};
+    use crate::record::{LayoutSamples, LoadSamples, Scaling, Versus};
 
     #[test]
     fn each_ratio_of_the_headline_has_the_baseline_of_its_own_benchmark() {
@@ -193,7 +227,20 @@ mod tests {
         let text = headline(&record).unwrap();
         assert!(text.contains("| 30,000 | 5,000 |"), "{text}");
         assert!(text.contains("| Puts on 8 shards | 1 shard | 45,000 | 60,000 | 0.75 |"), "{text}");
-        assert!(!text.contains("64 shards") && !text.contains("missed"), "{text}");
+        assert!(!text.contains("256 shards") && !text.contains("missed"), "{text}");
+    }
+
+    #[test]
+    fn the_tls_rows_are_called_equal_only_if_their_rounds_agree() {
+        let note = |encrypted: f64| {
+            let clusters = [vec![50.0], vec![30.0, 35.0, 40.0], vec![encrypted]].map(|rounds| {
+                let samples = rounds.into_iter().map(|keys_per_second| Sample { keys_per_second, ..Sample::default() });
+                (String::new(), LoadSamples::from([(PUT.to_owned(), samples.collect())]))
+            });
+            encryption_note(&Record { security: Some(clusters.into()), ..Record::default() })
+        };
+        assert!(note(38.0).is_some());
+        assert_eq!([note(29.0), note(41.0)], [None, None]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::sums::{NEGATIVE_CONTROL, Run, Sum};
 use super::text::{self, counted, list, named, number, percent, seconds, yes_or_no};
 
 /// The storms that measure recovery with only one cluster on the machine.
-const TIMED_STORMS: &[&str] = &["cluster", "secure", "scheduled"];
+pub(super) const TIMED_STORMS: &[&str] = &["cluster", "secure", "scheduled"];
 
 /// A goal's figures, and whether they reach its target.
 type Reached = (String, bool);
@@ -344,6 +344,16 @@ impl Goal {
 pub(super) fn omitted(parts: &[Part]) -> Vec<&'static str> {
     let has_result = |goal: &Goal| parts.iter().any(|part| part.name == goal.part);
     GOALS.iter().filter(|goal| has_result(goal) && goal.judge(parts).is_none()).map(|goal| goal.name).collect()
+}
+
+/// The feature that the storms of the named goal add; `None` unless the goal is about one variant of the storms.
+pub(super) fn storm_feature(name: &str) -> Option<&'static str> {
+    match GOALS.iter().find(|goal| goal.name == name)?.kinds {
+        ["secure"] => Some("TLS"),
+        ["redis-cluster"] => Some("Redis Cluster"),
+        ["standby"] => Some("a standby"),
+        _ => None,
+    }
 }
 
 /// A sentence that counts the goals by their result, and names those that were missed.

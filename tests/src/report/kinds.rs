@@ -33,13 +33,3 @@ pub(super) fn title(kind: &str) -> &str {
         _ => kind,
     }
 }
-
-/// Where the operations of a kind took place, for the summary.
-pub(super) fn setting(kind: &str) -> &'static str {
-    match kind {
-        "simulation" => "in the simulation",
-        "soak" => "in the soak",
-        _ if STORMS.contains(&kind) => "in fault storms on real clusters",
-        _ => "under disk faults and in other tests",
-    }
-}

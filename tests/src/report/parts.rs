@@ -33,17 +33,17 @@ pub(super) const NAMES: [&str; 12] = [
 /// What a part tests, for readers who do not know the parts' names.
 pub(super) fn title(name: &str) -> &str {
     match name {
-        "cluster" => "cluster tests",
+        "cluster" => "the unit and cluster tests",
         "storms" => "fault storms",
         "disks" => "disk faults",
-        "failpoints" => "crashes at failpoints",
+        "failpoints" => "crashes at chosen points in the code",
         "simulation" => "deterministic simulation",
-        "outside" => "client and deployment tests",
+        "outside" => "the client and deployment tests",
         "servers" => "tests against third-party servers",
         "mutants" => "mutation tests",
         "fuzz" => "fuzzing",
         "coverage" => "line coverage",
-        "leaks" => "a leak check",
+        "leaks" => "leak checks",
         "soak" => "a soak test",
         _ => name,
     }

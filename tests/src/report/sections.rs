@@ -14,7 +14,7 @@ staleness and the negative control do not count. Tests without a history only re
 are simulated.";
 
 const UNJUDGED_LEGEND: &str = "\"Not counted\" marks runs whose histories were checked, but whose recorded totals also include requests that no checker
-judged. The totals at the top of this page leave out their operations and their faults.";
+judged. The summary at the top of this page counts their faults, but not their operations.";
 
 pub(super) fn all(parts: &[Part]) -> String {
     let runs = parts::runs(parts);

@@ -56,43 +56,67 @@ fn runs_are_added_up_by_kind() {
     let page = page(&parts_of(&[("storms", "failed", &runs), ("simulation", "passed", &[simulated, idle])]));
     assert_shows(&page, "| storm: full load | 2 | 60.0 | 1,020 |  | 4 | 1 |");
     assert_shows(&page, "| stale reads | 1 | 5 |");
-    assert_shows(&page, "**1,025 operations** under 4 injected faults");
+    assert_shows(&page, "- 2 storms on real clusters, with 4 faults and 1,020 checked operations;");
     assert_shows(&page, "**1 violation**");
 }
 
 #[test]
-fn the_headline_counts_only_what_a_checker_judged_of_the_product() {
+fn the_summary_counts_only_the_operations_of_the_product_that_a_checker_judged() {
     let runs = [
         r#"{"kind":"cluster","operations":30,"faults":{"kill":2}}"#,
         r#"{"kind":"saturation","operations":0,"acknowledged":900,"read_back":8,"faults":{"pause":5}}"#,
         r#"{"kind":"negative-control","operations":70,"found":1}"#,
     ];
     let page = page(&parts_of(&[("storms", "passed", &runs)]));
-    assert_shows(
-        &page,
-        "Checkers verified **30 operations** under 2 injected faults, all in fault storms on real clusters.",
-    );
+    assert_shows(&page, "- 1 storm on real clusters, with 2 faults and 30 checked operations.");
     assert_shows(&page, "| saturation | 1 | 0.0 |  | 8 | 5 | 0 |");
     assert!(!page.contains("| 70 |"), "{page}");
 }
 
 #[test]
-fn a_count_that_includes_unjudged_requests_is_left_out_with_its_faults() {
+fn a_count_that_includes_unjudged_requests_is_left_out_but_its_faults_are_counted() {
     let storm = json!({
         "kind": "cluster", "seconds": 60, "under_faults": 180_000, "per_second": 3000,
         "operations": 7_654_321, "faults": {"kill": 5}, "violations": 0,
     });
     let result = result_of("storms", "passed").replacen('{', r#"{"includes_unjudged":true,"#, 1);
-    let mut parts =
+    let parts =
         read_files(&[("storms.json".to_owned(), result), ("storms.jsonl".to_owned(), storm.to_string())]).unwrap();
-    assert_shows(&summary(&parts), "No run has a count of verified operations; the counts for fault storms are left");
-    parts.extend(parts_of(&[("disks", "passed", &[CUTS])]));
     let page = page(&parts);
-    assert_shows(&page, "**12 operations** under 20 injected faults, all under disk faults");
+    assert_shows(&page, "- 1 storm on real clusters, with 5 faults.");
     assert_shows(&page, "| storm: full load | 1 | 1.0 | not counted |  | 5 | 0 |");
     assert_shows(&page, "\"Not counted\" marks");
     assert_shows(&page, "| 3,000/s (slowest storm 3,000/s), operations not counted, 0 undecided | **no** |");
     assert!(!page.contains("7,654,3"), "{page}");
+}
+
+#[test]
+fn the_summary_counts_the_faults_of_each_part_and_gives_the_longest_pause_after_a_leader_kill() {
+    let storms = [
+        r#"{"kind":"cluster","faults":{"kill":2},"leader_kill_ms":3333}"#,
+        r#"{"kind":"cluster","faults":{"pause":1},"leader_kill_ms":900}"#,
+    ];
+    let disks = [CUTS, r#"{"kind":"disk","faults":{"eio":6}}"#, r#"{"kind":"saturation","faults":{"pause":3}}"#];
+    let parts = parts_of(&[
+        ("cluster", "passed", &[]),
+        ("storms", "passed", &storms),
+        ("disks", "passed", &disks),
+        ("failpoints", "passed", &[r#"{"kind":"failpoints","faults":{"crash a":1,"sleep a":1}}"#]),
+        ("simulation", "passed", &[r#"{"kind":"simulation","faults":{"split":4,"splits_done":3}}"#]),
+        ("soak", "passed", &[r#"{"kind":"soak","seconds":120,"operations":9,"faults":{"kill":1}}"#]),
+    ]);
+    let expected = "The latest long runs (2026-01-02, on earlier commits) found **no violation** in:
+
+- 2 storms on real clusters, with 3 faults;
+- 6 disk faults, 20 power cuts and 3 node pauses;
+- 2 crashes, delays and errors at chosen points in the code;
+- 1 simulated run, with 4 faults;
+- 2 minutes of load, with 1 node kill and 9 checked operations;
+- the unit and cluster tests.
+
+At the end of a storm, writes took **up to 3.3 s** to resume after a leader was killed.
+No long run is recorded for storms with TLS, Redis Cluster or a standby, for negative control,";
+    assert_shows(&summary(&parts), expected);
 }
 
 #[test]
@@ -101,11 +125,10 @@ fn the_summary_names_what_has_not_run_and_leaves_goals_to_the_page() {
     let summary = summary(&parts);
     assert_shows(
         &summary,
-        "(2026-01-02, on 1 version of the code) found **0 violations** in disk faults and a soak test.",
+        "- 20 power cuts;\n- a soak test.\n\nNo long run is recorded for disk faults, for saturation,",
     );
-    assert_shows(&summary, "No long run is recorded for disk faults, saturation, requests served in the soak,");
-    assert_shows(&summary, "cluster tests, fault storms, crashes at failpoints,");
-    assert_eq!(summary.lines().count(), 3, "{summary}");
+    assert_shows(&summary, "for the unit and cluster tests, for fault storms,");
+    assert_shows(&summary, "\nThere is no result for mutation tests, fuzzing, line coverage or leak checks.\n");
     assert!(!summary.contains("missed"), "{summary}");
     assert_shows(&page(&parts), "goals: 1 met, 20 not run, 1 missed (soak).");
 }
@@ -121,11 +144,8 @@ fn the_summary_names_dates_old_builds_and_parts_that_did_not_pass() {
     parts[1].not_run = "growth".to_owned();
     let summary = summary(&parts);
     assert_shows(&summary, "(2026-01-01 to 2026-01-02, ");
-    assert_shows(&summary, "30 in fault storms on real clusters and 12 under disk faults");
-    assert_shows(
-        &summary,
-        "**Failed**: fault storms.\nIncomplete: disk faults.\nThe result for fault storms predates transactions.\n",
-    );
+    assert_shows(&summary, "- fault storms, last tested before kv had transactions;\n- 20 power cuts.\n");
+    assert_shows(&summary, "**Failed**: fault storms.\nIncomplete: disk faults.\n");
     let page = page(&parts);
     assert_shows(&page, " missed (storms, load during faults,");
     assert_shows(
@@ -178,11 +198,13 @@ fn runs_of_another_part_add_nothing_to_a_goal_but_their_violations_count() {
 
 #[test]
 fn a_repeated_stage_keeps_its_violations_and_counts_nothing_twice() {
-    let lost = r#"{"superseded":true,"kind":"power-cut","operations":5,"acknowledged":3,"violations":1}"#;
+    let lost =
+        r#"{"superseded":true,"kind":"power-cut","operations":5,"acknowledged":3,"faults":{"power":3},"violations":1}"#;
     let mut parts = parts_of(&[("disks", "passed", &[lost, CUTS])]);
     parts[0].earlier = "failed on 2026-01-01 (tests:power_cut)".to_owned();
     let page = page(&parts);
-    assert_shows(&page, "**12 operations**");
+    assert_shows(&page, "- 20 power cuts.");
+    assert_shows(&page, "| power cuts | 1 | 0.0 | 12 |  | 20 | 0 |");
     assert_shows(&page, "**1 violation**");
     assert_shows(&page, "Failed earlier on the same code: disk faults.");
     assert_shows(&page, ", 9 writes; violations in part disks | **no** |");

@@ -12,11 +12,25 @@ pub(super) fn counted(value: u64, noun: &str) -> String {
 
 /// "a", "a and b", "a, b and c".
 pub(super) fn list<S: AsRef<str>>(items: &[S]) -> String {
+    joined(items, "and")
+}
+
+/// "a", "a or b", "a, b or c".
+pub(super) fn alternatives<S: AsRef<str>>(items: &[S]) -> String {
+    joined(items, "or")
+}
+
+fn joined<S: AsRef<str>>(items: &[S], conjunction: &str) -> String {
     let items: Vec<&str> = items.iter().map(|item| item.as_ref()).collect();
     match items.split_last() {
-        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        Some((last, others)) if !others.is_empty() => format!("{} {conjunction} {last}", others.join(", ")),
         _ => items.concat(),
     }
+}
+
+/// Ends each sentence with a full stop and a line break.
+pub(super) fn lines(sentences: &[String]) -> String {
+    sentences.iter().flat_map(|sentence| [sentence.as_str(), ".\n"]).collect()
 }
 
 /// The noun and the names: "part a", "parts a and b".
