@@ -13,6 +13,7 @@ from cluster import Cluster, running
 from version import Finding, Version, records
 
 TARGET = '"$SCRATCH/backups"'
+EXIT_REFUSED = 1
 
 
 def check(version: Version) -> Iterator[Finding]:
@@ -20,21 +21,28 @@ def check(version: Version) -> Iterator[Finding]:
         expected = json.loads(directory.with_name(features.EXPECTED).read_text())
         exports = shlex.quote(str(directory))
         passphrase = f"--passphrase-file {exports}/{features.PASSPHRASE}"
-        # Each import, and the keyspace that needs it.
-        imports = {
-            f"encryption import-keys {exports}/{features.BACKUP_KEYS}": ("backup keys", "orders"),
-            f"tenant keys import {exports}/{features.TENANT_KEYS}": ("tenant keys", "private"),
-        }
+        # Each import's command and file, what the file holds, and the keyspace that needs it.
+        imports = [
+            ("encryption import-keys", features.BACKUP_KEYS, "backup keys", "orders"),
+            ("tenant keys import", features.TENANT_KEYS, "tenant keys", "private"),
+        ]
         with running(version, secure=True) as cluster:
             with tarfile.open(directory.with_name(features.ARCHIVE)) as tar:
                 tar.extractall(cluster.home.parent, [file for file in tar if file.name.startswith("backups/")])
-            for command, (keys, keyspace) in imports.items():
-                yield f"{release}: {keyspace} is not restored without the {keys}", refusal_faults(cluster, keyspace)
-                cluster.json(f"{command} {passphrase}")
+            for command, export, keys, keyspace in imports:
+                faults = refusal_faults(cluster, keyspace, command)
+                yield f"{release}: {keyspace} is not restored without the {keys}", faults
+                cluster.json(f"{command} {exports}/{export} {passphrase}")
                 for what, faults in features.restore(cluster, TARGET, [keyspace], expected):
                     yield f"{release}: with the {keys}, {what}", faults
 
 
-def refusal_faults(cluster: Cluster, keyspace: str) -> list[str]:
+def refusal_faults(cluster: Cluster, keyspace: str, import_command: str) -> list[str]:
+    """The restore must be refused for lack of keys. Other refusals have the same reason, but not the same remedy."""
     done = cluster.run(f"kvctl -o json backup restore {TARGET} --only {keyspace} --dry-run")
-    return ["the restore succeeds"] if done.returncode == 0 else []
+    if done.returncode != EXIT_REFUSED:
+        return [f"the restore exits with {done.returncode} instead of {EXIT_REFUSED}: {done.stderr.strip()}"]
+    error = json.loads(done.stderr)["error"]
+    if error["reason"] != "REFUSED" or f"kvctl {import_command}" not in error["message"] + error.get("hint", ""):
+        return [f"the restore fails for another reason than missing keys: {error}"]
+    return []
