@@ -142,8 +142,8 @@ listed!(Node by node_id, Keyspace by keyspace_id, Shard by shard_id, Action by a
 listed!(User by user_id, Role by role_id, Tenant by tenant_id, BackupSchedule by schedule_id);
 
 fn differing<T: Listed>(before: &[T], after: &[T]) -> Vec<RecordKey> {
-    let mut rest: BTreeMap<RecordKey, &T> = before.iter().map(|record| (record.key(), record)).collect();
-    let is_new = |record: &&T| rest.remove(&record.key()) != Some(*record);
+    let mut rest = positions(before.iter().map(Listed::key).collect());
+    let is_new = |record: &&T| rest.remove(&record.key()).and_then(|at| before.get(at)) != Some(*record);
     let mut keys: Vec<RecordKey> = after.iter().filter(is_new).map(Listed::key).collect();
     keys.extend(rest.into_keys());
     keys
@@ -155,10 +155,16 @@ fn take<T: Listed>(keys: &mut BTreeSet<RecordKey>, records: &[T]) -> Vec<T> {
 }
 
 fn merge<T: Listed>(base: &[T], changed: Vec<T>, removed: &BTreeSet<RecordKey>) -> Vec<T> {
-    let kept = base.iter().map(|record| (record.key(), record)).filter(|(key, _)| !removed.contains(key));
-    let mut records: BTreeMap<RecordKey, T> = kept.map(|(key, record)| (key, record.clone())).collect();
-    records.extend(changed.into_iter().map(|record| (record.key(), record)));
-    records.into_values().collect()
+    let records: Vec<&T> = base.iter().filter(|record| !removed.contains(&record.key())).chain(&changed).collect();
+    let latest = positions(records.iter().map(|record| record.key()).collect());
+    latest.into_values().filter_map(|at| records.get(at).copied().cloned()).collect()
+}
+
+/// Returns the last position of each key. A map of the records themselves would be compiled once for each kind.
+fn positions(keys: Vec<RecordKey>) -> BTreeMap<RecordKey, usize> {
+    let mut positions = BTreeMap::new();
+    positions.extend(keys.into_iter().zip(0..));
+    positions
 }
 
 #[cfg(test)]
