@@ -24,6 +24,8 @@ export CARGO_TARGET_DIR
 # Embedding the commit recompiles the node after every commit, so only production builds do it.
 [[ "${0##*/}" == dist ]] || export KV_COMMIT="${KV_COMMIT-}"
 
+CORES="$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)"
+
 say() {
     printf '%s\n' "$*"
 }
@@ -77,8 +79,10 @@ build_tests() {
     (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples --tests)
 }
 
-# Cargo's options for the optimised build of a local cluster.
+# Cargo's options for the optimised build of a local cluster. kv-node is the largest crate and the last, so all cores share it.
+# Beyond 16 units, the inline functions that each unit repeats cost more than another core saves.
 LOCAL_BUILD=(--release --config "$ROOT/.cargo/local.toml")
+LOCAL_BUILD+=(--config "profile.release.package.kv-node.codegen-units=$((CORES < 16 ? CORES : 16))")
 
 # Builds kv-node and kvctl as users do, into $CARGO_TARGET_DIR/release.
 build_release() {
