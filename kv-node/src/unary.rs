@@ -11,6 +11,8 @@ use bytes::Bytes;
 use kv_proto::codec::BytesCodec;
 use kv_proto::encoded::{PendingResponse, Service, decode, encode};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
+use kv_proto::pb::admin::v1::GetNodeStatusRequest;
+use kv_proto::pb::raft::v1::{FetchCatalogRequest, JoinRequest};
 use kv_proto::rpc::Rpc;
 use tonic::service::Routes;
 use tonic::transport::Channel;
@@ -19,8 +21,11 @@ use tonic::{Request, Status, client, server};
 /// The request limit of services whose requests are small. It is gRPC's default.
 pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// The largest response is a catalog. One of a thousand keyspaces with a thousand shards each still fits.
-const RESPONSE_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
+/// A catalog of a thousand keyspaces with a thousand shards each still fits.
+const CATALOG_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
+
+/// The methods whose responses grow with the catalog.
+const CATALOG_METHODS: [&str; 3] = [JoinRequest::PATH, FetchCatalogRequest::PATH, GetNodeStatusRequest::PATH];
 
 /// Adds a service to `routes`.
 pub(crate) fn add_service(routes: Routes, service: Service, request_bytes_max: usize) -> Routes {
@@ -47,7 +52,8 @@ pub(crate) fn call_encoded(
     request: Request<Bytes>,
 ) -> PendingResponse<'static, Bytes> {
     Box::pin(async move {
-        let mut grpc = client::Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let response_bytes_max = if CATALOG_METHODS.contains(&path) { CATALOG_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+        let mut grpc = client::Grpc::new(channel).max_decoding_message_size(response_bytes_max);
         grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
         grpc.unary(request, PathAndQuery::from_static(path), BytesCodec).await
     })

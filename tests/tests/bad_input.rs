@@ -355,7 +355,7 @@ async fn malformed_protobuf_is_refused_by_the_server() -> Result<()> {
         let channel = raw::channel(&cluster.node(1).address()).await?;
         // Field 2 (the key) of length 200, of which one byte follows; and a keyspace name that is no UTF-8.
         for bytes in [&[0x12, 200, 1, b'x'][..], &[0x0a, 4, 0x12, 2, 0xff, 0xfe][..]] {
-            let error = refusal(raw_put(channel.clone(), bytes).await)?;
+            let error = refusal(raw_call(channel.clone(), "/kv.v1.KvService/Put", bytes.into()).await)?;
             ensure!(is_of_request(&error), "{error:?}");
         }
         drop(kv);
@@ -370,12 +370,30 @@ fn is_of_request(error: &ServiceError) -> bool {
         if matches!(&violations[..], [only] if only.field == "request" && !only.description.is_empty()))
 }
 
-/// Puts bytes on the wire as a PutRequest that no encoder would write.
-async fn raw_put(channel: Channel, bytes: &'static [u8]) -> Result<tonic::Response<Bytes>, tonic::Status> {
+/// Sends bytes that no encoder would write.
+async fn raw_call(channel: Channel, path: &'static str, bytes: Bytes) -> Result<tonic::Response<Bytes>, tonic::Status> {
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.map_err(|e| tonic::Status::unknown(e.to_string()))?;
-    let path = tonic::codegen::http::uri::PathAndQuery::from_static("/kv.v1.KvService/Put");
-    grpc.unary(tonic::Request::new(Bytes::from_static(bytes)), path, kv_proto::codec::BytesCodec).await
+    let path = tonic::codegen::http::uri::PathAndQuery::from_static(path);
+    grpc.unary(tonic::Request::new(bytes), path, kv_proto::codec::BytesCodec).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administrative_call_that_is_malformed_too_large_or_unknown_is_refused() -> Result<()> {
+    on_a_node(|cluster, _| async move {
+        let channel = raw::channel(&cluster.node(1).address()).await?;
+        let create = "/kv.admin.v1.AdminService/CreateKeyspace";
+        // A name of length 200, of which one byte follows.
+        for bytes in [Bytes::from_static(&[0x0a, 200, 1, b'x']), vec![0; MESSAGE_BYTES_MAX + 1].into()] {
+            let error = refusal(raw_call(channel.clone(), create, bytes).await)?;
+            ensure!(is_of_request(&error), "{error:?}");
+        }
+        // During an upgrade, nodes recognise an older build by this code.
+        let unknown = raw_call(channel, "/kv.admin.v1.AdminService/Nothing", Bytes::new()).await;
+        ensure!(unknown.as_ref().is_err_and(|status| status.code() == Code::Unimplemented), "{unknown:?}");
+        Ok(cluster)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -169,7 +169,7 @@ impl AdminApi {
         let context = ForwardContext { is_dry: true, ..ForwardContext::of(&request)? };
         let made = self.decided(&TypedEdit { message: request.into_inner(), decide }, context).await;
         let (response, _) = made.map_err(|error| self.explained(error))?;
-        decode(response).map(Response::new)
+        Ok(Response::new(decode(response).map_err(|status| outcome_unknown(&status))?))
     }
 
     /// Commits and audits a change. Runs `decide` if this node leads the catalog, and otherwise forwards the request.
@@ -183,7 +183,8 @@ impl AdminApi {
         let request = Request::from_parts(metadata, extensions, ());
         let (metadata, response, extensions) =
             self.commit(request, &TypedEdit { message, decide }, call).await?.into_parts();
-        Ok(Response::from_parts(metadata, decode(response)?, extensions))
+        let response = decode(response).map_err(|status| outcome_unknown(&status))?;
+        Ok(Response::from_parts(metadata, response, extensions))
     }
 
     async fn commit(
@@ -317,9 +318,9 @@ pub(in crate::services) fn version_of<T>(response: &Response<T>) -> u64 {
     value.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Returns the error for a broken connection or a timeout, after which the leader may have made the change.
+/// Returns the error for a broken connection, a timeout or a malformed response, after which the leader may have made the change.
 fn outcome_unknown(status: &Status) -> ServiceError {
-    tracing::info!(%status, "a forwarded administrative request got no response");
+    tracing::info!(%status, "a forwarded administrative request got no usable response");
     ServiceError::OutcomeUnknown { shard: SYSTEM_SHARD, retry_after: RETRY_DELAY }
 }
 
