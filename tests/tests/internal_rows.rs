@@ -155,7 +155,7 @@ async fn the_time_that_a_restore_of_the_latest_state_prints_can_be_restored() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_block_a_redis_database_are_refused_once_there_is_a_redis_port() -> Result<()> {
+async fn a_setting_that_blocks_a_redis_database_needs_confirmation_and_doctor_reports_it() -> Result<()> {
     let mut site = Site::start().await?;
     site.fill_database().await?;
     let created = site.run("keyspace create redis1 --max-age 1d").await?;
@@ -167,27 +167,20 @@ async fn settings_that_block_a_redis_database_are_refused_once_there_is_a_redis_
     ensure!(noted.stdout.contains("note      all commands on Redis database 1 are refused"), "{noted:?}");
 
     site.cluster.enable_redis_ports().await?;
-    std::fs::write(site.directory.path().join("age.yaml"), "keyspaces: {other: {}, redis0: {max_age: 1d}}")?;
-    for line in [
-        "keyspace update redis0 --max-age 1d",
-        "keyspace create redis2 --max-age 1d",
-        "keyspace create redis2 --range",
-        "apply @/age.yaml",
-    ] {
-        let refused = site.expect(line, 2).await?;
-        ensure!(refused.stderr.contains("Redis database"), "{refused:?}");
-    }
-    let listed = site.run("keyspace list").await?.stdout;
-    ensure!(!listed.contains("redis2") && !listed.contains("other"), "{listed}");
+    let refused = site.expect("keyspace update redis0 --max-age 1d", 2).await?;
+    ensure!(refused.stderr.contains("Redis database 0") && refused.stderr.contains("--yes"), "{refused:?}");
     site.run("redis GET text").await?;
+    site.run("keyspace update redis0 --max-age 1d --yes").await?;
 
     site.run("backup restore @/backups --only redis1 --rename redis1=redis2").await?;
     let found = site.expect("doctor --quick", 5).await?;
     ensure!(found.stdout.contains("critical  all commands on Redis database 1 are refused"), "{found:?}");
-    for remedy in ["keyspace update redis1 --max-age 0s", "keyspace update redis2 --max-age 0s"] {
-        ensure!(found.stdout.contains(remedy), "{found:?}");
-        site.run(remedy).await?;
+    for database in 0..3 {
+        let remedy = format!("keyspace update redis{database} --max-age 0s");
+        ensure!(found.stdout.contains(&remedy), "{found:?}");
+        site.run(&remedy).await?;
     }
+    site.run("redis GET text").await?;
     ensure!(site.run("redis -n 2 GET key").await?.stdout.contains("value"));
     site.cluster.finish().await
 }

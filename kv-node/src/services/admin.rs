@@ -107,10 +107,6 @@ impl AdminApi {
         self.shared.host.context().transport().alive(NodeId(node))
     }
 
-    fn has_redis_port(&self) -> bool {
-        self.shared.config.redis_listen.is_some() || self.shared.config.redis_cluster_listen.is_some()
-    }
-
     /// Waits at most `within` for the catalog view to satisfy `done`.
     async fn wait(&self, within: Duration, done: impl Fn(&CatalogView) -> bool) {
         let mut version = self.shared.current.watch();
@@ -125,9 +121,6 @@ impl AdminApi {
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node), now_ms())?;
-            if self.has_redis_port() {
-                keyspaces::check_redis_creation(message)?;
-            }
             Ok((change, CreateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.commit_or_dry_run(request, decide).await
@@ -313,9 +306,6 @@ impl AdminService for AdminApi {
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
-            if self.has_redis_port() {
-                keyspaces::check_redis_update(records, message)?;
-            }
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.commit_or_dry_run(request, decide).await

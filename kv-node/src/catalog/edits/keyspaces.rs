@@ -11,7 +11,7 @@ use kv_proto::pb::admin::v1::{
     Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
     UpdateKeyspaceRequest,
 };
-use kv_proto::{placement, redis_rows};
+use kv_proto::placement;
 
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
@@ -130,47 +130,6 @@ pub fn update(
         change.put(Record::Keyspace(keyspace.clone()));
     }
     Ok((change, keyspace))
-}
-
-/// Refuses to create a keyspace that has the name of a Redis database, but could not store one. Only for a cluster with
-/// a Redis port: in other clusters such a name may be a coincidence.
-pub fn check_redis_creation(request: &CreateKeyspaceRequest) -> Result<(), ServiceError> {
-    let Some(database) = redis_rows::database(&request.name) else { return Ok(()) };
-    if request.kind() == KeyspaceKind::Range {
-        let why = format!("must be hash for Redis database {database}: give a range keyspace another name");
-        return Err(ServiceError::invalid("kind", why));
-    }
-    if request.max_age_seconds == 0 { Ok(()) } else { Err(redis_max_age_error(database)) }
-}
-
-/// Refuses an update that would make a working Redis database refuse all commands. Like [`check_redis_creation`], it is
-/// only for a cluster with a Redis port.
-pub fn check_redis_update(records: &Records, request: &UpdateKeyspaceRequest) -> Result<(), ServiceError> {
-    let Some(database) = redis_rows::database(&request.name) else { return Ok(()) };
-    let works = |keyspace: &Keyspace| keyspace.kind() != KeyspaceKind::Range && keyspace.max_age_seconds == 0;
-    let worked = records.keyspaces.values().any(|keyspace| keyspace.name == request.name && works(keyspace));
-    if worked && request.max_age_seconds.is_some_and(|seconds| seconds > 0) && !copies_settings(request) {
-        return Err(redis_max_age_error(database));
-    }
-    Ok(())
-}
-
-/// Whether a request replaces every setting, as a restore and a new standby do to reproduce their source. A refusal
-/// would fail a restore after it has written all keys.
-fn copies_settings(request: &UpdateKeyspaceRequest) -> bool {
-    request.audit != 0
-        && request.split != 0
-        && request.split_bytes.is_some()
-        && request.leader_zones.is_some()
-        && request.retention_seconds.is_some()
-}
-
-fn redis_max_age_error(database: u32) -> ServiceError {
-    let why = format!(
-        "cannot be set on Redis database {database}, because parts of large values would expire: give its keys a TTL \
-         with EXPIRE instead"
-    );
-    ServiceError::invalid("max_age_seconds", why)
 }
 
 fn retention_error(seconds: u64) -> Option<String> {

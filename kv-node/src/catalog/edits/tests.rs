@@ -3,8 +3,8 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::{FIRST, SPLITS};
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
-    ChangeVotersRequest, CreateKeyspaceRequest, Keyspace, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node,
-    NodeState, SplitMode, UpdateKeyspaceRequest, UpdateNodeRequest,
+    ChangeVotersRequest, CreateKeyspaceRequest, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node, NodeState,
+    SplitMode, UpdateKeyspaceRequest, UpdateNodeRequest,
 };
 use kv_proto::pb::raft::v1::JoinRequest;
 use kv_proto::timestamp::Timestamp;
@@ -294,33 +294,4 @@ fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
     assert_eq!((forced.shards[&shard_id].fewer_voters, forced.shards[&shard_id].voters), (true, 2));
     let (change, _) = actions::cancel(&forced, action.action_id, 8).unwrap();
     assert_eq!(change.applied_to(&forced, Timestamp(6)).shards[&shard_id], records.shards[&shard_id]);
-}
-
-#[test]
-fn a_redis_database_gets_no_setting_that_blocks_its_commands() {
-    let field = |checked: Result<(), ServiceError>| match checked {
-        Ok(()) => String::new(),
-        Err(ServiceError::Invalid { violations }) => violations[0].field.clone(),
-        Err(other) => panic!("{other}"),
-    };
-    let create = |name: &str, kind: KeyspaceKind, max_age_seconds| {
-        let request =
-            CreateKeyspaceRequest { name: name.into(), kind: kind.into(), max_age_seconds, ..Default::default() };
-        field(keyspaces::check_redis_creation(&request))
-    };
-    assert_eq!(create("redis0", KeyspaceKind::Unspecified, 0), "");
-    assert_eq!(create("redis0", KeyspaceKind::Hash, 60), "max_age_seconds");
-    assert_eq!(create("redis15", KeyspaceKind::Range, 0), "kind");
-    assert_eq!(create("redis16", KeyspaceKind::Range, 60), "");
-
-    let update = |before: u64, after: Option<u64>| {
-        let mut records = one_node();
-        records.keyspaces.insert(9, Keyspace { name: "redis0".into(), max_age_seconds: before, ..Default::default() });
-        let request = UpdateKeyspaceRequest { name: "redis0".into(), max_age_seconds: after, ..Default::default() };
-        field(keyspaces::check_redis_update(&records, &request))
-    };
-    assert_eq!(update(0, Some(60)), "max_age_seconds");
-    for (before, after) in [(0, None), (0, Some(0)), (60, None), (60, Some(0)), (60, Some(30))] {
-        assert_eq!(update(before, after), "", "from {before} to {after:?}");
-    }
 }

@@ -11,9 +11,10 @@ use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
-    SplitMode, UpdateKeyspaceRequest,
+    ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
 };
-use kv_view::doctor::redis_keyspaces::blocks_redis;
+use kv_proto::redis_rows;
+use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
 use serde_json::json;
@@ -47,6 +48,9 @@ pub(crate) enum KeyspaceCommand {
         name: String,
         #[command(flatten)]
         changes: KeyspaceChanges,
+        /// Do not prompt for confirmation of a maximum age that blocks a Redis database
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Delete a keyspace with all its data
     #[command(visible_alias = "rm")]
@@ -188,7 +192,10 @@ impl Context {
                 Ok(Exit::Ok)
             }
             KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
-            KeyspaceCommand::Update { name, changes } => {
+            KeyspaceCommand::Update { name, changes, yes } => {
+                if !yes && changes.max_age.is_some_and(|age| !age.is_zero()) {
+                    self.confirm_blocked_database(name).await?;
+                }
                 let doing = format!("change keyspace {}", values::show(name.as_bytes()));
                 let changed = self.write(&doing, self.admin().update_keyspace(changes.request(name))).await?;
                 self.note_blocked_database(changed.keyspace.as_ref());
@@ -202,7 +209,25 @@ impl Context {
         }
     }
 
-    /// A cluster without a Redis port accepts settings that block a database, but serves Redis commands over gRPC.
+    /// Prompts before a keyspace gets a maximum age, if Redis clients may be using it as a database.
+    async fn confirm_blocked_database(&self, name: &str) -> Result<(), Failure> {
+        let Some(database) = redis_rows::database(name) else { return Ok(()) };
+        if !self.has_redis_port().await {
+            return Ok(());
+        }
+        let danger = format!(
+            "with a maximum age, Redis database {database} refuses all commands (use EXPIRE to give its keys a TTL)"
+        );
+        self.confirm_that(&format!("Warning: {danger}. Type yes to set it:"), &danger, "nothing was changed").await
+    }
+
+    /// Returns whether the node that answers is known to listen for Redis clients.
+    pub(crate) async fn has_redis_port(&self) -> bool {
+        let listed = self.admin().list_settings(ListSettingsRequest {}).await;
+        listed.is_ok_and(|listed| has_redis_port(&listed.settings))
+    }
+
+    /// Even a cluster without a Redis port serves Redis commands, over gRPC.
     fn note_blocked_database(&self, keyspace: Option<&Keyspace>) {
         if let Some(Keyspace { name, .. }) = keyspace.filter(|keyspace| blocks_redis(keyspace)) {
             self.output

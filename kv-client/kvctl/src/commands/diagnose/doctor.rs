@@ -11,11 +11,10 @@ use std::time::Duration;
 use kv_mirror::standby::standbys;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
-    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, ListSettingsRequest, NodeListing, NodeState,
-    ShardListing,
+    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
 };
 use kv_proto::timestamp;
-use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
+use kv_view::doctor::redis_keyspaces::blocks_redis;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
 use kv_view::shards::leader_of;
@@ -110,8 +109,7 @@ impl Context {
         facts.schedules = schedules.unwrap_or_default().schedules;
         facts.full_tenants = catalog.unwrap_or_default().full_tenants;
         if facts.keyspaces.iter().any(blocks_redis) {
-            let listed = admin.list_settings(ListSettingsRequest {}).await;
-            facts.has_redis_port = listed.is_ok_and(|listed| has_redis_port(&listed.settings));
+            facts.has_redis_port = self.has_redis_port().await;
         }
         if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
             facts.standbys = Some(standbys(&self.client, &[]).await.map(following).map_err(|error| error.to_string()));
