@@ -128,7 +128,8 @@ impl Redis {
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
     }
 
-    /// Returns the replica count for a new database. The default would be 1 while one of three nodes is down.
+    /// Returns the replica count for a new database, or `None` until the initial nodes have joined. The count is explicit,
+    /// because the default of earlier releases is 1 while one of three nodes is down.
     pub(super) fn replicas(&self) -> Option<u32> {
         let view = self.shared().view.load();
         let members = view.members().count() as u32;

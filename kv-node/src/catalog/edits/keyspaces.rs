@@ -19,6 +19,7 @@ use super::{REPLICAS_MAX, cluster, refused, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
+use crate::catalog::view::is_member;
 use crate::catalog::{lineage, links};
 
 /// Maximum MVCC history retention: ten years. Longer history belongs in backups.
@@ -48,7 +49,8 @@ pub fn create(
     now_ms: u64,
 ) -> Result<(Change, Keyspace), ServiceError> {
     let mut cluster = cluster(records)?;
-    let loads = PlacementCounts::of(records).enough_for(request.replicas as usize, usable);
+    let replicas = replicas(records, request);
+    let loads = PlacementCounts::of(records).enough_for(replicas as usize, usable);
     let violations = violations(request, loads.iter().count());
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });
@@ -63,7 +65,7 @@ pub fn create(
         cluster.next_keyspace_id += 1;
         cluster.next_keyspace_id - 1
     };
-    let plan = Plan { request, id, replicas: replicas(request, loads.iter().count()) };
+    let plan = Plan { request, id, replicas };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
     if asks {
@@ -210,7 +212,8 @@ impl Plan<'_> {
         let mut change = Change::default();
         for range in self.ranges(cluster.default_shards) {
             let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
-            let too_few = || refused(format!("{} replicas need as many active, reachable nodes", self.replicas), "");
+            let remedy = "start, undrain or add nodes, or ask for fewer replicas";
+            let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"), "");
             let spread = loads.place(voters).ok_or_else(too_few)?;
             change.put(Record::Shard(new_shard(cluster.next_shard_id, self.id, &range, &spread)));
             cluster.next_shard_id += 1;
@@ -248,11 +251,13 @@ impl Plan<'_> {
     }
 }
 
-fn replicas(request: &CreateKeyspaceRequest, nodes: usize) -> u32 {
-    match (request.replicas, u32::try_from(nodes).unwrap_or(u32::MAX)) {
-        (0, 0..=2) => 1,
-        (0, _) => REPLICAS_DEFAULT,
-        (asked, _) => asked,
+/// Returns the replication factor. The default counts all members, so that an outage or a drain cannot lower it.
+fn replicas(records: &Records, request: &CreateKeyspaceRequest) -> u32 {
+    let members = records.nodes.values().filter(|node| is_member(node)).count();
+    match request.replicas {
+        0 if members < REPLICAS_DEFAULT as usize => 1,
+        0 => REPLICAS_DEFAULT,
+        asked => asked,
     }
 }
 

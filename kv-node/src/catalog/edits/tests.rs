@@ -281,6 +281,19 @@ fn a_keyspace_gets_the_replicas_that_it_names_while_a_minority_of_their_nodes_is
 }
 
 #[test]
+fn the_default_is_three_replicas_also_while_a_node_is_down_or_draining() {
+    let request = CreateKeyspaceRequest { name: "a".into(), ..Default::default() };
+    let (two, _) = join(&one_node(), 2, "a:2");
+    assert_eq!(keyspaces::create(&two, &request, |_| true, 7).unwrap().1.replicas, 1);
+    let (mut three, _) = join(&two, 3, "a:3");
+    assert_eq!(keyspaces::create(&three, &request, |node| node != 2, 7).unwrap().1.replicas, 3);
+    assert!(keyspaces::create(&three, &request, |node| node == 1, 7).is_err());
+    three.nodes.get_mut(&3).unwrap().set_state(NodeState::Draining);
+    let refused = keyspaces::create(&three, &request, |_| true, 7).unwrap_err().to_string();
+    assert!(refused.contains("3 replicas need as many active, reachable nodes"), "{refused}");
+}
+
+#[test]
 fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
     let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
     let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 1, ..Default::default() };
