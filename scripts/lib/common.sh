@@ -80,10 +80,9 @@ build_tests() {
 }
 
 # Cargo's options for the optimised build of a local cluster (docs/adr/0008). kv-node is the largest crate and the last,
-# so it gets a codegen unit for each core. Two units are as fast without the optimisation across units, but eight are not.
+# so it gets a codegen unit for each core.
 LOCAL_BUILD=(--release --config "$ROOT/.cargo/local.toml")
 LOCAL_BUILD+=(--config "profile.release.package.kv-node.codegen-units=$((CORES < 16 ? CORES : 16))")
-((CORES > 2)) || LOCAL_BUILD+=(--config 'profile.release.lto="off"')
 
 # Builds kv-node and kvctl as users do, into $CARGO_TARGET_DIR/release.
 build_release() {
