@@ -1,6 +1,6 @@
 //! Unary gRPC services whose requests and responses are encoded messages.
 //!
-//! tonic's generated servers and clients instantiate its framing for every method, about 15,000 lines of LLVM IR each.
+//! tonic's generated servers and clients instantiate its framing for every method, about 13,000 lines of LLVM IR each.
 //! With encoded messages and [`BytesCodec`](crate::codec::BytesCodec), all methods share one instance. That costs a
 //! copy of each message, so only administrative and node-to-node calls use it (docs/adr/0008).
 //!
