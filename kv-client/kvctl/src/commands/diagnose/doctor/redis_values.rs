@@ -22,8 +22,8 @@ pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) ->
     let checked =
         facts.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
     let checks = checked.filter_map(|keyspace| {
-        let is_served = facts.shards.iter().filter(|listing| listing.keyspace == keyspace.name).all(serves);
         let database = database(&keyspace.name)?;
+        let is_served = facts.shards.iter().filter(|listing| listing.keyspace == keyspace.name).all(serves);
         Some(async move {
             if is_served {
                 check(client, &keyspace.name, database, limit).await
