@@ -86,7 +86,7 @@ record() {
         printf '"date":"%s","seconds":%d,"result":"%s",' "$(date +%F)" "$((EARLIER_SECONDS + SECONDS))" "$result"
         printf '"passed_steps":"%s","failed_steps":"%s","earlier":"%s",' "$passed" "${FAILED_STAGES[*]}" "$EARLIER"
         printf '"not_run":"%s",' "$(sort -u "$TEST_SKIPS" | json_line)"
-        printf '"machine":"%s cores (%s), Linux %s"}\n' "$(nproc)" "$model" "$(uname -r)"
+        printf '"machine":"%s cores (%s), Linux %s"}\n' "$CORES" "$model" "$(uname -r)"
     } >"$file.new"
     mv "$file.new" "$file"
     NEXT_CHECKPOINT=$((SECONDS + CHECKPOINT_INTERVAL_SECONDS))
