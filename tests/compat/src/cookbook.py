@@ -96,7 +96,7 @@ def prepare_calls(cluster: Cluster) -> str:
     cluster.json("user create app --admin --no-password")
     cluster.json('api-key create app --out "$SCRATCH/api-key"')
     cluster.must('kvctl cluster-secret --show "$KV_HOME/secret" --certificate >"$SCRATCH/ca.pem"')
-    # Each node learns of the API key a moment after it is created.
+    # A new API key reaches each node after a short delay.
     for endpoint in cluster.endpoints():
         whoami = f'KV_TLS_CA="$SCRATCH/ca.pem" KV_TOKEN_FILE="$SCRATCH/api-key" kvctl --endpoints {endpoint} whoami'
         cluster.must(f"until {whoami}; do ((SECONDS < {HANG_SECONDS})) || exit 1; sleep 0.2; done")

@@ -36,7 +36,7 @@ fn finding_of(keyspace: &Keyspace, severity: Severity) -> Option<Finding> {
     Some(if keyspace.kind() == KeyspaceKind::Range {
         blocked("is a range keyspace")
             .help("to use the database, first save the keyspace's keys", format!("kvctl -k {name} export {name}.jsonl"))
-            .help("then delete it; the next Redis command creates it anew", format!("kvctl keyspace delete {name}"))
+            .help("then delete it; the next Redis command recreates it", format!("kvctl keyspace delete {name}"))
     } else {
         blocked("has a maximum key age")
             .help("to use the database, remove the maximum age", format!("kvctl keyspace update {name} --max-age 0s"))
