@@ -4,11 +4,12 @@
 
 mod archive;
 pub(crate) mod schedule;
+mod restore;
 mod restore_report;
 pub(crate) mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::Subcommand;
 use kv_backup::create::{self, create};
@@ -18,9 +19,7 @@ use kv_backup::listing::{self, BackupSelector, Listed, chain, elsewhere, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
-use kv_backup::restore::{self, At, Report, restore_with_report};
 use kv_backup::target::{Startup, Target};
-use kv_backup::users::{RestoredUsers, Users};
 use kv_backup::verify::verify;
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
@@ -29,7 +28,7 @@ use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::commands::backup::archive::ArchiveArgs;
-use crate::commands::backup::restore_report::{restored_json, restored_table, statement};
+use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::context::Context;
@@ -113,87 +112,6 @@ pub(crate) struct VerifyArgs {
     /// Verify the latest backup that contains these keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
     only: Vec<String>,
-}
-
-/// Arguments of `backup restore`.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct RestoreArgs {
-    #[command(flatten)]
-    target: TargetArg,
-    /// Backup ID, from `backup list`. Default: the latest
-    #[arg(long, value_name = "ID")]
-    backup: Option<String>,
-    /// Point in time to restore from the archive: 2026-03-01T14:05:00Z, 10m (ago), or latest
-    #[arg(long, value_name = "TIME", value_parser = parse_restore_time, default_value = "backup", hide_default_value = true)]
-    at: At,
-    /// Restore only these keyspaces, by their names in the backup
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    only: Vec<String>,
-    /// Restore a keyspace under another name; repeatable
-    #[arg(long, value_name = "OLD=NEW", value_parser = renaming)]
-    rename: Vec<(String, String)>,
-    /// Also restore users, roles and tenants; existing ones are kept unless --overwrite is set
-    #[arg(long)]
-    users: bool,
-    /// Overwrite existing keys; keys that are not in the backup are kept
-    #[arg(long)]
-    overwrite: bool,
-    /// Check all files and names, and write nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// Maximum bytes per second, such as 20MiB
-    #[arg(long, value_name = "SIZE", value_parser = rate)]
-    rate: Option<u64>,
-}
-
-/// Parses `--at`. The result includes every commit within the given millisecond, or second if there is no fraction.
-fn parse_restore_time(text: &str) -> Result<At, String> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "backup" => return Ok(At::Backup),
-        "latest" => return Ok(At::Latest),
-        _ => {}
-    }
-    let now = SystemTime::now();
-    let time = time(text.trim(), now).ok_or_else(|| {
-        "expected a time such as 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00, an age such as 10m, or \
-         latest"
-            .to_owned()
-    })?;
-    if time > now + Duration::from_secs(1) {
-        let now = humantime::format_rfc3339_seconds(now);
-        return Err(format!(
-            "that time is in the future: it is now {now}. Times are in UTC unless they have an offset such as \
-             +01:00"
-        ));
-    }
-    let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let next = u64::try_from(ms).unwrap_or_default() + 1;
-    Ok(At::Moment(Timestamp(Timestamp::from_millis(next).0 - 1)))
-}
-
-fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
-    if let Ok(ago) = duration::parse(text.trim_end_matches(" ago")) {
-        return now.checked_sub(ago);
-    }
-    // The text may end with a UTC offset such as +01:00.
-    let offset = text.len().checked_sub(6).and_then(|at| text.split_at_checked(at));
-    let (text, ahead) = match offset {
-        Some((time, offset)) if offset.starts_with(['+', '-']) && time.contains(':') => {
-            let (hours, minutes) = offset.get(1..)?.split_once(':')?;
-            let minutes = hours.parse::<i64>().ok()? * 60 + minutes.parse::<i64>().ok()?;
-            (time, if offset.starts_with('-') { -minutes } else { minutes })
-        }
-        Some(_) | None => (text, 0),
-    };
-    let time = humantime::parse_rfc3339_weak(text).ok()?;
-    let time = if text.contains('.') { time } else { time + Duration::from_millis(999) };
-    let shift = Duration::from_secs(ahead.unsigned_abs() * 60);
-    if ahead > 0 { time.checked_sub(shift) } else { time.checked_add(shift) }
-}
-
-fn renaming(text: &str) -> Result<(String, String), String> {
-    let names = text.split_once('=').filter(|(old, new)| !old.is_empty() && !new.is_empty());
-    names.map(|(old, new)| (old.to_owned(), new.to_owned())).ok_or_else(|| "OLD=NEW".to_owned())
 }
 
 impl Context {
@@ -296,59 +214,6 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    async fn restore_backup(&self, args: &RestoreArgs) -> Result<Exit, Failure> {
-        let target = self.open_target(&args.target, false)?;
-        let progress = Progress::new(args.rate);
-        let keyspaces = self.chosen(&args.only)?;
-        let before = if let At::Moment(at) = args.at { Some(at) } else { None };
-        let wanted =
-            BackupSelector { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
-        let manifest = find(&target, wanted).await.map_err(failed)?;
-        let id = manifest.id.clone();
-        let users = if args.users { Some(Users::read(&target, &manifest).await.map_err(failed)?) } else { None };
-        let options = restore::Options {
-            keyspaces,
-            renamed: args.rename.iter().cloned().collect::<BTreeMap<_, _>>(),
-            at: args.at,
-            overwrite: args.overwrite,
-            is_dry_run: args.dry_run,
-            users,
-        };
-        self.if_stopped(Failure::interrupted("interrupted").advise(OVERWRITE_HINT));
-        let done = restore_with_report(&self.client, &target, manifest, &options, &progress);
-        let report = self.with_progress(&progress, "restored", done).await.map_err(|error| {
-            let failure = failed(error);
-            if progress.has_written() && !failure.is_access_denied() { failure.advise(OVERWRITE_HINT) } else { failure }
-        })?;
-        let Report { keyspaces: restored, warnings, recreated, .. } = &report;
-        let returned = match options.users.filter(|_| !args.dry_run) {
-            Some(users) => {
-                let original = restored.iter().filter(|one| !recreated.contains(&one.from));
-                let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
-                let returned = users.restore(&self.client, &names, args.overwrite).await;
-                returned.map_err(|error| failed(error).or_advise(OVERWRITE_HINT))?
-            }
-            None => RestoredUsers::default(),
-        };
-        let json = json!({
-            "backup": id,
-            "dry_run": args.dry_run,
-            "keyspaces": restored.iter().map(|one| restored_json(&report, one)).collect::<Vec<_>>(),
-            "users": returned.users,
-            "roles": returned.roles,
-            "kept": returned.kept,
-            "warnings": warnings,
-        });
-        self.output.show(json, |style| {
-            let would = if args.dry_run { "would be restored" } else { "is restored" };
-            format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(style), statement(&returned))
-        })?;
-        for warning in warnings {
-            self.output.note(&format!("warning: {warning}"));
-        }
-        Ok(self.report_unrestored(&progress.incomplete_keys()))
-    }
-
     /// Awaits `work` while showing a progress bar.
     async fn with_progress<T>(&self, progress: &Progress, done: &str, work: impl Future<Output = T>) -> T {
         let bar = progress::Progress::share(&self.output, 100);
@@ -369,8 +234,6 @@ impl Context {
 
 const RESUME_HINT: &str =
     "kvctl backup create TARGET --resume continues the backup while the cluster retains its snapshot";
-
-const OVERWRITE_HINT: &str = "some keys may already be restored: rerun the command with --overwrite to finish";
 
 /// Returns the ID of the cluster that a backup was taken from.
 fn cluster(listed: &Listed) -> Option<&str> {
@@ -474,24 +337,6 @@ fn table(listed: &[Listed], counts: &[KeyCounts]) -> Grid {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_moment_is_read_as_people_write_it() {
-        let ms = |text| match parse_restore_time(text) {
-            Ok(At::Moment(at)) => at.millis(),
-            other => panic!("{text}: {other:?}"),
-        };
-        let second = ms("2026-03-01T14:05:00Z");
-        assert_eq!(second % 1000, 999, "all of that second is in it");
-        for same in ["2026-03-01 14:05:00", "2026-03-01T15:05:00+01:00", "2026-03-01 09:05:00-05:00"] {
-            assert_eq!(ms(same), second, "{same}");
-        }
-        assert_eq!(ms("2026-03-01T14:05:00.123Z") + 876, second);
-        assert!(ms("10m") < ms("9m ago"));
-        assert_eq!((parse_restore_time("latest"), parse_restore_time("backup")), (Ok(At::Latest), Ok(At::Backup)));
-        assert!(parse_restore_time("9999-01-01T00:00:00Z").unwrap_err().contains("in the future"));
-        assert!(parse_restore_time("yesterday").is_err() && parse_restore_time("14:05").is_err());
-    }
 
     #[test]
     fn a_rate_has_its_unit() {
