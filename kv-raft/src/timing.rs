@@ -41,6 +41,8 @@ pub struct Timing {
     /// The extra bytes that all logs together may retain for replicas that are catching up, capped at an eighth of the
     /// disk. It must cover the writes during the largest snapshot transfer, or the receiver needs another snapshot.
     pub log_bytes_held: u64,
+    /// Whether `log_bytes_held` grows to the size of the largest shard that is catching up.
+    pub log_bytes_held_grows: bool,
     /// Bytes per second of all snapshots a node sends together; 0 sets no limit.
     pub snapshot_bytes_per_second: u64,
     /// The interval between consistency checks of a shard that has had writes. `None` checks only on demand.
@@ -61,6 +63,7 @@ impl Default for Timing {
             log_entries_kept: 10_000,
             log_bytes_kept: 64 << 20,
             log_bytes_held: 8 << 30,
+            log_bytes_held_grows: false,
             snapshot_bytes_per_second: 64 << 20,
             check_interval: Some(Duration::from_secs(600)),
             check_bytes_per_second: 32 << 20,

@@ -1,7 +1,7 @@
 //! Defines the node's command line and merges its configuration sources: defaults, then the file, environment variables
 //! and flags. Collects all errors, each with its source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -132,7 +132,9 @@ pub fn load_with_warnings(
         in_memory::set_dev_defaults(&mut config);
     }
     let mut warnings = BTreeMap::new();
+    let mut explicit = BTreeSet::new();
     let mut set = |setting: &Setting, text: &str| {
+        explicit.insert(setting.key);
         warnings.insert(setting.key, setting.warning(text));
         (setting.set)(&mut config, text)
     };
@@ -171,6 +173,7 @@ pub fn load_with_warnings(
     }
     config.memory_limit = MemoryLimit::of_process();
     warnings.insert("data_dir", in_memory::imply_settings(&mut config));
+    warnings.insert("log_bytes_held_grows", imply_log_growth(&mut config, &explicit));
     warnings.insert("memory_budget", config.memory_warning());
     if config.advertise.is_empty() {
         config.advertise = config.listen.to_string();
@@ -187,6 +190,16 @@ pub fn load_with_warnings(
         errors.push(error.from(location));
     }
     if errors.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(ConfigErrors(errors)) }
+}
+
+/// Makes an explicit `log_bytes_held` a strict limit, even if it equals the default. A printed configuration sets both
+/// keys, and so keeps the growth. Returns a warning if an explicit `log_bytes_held_grows` is ignored.
+fn imply_log_growth(config: &mut Config, explicit: &BTreeSet<&str>) -> Option<String> {
+    let is_requested = explicit.contains("log_bytes_held_grows") && config.log_bytes_held_grows;
+    config.log_bytes_held_grows =
+        config.log_bytes_held_grows() && (is_requested || !explicit.contains("log_bytes_held"));
+    (is_requested && !config.log_bytes_held_grows)
+        .then(|| "log_bytes_held_grows: is ignored, because only the default log_bytes_held can grow".to_owned())
 }
 
 fn flag_value(matches: &ArgMatches, key: &str) -> Option<String> {

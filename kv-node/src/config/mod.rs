@@ -104,6 +104,11 @@ impl Config {
         (threads / THREADS_PER_SHARD).clamp(1, KEYSPACE_SHARDS_MAX)
     }
 
+    /// Returns whether `log_bytes_held` grows with the shards. A size other than the default is always a strict limit.
+    pub(crate) fn log_bytes_held_grows(&self) -> bool {
+        self.log_bytes_held_grows && self.log_bytes_held == Self::default().log_bytes_held
+    }
+
     /// Returns the effective number of nodes that a new cluster waits for.
     #[must_use]
     pub fn bootstrap_nodes(&self) -> u32 {

@@ -239,7 +239,10 @@ settings! {
         "Raft log bytes retained per shard, unless log_entries_kept is reached first";
     log_bytes_held: u64 = 8 << 30, size "SIZE", OnRestart,
         "Additional Raft log bytes retained over all shards for replicas that are catching up; at most an eighth of \
-         the disk; the default grows to the size of the shard";
+         the disk";
+    log_bytes_held_grows: bool = true, plain "BOOL", OnRestart,
+        "Let the default log_bytes_held grow to the size of the largest shard that is catching up; setting \
+         log_bytes_held turns this off";
     snapshot_bytes_per_second: u64 = 128 << 20, size "SIZE", Live,
         "Rate limit for sending Raft snapshots, per node; 0: no limit";
     compression: Compression = Compression::Auto, compression "MODE", OnRestart,

@@ -267,6 +267,26 @@ fn what_print_shows_loads_to_the_same_configuration() {
 }
 
 #[test]
+fn an_explicit_log_bytes_held_is_strict_even_if_it_equals_the_default() {
+    let grows = |arguments: &[&str], variables: &[(&str, &str)]| {
+        let config = load_from(&[&["--data-dir=/a"][..], arguments].concat(), variables).unwrap();
+        config.log_bytes_held_grows()
+    };
+    let explicit = file("log_bytes_held = '8GiB'\n");
+    assert!(grows(&[], &[]));
+    assert!(!grows(&["--log-bytes-held=8GiB"], &[]) && !grows(&[], &[("KV_LOG_BYTES_HELD", "8192MiB")]));
+    assert!(!grows(&["--config", explicit.path().to_str().unwrap()], &[]));
+    assert!(!grows(&["--log-bytes-held-grows=false"], &[]));
+
+    let printed = file(&print(&load_from(&["--data-dir=/a"], &[]).unwrap()));
+    let path = printed.path().to_str().unwrap();
+    assert!(grows(&["--config", path], &[]));
+    let matches = command().try_get_matches_from(["kv-node", "--config", path, "--log-bytes-held=1GiB"]).unwrap();
+    let (config, warnings) = load_with_warnings(&matches, |_| None).unwrap();
+    assert!(!config.log_bytes_held_grows && warnings.concat().contains("log_bytes_held_grows: is ignored"));
+}
+
+#[test]
 fn a_number_too_large_for_toml_is_printed_so_that_it_loads_again() {
     let largest = u64::MAX.to_string();
     let config = load_from(&["--data-dir", "/a", "--log-entries-kept", &largest], &[]).unwrap();

@@ -451,6 +451,7 @@ fn timing(config: &Config) -> Timing {
         log_entries_kept: config.log_entries_kept,
         log_bytes_kept: config.log_bytes_kept,
         log_bytes_held: config.log_bytes_held,
+        log_bytes_held_grows: config.log_bytes_held_grows(),
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         check_interval: (!config.check_interval.is_zero()).then_some(config.check_interval),
         check_bytes_per_second: config.check_bytes_per_second,

@@ -117,7 +117,7 @@ async fn poll(shared: &Shared, room: u64) {
         true
     });
     let largest_shard = needs.iter().map(|need| shared.data.estimated_bytes(need.shard)).max().unwrap_or(0);
-    let held = fitting(needs, room.min(budget(shared.timing.log_bytes_held, largest_shard)));
+    let held = fitting(needs, room.min(budget(&shared.timing, largest_shard)));
     shared.metrics.log_bytes_held.set(held.values().map(|need| need.bytes).sum::<u64>().try_into().unwrap_or(i64::MAX));
     for Log { replica, first, kept } in logs {
         let end = held.get(&replica.shard).map_or(kept, |need| need.from);
@@ -132,10 +132,10 @@ fn bytes_kept(configured: u64, memory_budget: Option<u64>, shards: usize) -> u64
     memory_budget.map_or(configured, |budget| configured.min(budget / MEMORY_SHARE / shards.max(1) as u64))
 }
 
-/// Returns the budget for extra retention. It grows to the size of the largest shard that is catching up, because the
-/// log must cover the writes during that shard's snapshot. A budget other than the default is strict.
-fn budget(configured: u64, largest_shard: u64) -> u64 {
-    if configured == Timing::default().log_bytes_held { configured.max(largest_shard) } else { configured }
+/// Returns the budget for extra retention. It may grow to the size of the largest shard that is catching up, because
+/// the log must cover the writes during that shard's snapshot.
+fn budget(timing: &Timing, largest_shard: u64) -> u64 {
+    if timing.log_bytes_held_grows { timing.log_bytes_held.max(largest_shard) } else { timing.log_bytes_held }
 }
 
 /// Returns each shard's largest need that fits the budget, which also covers its smaller needs. The cheapest come
@@ -227,11 +227,11 @@ mod tests {
 
     #[test]
     fn the_budget_grows_with_a_large_shard_unless_it_was_changed() {
-        assert_eq!(budget(16 << 30, 100 << 30), 16 << 30);
-        let default = Timing::default().log_bytes_held;
-        assert_eq!(budget(default, 2 << 30), default);
-        assert_eq!(budget(default, 100 << 30), 100 << 30);
-        assert_eq!(budget(1 << 30, 100 << 30), 1 << 30);
+        let strict = Timing { log_bytes_held: 8 << 30, log_bytes_held_grows: false, ..Timing::default() };
+        assert_eq!(budget(&strict, 100 << 30), 8 << 30);
+        let growing = Timing { log_bytes_held_grows: true, ..strict };
+        assert_eq!(budget(&growing, 2 << 30), 8 << 30);
+        assert_eq!(budget(&growing, 100 << 30), 100 << 30);
     }
 
     #[test]
