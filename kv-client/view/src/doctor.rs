@@ -25,6 +25,7 @@ use crate::shards::leader_of;
 mod backups;
 mod disks;
 mod distance;
+mod few_replicas;
 mod leaders;
 mod memory;
 mod nodes;
@@ -222,6 +223,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(distance::findings(&cluster));
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));
+        findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
         findings.extend(leaders::finding_of(&cluster));
         findings.extend(actions(&cluster));
