@@ -248,3 +248,6 @@ fn permissions(node: &Node) -> Result<BTreeSet<Permission>, String> {
     }
     Ok(permissions)
 }
+
+#[cfg(test)]
+mod chart;
