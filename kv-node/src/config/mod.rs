@@ -118,6 +118,8 @@ impl Config {
 }
 
 #[cfg(test)]
+mod chart;
+#[cfg(test)]
 mod properties;
 #[cfg(test)]
 mod tests;
