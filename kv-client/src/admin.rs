@@ -43,6 +43,9 @@ use crate::root_cause::FailureHistory;
 /// The request header that makes a node validate a change and report its plan without applying it.
 const DRY_RUN: &str = "kv-dry-run";
 
+/// The request header that makes a node accept the settings of a copied keyspace as they are.
+const COPY: &str = "kv-copy";
+
 /// How long a node waits for the shards of a new keyspace before it responds. The default timeout is just as long.
 const KEYSPACE_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -74,6 +77,7 @@ pub struct Admin<M = Released> {
     timeout: Duration,
     only: Option<Arc<str>>,
     is_dry_run: bool,
+    is_copy: bool,
     messages: PhantomData<M>,
 }
 
@@ -271,7 +275,7 @@ calls! {
 impl Admin {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let timeout = core.timeouts.request;
-        Self { core, timeout, only: None, is_dry_run: false, messages: PhantomData }
+        Self { core, timeout, only: None, is_dry_run: false, is_copy: false, messages: PhantomData }
     }
 
     /// Returns the administration client of a keyspace's cluster.
@@ -313,6 +317,13 @@ impl Admin<Latest> {
             return Err(Error::foreseen(ServiceError::Refused { why, force: String::new() }));
         }
         Ok(Self { is_dry_run: true, ..self })
+    }
+
+    /// Declares that the calls reproduce a keyspace of a backup or of another cluster. Nodes then accept settings that
+    /// they otherwise refuse, such as a maximum age for a Redis database, so that the copy is complete.
+    #[must_use]
+    pub fn copying(self) -> Self {
+        Self { is_copy: true, ..self }
     }
 }
 
@@ -357,8 +368,8 @@ impl<M> Admin<M> {
     }
 
     fn with_latest_messages(self) -> Admin<Latest> {
-        let Self { core, timeout, only, is_dry_run, .. } = self;
-        Admin { core, timeout, only, is_dry_run, messages: PhantomData }
+        let Self { core, timeout, only, is_dry_run, is_copy, .. } = self;
+        Admin { core, timeout, only, is_dry_run, is_copy, messages: PhantomData }
     }
 
     /// Sends a write that carries a session, and retries until a node responds.
@@ -412,6 +423,9 @@ impl<M> Admin<M> {
                         request.set_timeout(until.saturating_duration_since(Instant::now()));
                         if self.is_dry_run {
                             request.metadata_mut().insert(DRY_RUN, MetadataValue::from_static("1"));
+                        }
+                        if self.is_copy {
+                            request.metadata_mut().insert(COPY, MetadataValue::from_static("1"));
                         }
                         let failure = match send(channel.clone(), request).await {
                             Ok(response) => return Ok(response),
@@ -536,12 +550,13 @@ fn to_error(status: &Status, address: &Arc<str>) -> CallFailure {
 
 impl<M> Clone for Admin<M> {
     fn clone(&self) -> Self {
-        let Self { core, timeout, only, is_dry_run, .. } = self;
+        let Self { core, timeout, only, is_dry_run, is_copy, .. } = self;
         let core = core.clone();
         let timeout = *timeout;
         let only = only.clone();
         let is_dry_run = *is_dry_run;
-        Self { core, timeout, only, is_dry_run, messages: PhantomData }
+        let is_copy = *is_copy;
+        Self { core, timeout, only, is_dry_run, is_copy, messages: PhantomData }
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::LazyLock;
 use bytes::{BufMut as _, Bytes};
 
 pub use self::links::{Coverage, Link, PagedHead};
+use crate::pb::admin::v1::{Keyspace, KeyspaceKind};
 use crate::slot::{SLOTS, Slot};
 
 /// The number of databases that SELECT accepts.
@@ -44,6 +45,28 @@ static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
 pub fn database(keyspace: &str) -> Option<u32> {
     let digits = keyspace.strip_prefix("redis")?;
     digits.parse::<u32>().ok().filter(|number| *number < DATABASES && number.to_string() == digits)
+}
+
+/// A keyspace setting with which nodes refuse all commands of the Redis database that the keyspace stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockingSetting {
+    /// A range keyspace has no hash slots.
+    RangeKind,
+    /// A maximum key age would expire single pages of large values.
+    MaxAge,
+}
+
+impl BlockingSetting {
+    /// Returns the setting that blocks the keyspace's database; `None` if it has none, or if it stores no database.
+    #[must_use]
+    pub fn of(keyspace: &Keyspace) -> Option<Self> {
+        let setting = match keyspace.kind() {
+            KeyspaceKind::Range => Self::RangeKind,
+            KeyspaceKind::Hash | KeyspaceKind::Unspecified if keyspace.max_age_seconds > 0 => Self::MaxAge,
+            KeyspaceKind::Hash | KeyspaceKind::Unspecified => return None,
+        };
+        database(&keyspace.name).map(|_| setting)
+    }
 }
 
 /// The kind of a row whose key is not a user's.

@@ -97,7 +97,7 @@ pub(crate) async fn set_link(client: &Client, name: &str, link: KeyspaceLink) ->
 
 async fn change(client: &Client, request: UpdateKeyspaceRequest) -> Result<Keyspace> {
     let name = request.name.clone();
-    let changed = client.admin().latest().update_keyspace(request).await;
+    let changed = client.admin().latest().copying().update_keyspace(request).await;
     Ok(changed.doing(|| format!("change keyspace {name}"))?.keyspace.unwrap_or_default())
 }
 

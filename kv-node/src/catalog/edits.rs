@@ -27,6 +27,9 @@ use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};
 
 use super::records::Records;
 
+/// Default replication factor: the smallest that survives the loss of a node.
+const REPLICAS_DEFAULT: u32 = 3;
+
 /// Maximum replication factor; more replicas only add cost.
 pub const REPLICAS_MAX: u32 = 7;
 

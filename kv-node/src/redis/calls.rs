@@ -22,6 +22,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{self as pb, RequestHeader};
+use kv_proto::redis_rows::BlockingSetting;
 use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
@@ -77,15 +78,16 @@ impl Redis {
     /// Returns a database's keyspace, if its options allow Redis data.
     pub(super) fn space(&self, name: String) -> Result<Space, ServiceError> {
         let header = RequestHeader { keyspace: name, ..RequestHeader::default() };
-        let space = self.shared().routing(&self.shared().view.load()).space(&header)?;
-        let has_age =
-            self.shared().view.load().policies().of(space.id.0).is_some_and(|policy| policy.max_age.is_some());
-        let why = match space.layout {
-            Layout::Hash if !has_age => return Ok(space),
-            Layout::Hash => {
+        let view = self.shared().view.load();
+        let space = self.shared().routing(&view).space(&header)?;
+        let why = match view.keyspace(&header.keyspace).and_then(BlockingSetting::of) {
+            None => return Ok(space),
+            Some(BlockingSetting::MaxAge) => {
                 "has a maximum key age, which would expire parts of large Redis values: remove the maximum age"
             }
-            Layout::Range => "is a range keyspace, but a Redis database needs a hash keyspace: delete it",
+            Some(BlockingSetting::RangeKind) => {
+                "is a range keyspace, but a Redis database needs a hash keyspace: delete it"
+            }
         };
         Err(ServiceError::Refused { why: format!("keyspace {:?} {why}", header.keyspace), force: String::new() })
     }

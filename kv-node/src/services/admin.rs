@@ -46,8 +46,8 @@ use kv_proto::pb::raft::v1::{CheckStep, ReplicaStepRequest, TransferLeaderStep};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use self::at_leader::until;
 pub(super) use self::at_leader::{Decide, refuse_dry, version_of};
+use self::at_leader::{needs_settings_check, until};
 pub(super) use self::subjects::AuditSubject;
 use super::peer::lost;
 use crate::catalog::edits::{actions, keyspaces, levels, nodes};
@@ -119,6 +119,9 @@ impl AdminApi {
         &self,
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
+        if needs_settings_check(&request) {
+            keyspaces::check_create(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref())?;
+        }
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node), now_ms())?;
             Ok((change, CreateKeyspaceResponse { keyspace: Some(keyspace) }))
@@ -304,6 +307,9 @@ impl AdminService for AdminApi {
         &self,
         request: Request<UpdateKeyspaceRequest>,
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
+        if needs_settings_check(&request) {
+            keyspaces::check_update(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref())?;
+        }
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))

@@ -2,15 +2,14 @@
 //!
 //! Not here: damaged values (`redis_values`).
 
-use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, KeyspaceState, SettingListing};
-use kv_proto::redis_rows::database;
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState, SettingListing};
+use kv_proto::redis_rows::{BlockingSetting, database};
 
 use super::{Facts, Finding, Severity, finding};
 
 /// Returns whether nodes refuse the Redis commands of the database that this keyspace stores.
 pub fn blocks_redis(keyspace: &Keyspace) -> bool {
-    let is_unfit = keyspace.kind() == KeyspaceKind::Range || keyspace.max_age_seconds > 0;
-    is_unfit && keyspace.state() != KeyspaceState::Deleting && database(&keyspace.name).is_some()
+    keyspace.state() != KeyspaceState::Deleting && BlockingSetting::of(keyspace).is_some()
 }
 
 /// Returns whether a node with these settings listens for Redis clients.
@@ -33,20 +32,20 @@ fn finding_of(keyspace: &Keyspace, severity: Severity) -> Option<Finding> {
         let what = format!("all commands on Redis database {database} are refused, because keyspace {name} {cause}");
         finding(severity, "redis-database-blocked", format!("keyspace {name}"), what)
     };
-    Some(if keyspace.kind() == KeyspaceKind::Range {
-        blocked("is a range keyspace")
+    Some(match BlockingSetting::of(keyspace)? {
+        BlockingSetting::RangeKind => blocked("is a range keyspace")
             .help("to use the database, first save the keyspace's keys", format!("kvctl -k {name} export {name}.jsonl"))
-            .help("then delete it; the next Redis command recreates it", format!("kvctl keyspace delete {name}"))
-    } else {
-        blocked("has a maximum key age")
-            .help("to use the database, remove the maximum age", format!("kvctl keyspace update {name} --max-age 0s"))
+            .help("then delete it; the next Redis command recreates it", format!("kvctl keyspace delete {name}")),
+        BlockingSetting::MaxAge => blocked("has a maximum key age")
+            .help("to use the database, remove the maximum age", format!("kvctl keyspace update {name} --max-age 0s")),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::KeyspaceKind;
+
     use super::super::tests::{healthy, names, text};
-    use super::*;
 
     #[test]
     fn a_blocked_database_is_critical_only_in_a_cluster_with_a_redis_port() {

@@ -10,6 +10,7 @@ use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, ShardListing};
 
+use super::redis_keyspaces::blocks_redis;
 use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
 
@@ -42,6 +43,10 @@ fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
     let found = finding(Severity::Critical, "timestamps-ahead", subject, what)
         .help("first check on each machine that the clocks are not behind", "timedatectl timesync-status")
         .help(wait, "kvctl doctor");
+    // The cluster would refuse to create the keyspace again after its deletion.
+    if blocks_redis(keyspace) {
+        return Some(found);
+    }
     let recreate = "or stop the keyspace's writers and recreate it";
     // Commands without the tenant would store an encrypted keyspace in plaintext, and its name is not among the facts.
     if keyspace.tenant_id != 0 || keyspace.link.is_some() {
@@ -104,6 +109,10 @@ mod tests {
         facts.keyspaces[0].set_audit(AuditLevel::All);
         let (_, commands) = text(&facts, "timestamps-ahead");
         assert!(commands[2].contains(" --retention 3600s --max-age 60s --audit all && "), "{commands:?}");
+
+        let mut blocked = facts.clone();
+        blocked.keyspaces[0].name = "redis0".into();
+        assert!(!text(&blocked, "timestamps-ahead").1.concat().contains("keyspace delete"));
 
         facts.keyspaces[0].tenant_id = 7;
         let (_, commands) = text(&facts, "timestamps-ahead");

@@ -7,15 +7,17 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::levels::{LEASES, SCHEDULES, SPLITS};
 use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX, NAME_BYTES_MAX};
+use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{
     Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
     UpdateKeyspaceRequest,
 };
 use kv_proto::placement;
+use kv_proto::redis_rows::BlockingSetting;
 
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
-use super::{REPLICAS_MAX, cluster, refused, require_level, tenants};
+use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, refused, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -31,14 +33,52 @@ const SPLIT_BYTES_MIN: u64 = 1 << 20;
 /// Maximum number of leader zones; well above the maximum replication factor.
 const LEADER_ZONES_MAX: usize = 16;
 
-/// Default replication factor.
-const REPLICAS_DEFAULT: u32 = 3;
-
 /// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace matches the request.
 const IDENTICAL: &str = "keyspace with these settings";
 
 /// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace differs or is being deleted.
 const OTHER: &str = "keyspace with other settings";
+
+/// Refuses to create a keyspace whose settings would not work. `existing` is the keyspace of that name, for which
+/// [`create`] has its own error. A copy of a keyspace, as in a restore, skips this check.
+pub fn check_create(existing: Option<&Keyspace>, request: &CreateKeyspaceRequest) -> Result<(), ServiceError> {
+    if existing.is_some_and(|keyspace| keyspace.state() != KeyspaceState::Deleting) {
+        return Ok(());
+    }
+    check_audit(request.audit)?;
+    let CreateKeyspaceRequest { kind, max_age_seconds, .. } = *request;
+    check_redis(&Keyspace { name: request.name.clone(), kind, max_age_seconds, ..Keyspace::default() })
+}
+
+/// Refuses an update after which the keyspace's settings would not work. A Redis database that is blocked already
+/// accepts every update. A copy of a keyspace, as in a restore, skips this check.
+pub fn check_update(existing: Option<&Keyspace>, request: &UpdateKeyspaceRequest) -> Result<(), ServiceError> {
+    check_audit(request.audit)?;
+    if existing.and_then(BlockingSetting::of).is_some() {
+        return Ok(());
+    }
+    let max_age_seconds = request.max_age_seconds.unwrap_or(0);
+    check_redis(&Keyspace { name: request.name.clone(), max_age_seconds, ..Keyspace::default() })
+}
+
+/// An unknown level would turn the audit off.
+fn check_audit(level: i32) -> Result<(), ServiceError> {
+    AuditLevel::try_from(level).map(drop).map_err(|_| ServiceError::invalid("audit", "must be off, writes or all"))
+}
+
+fn check_redis(keyspace: &Keyspace) -> Result<(), ServiceError> {
+    let (field, rule, remedy) = match BlockingSetting::of(keyspace) {
+        None => return Ok(()),
+        Some(BlockingSetting::RangeKind) => ("kind", "must be hash", "create a hash keyspace"),
+        Some(BlockingSetting::MaxAge) => ("max_age_seconds", "must not be set", "give its keys a TTL with EXPIRE"),
+    };
+    let name = &keyspace.name;
+    let why = format!(
+        "{rule} for {name}, because this Redis database would refuse all commands: {remedy}, or use a keyspace with \
+         another name"
+    );
+    Err(ServiceError::invalid(field, why))
+}
 
 /// Creates a keyspace, spreading its replicas and preferred leaders evenly over the `usable` nodes. If those are too
 /// few for all replicas but enough for a majority, the remaining replicas are assigned to unreachable nodes.
@@ -65,7 +105,9 @@ pub fn create(
         cluster.next_keyspace_id += 1;
         cluster.next_keyspace_id - 1
     };
-    let plan = Plan { request, id, replicas };
+    // In a smaller cluster there is no choice, so `kvctl doctor` reports the keyspace once the cluster has grown.
+    let is_few_by_choice = replicas < REPLICAS_DEFAULT && has_default_size(records);
+    let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
     if asks {
@@ -186,7 +228,7 @@ fn zone_error(zone: &str) -> Option<String> {
 /// Whether a keyspace matches every setting that the request specifies. If so, a client that retries after an unknown
 /// outcome can treat the creation as done.
 fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeyspaceRequest) -> bool {
-    let plan = Plan { request, id: keyspace.keyspace_id, replicas: keyspace.replicas };
+    let plan = Plan { request, id: keyspace.keyspace_id, replicas: keyspace.replicas, is_few_by_choice: false };
     let mut shards: Vec<&Shard> =
         records.shards.values().filter(|shard| shard.keyspace_id == keyspace.keyspace_id).collect();
     shards.sort_by(|one, other| one.start.cmp(&other.start));
@@ -205,6 +247,8 @@ struct Plan<'a> {
     request: &'a CreateKeyspaceRequest,
     id: u32,
     replicas: u32,
+    /// Whether the request asks for fewer replicas than the cluster would give it by default.
+    is_few_by_choice: bool,
 }
 
 impl Plan<'_> {
@@ -215,7 +259,11 @@ impl Plan<'_> {
             let remedy = "start, undrain or add nodes, or ask for fewer replicas";
             let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"), "");
             let spread = loads.place(voters).ok_or_else(too_few)?;
-            change.put(Record::Shard(new_shard(cluster.next_shard_id, self.id, &range, &spread)));
+            let mut shard = new_shard(cluster.next_shard_id, self.id, &range, &spread);
+            if self.is_few_by_choice {
+                (shard.fewer_voters, shard.voters) = (true, self.replicas);
+            }
+            change.put(Record::Shard(shard));
             cluster.next_shard_id += 1;
         }
         let keyspace = Keyspace {
@@ -251,12 +299,17 @@ impl Plan<'_> {
     }
 }
 
-/// Returns the replication factor. The default counts all members, so that an outage or a drain cannot lower it.
+/// Whether the cluster has enough nodes for the default replication factor. All members count, so that an outage or a
+/// drain cannot lower the default.
+fn has_default_size(records: &Records) -> bool {
+    records.nodes.values().filter(|node| is_member(node)).count() >= REPLICAS_DEFAULT as usize
+}
+
+/// Returns the replication factor.
 fn replicas(records: &Records, request: &CreateKeyspaceRequest) -> u32 {
-    let members = records.nodes.values().filter(|node| is_member(node)).count();
     match request.replicas {
-        0 if members < REPLICAS_DEFAULT as usize => 1,
-        0 => REPLICAS_DEFAULT,
+        0 if has_default_size(records) => REPLICAS_DEFAULT,
+        0 => 1,
         asked => asked,
     }
 }

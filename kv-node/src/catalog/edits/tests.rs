@@ -3,8 +3,8 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::{FIRST, SPLITS};
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
-    ChangeVotersRequest, CreateKeyspaceRequest, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node, NodeState,
-    SplitMode, UpdateKeyspaceRequest, UpdateNodeRequest,
+    ChangeVotersRequest, CreateKeyspaceRequest, Keyspace, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node,
+    NodeState, SplitMode, UpdateKeyspaceRequest, UpdateNodeRequest,
 };
 use kv_proto::pb::raft::v1::JoinRequest;
 use kv_proto::timestamp::Timestamp;
@@ -307,4 +307,69 @@ fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
     assert_eq!((forced.shards[&shard_id].fewer_voters, forced.shards[&shard_id].voters), (true, 2));
     let (change, _) = actions::cancel(&forced, action.action_id, 8).unwrap();
     assert_eq!(change.applied_to(&forced, Timestamp(6)).shards[&shard_id], records.shards[&shard_id]);
+}
+
+#[test]
+fn a_single_replica_is_recorded_as_a_choice_only_if_the_cluster_offered_three() {
+    let (two, _) = join(&one_node(), 2, "a:2");
+    let request = CreateKeyspaceRequest { name: "a".into(), replicas: 1, shards: 1, ..Default::default() };
+    let created = |records: &Records| {
+        keyspaces::create(records, &request, |_| true, 7).unwrap().0.applied_to(records, Timestamp(4))
+    };
+    let is_chosen = |records: &Records| records.shards.values().next_back().unwrap().fewer_voters;
+    assert!(is_chosen(&created(&join(&two, 3, "a:3").0)));
+
+    let (mut grown, _) = join(&created(&two), 3, "a:3");
+    assert!(!is_chosen(&grown));
+    grown.shards.values_mut().for_each(|shard| shard.creating = false);
+    let shard_id = *grown.shards.keys().next_back().unwrap();
+    let is_chosen_after = |records: &Records, node_ids: &[u64], force: &[&str]| {
+        let force = force.iter().map(ToString::to_string).collect();
+        let request = ChangeVotersRequest { shard_id, node_ids: node_ids.to_vec(), force, epoch: 0 };
+        is_chosen(&actions::change_voters(records, &request, 7).unwrap().0.applied_to(records, Timestamp(9)))
+    };
+    assert!(!is_chosen_after(&grown, &[3], &[]));
+    assert!(is_chosen_after(&grown, &[3], &["quorum"]));
+    grown.shards.get_mut(&shard_id).unwrap().fewer_voters = true;
+    assert!(is_chosen_after(&grown, &[3], &[]));
+    assert!(!is_chosen_after(&grown, &[1, 2, 3], &[]));
+}
+
+#[test]
+fn settings_that_would_not_work_are_refused_unless_the_keyspace_has_them_already() {
+    let field = |checked: Result<(), ServiceError>| match checked {
+        Ok(()) => String::new(),
+        Err(ServiceError::Invalid { violations }) => violations[0].field.clone(),
+        Err(error) => panic!("{error}"),
+    };
+    let working = Keyspace { name: "redis0".into(), ..Default::default() };
+    let blocked = Keyspace { max_age_seconds: 60, ..working.clone() };
+    let create = |name: &str, kind: KeyspaceKind, max_age_seconds| CreateKeyspaceRequest {
+        name: name.into(),
+        kind: kind.into(),
+        max_age_seconds,
+        ..Default::default()
+    };
+    for (existing, request, expected) in [
+        (None, create("redis0", KeyspaceKind::Range, 0), "kind"),
+        (None, create("redis15", KeyspaceKind::Unspecified, 1), "max_age_seconds"),
+        (None, CreateKeyspaceRequest { audit: 77, ..create("a", KeyspaceKind::Hash, 0) }, "audit"),
+        (None, create("redis0", KeyspaceKind::Hash, 0), ""),
+        (None, create("redis16", KeyspaceKind::Range, 1), ""),
+        (Some(&blocked), create("redis0", KeyspaceKind::Hash, 60), ""),
+    ] {
+        assert_eq!(field(keyspaces::check_create(existing, &request)), expected, "{request:?}");
+    }
+    let update =
+        |max_age_seconds| UpdateKeyspaceRequest { name: "redis0".into(), max_age_seconds, ..Default::default() };
+    for (existing, request, expected) in [
+        (&working, update(Some(1)), "max_age_seconds"),
+        (&working, UpdateKeyspaceRequest { audit: 77, ..update(None) }, "audit"),
+        (&working, update(Some(0)), ""),
+        (&blocked, update(Some(0)), ""),
+        (&blocked, update(Some(120)), ""),
+        (&blocked, update(None), ""),
+    ] {
+        assert_eq!(field(keyspaces::check_update(Some(existing), &request)), expected, "{request:?}");
+    }
 }

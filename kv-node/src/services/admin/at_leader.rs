@@ -55,6 +55,9 @@ const HOPS: &str = "kv-hops";
 /// Request header: `1` returns the response to a change without making it.
 const DRY_RUN: &str = "kv-dry-run";
 
+/// Request header: the request reproduces a keyspace of a backup or of another cluster, with whatever settings it has.
+const COPY: &str = "kv-copy";
+
 /// Request header of a forwarded request: the user's permission to recheck at commit.
 const GUARD_HEADER: &str = "kv-warrant";
 
@@ -305,6 +308,12 @@ pub(in crate::services) fn refuse_dry<T>(request: &Request<T>) -> Result<(), Ser
         ));
     }
     Ok(())
+}
+
+/// Returns whether this node must refuse keyspace settings that would not work. The node that the client contacted
+/// checks them, and not the catalog leader, because nodes of earlier releases do not forward [`COPY`].
+pub(super) fn needs_settings_check<T>(request: &Request<T>) -> bool {
+    !request.metadata().contains_key(COPY) && !request.metadata().contains_key(HOPS)
 }
 
 fn hops<T>(request: &Request<T>) -> Result<u32, ServiceError> {
