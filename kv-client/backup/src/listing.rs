@@ -1,5 +1,7 @@
 //! Lists, finds and deletes the backups in a directory or bucket, and resolves chains of incremental backups.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use kv_client::Timestamp;
 
@@ -219,6 +221,18 @@ pub async fn chain(target: &Target, manifest: Manifest) -> Result<Vec<Manifest>>
     }
     chain.reverse();
     Ok(chain)
+}
+
+/// Returns the IDs of those finished backups whose base backups are all among them. The others cannot be restored.
+pub fn restorable<'m>(done: impl IntoIterator<Item = &'m Manifest>) -> BTreeSet<&'m str> {
+    let bases: BTreeMap<&str, Option<&str>> =
+        done.into_iter().map(|manifest| (manifest.id.as_str(), manifest.base.as_deref())).collect();
+    let reaches_full_backup = |id: &&str| {
+        let chain = std::iter::successors(bases.get(*id), |base| bases.get((**base)?));
+        // The limit ends a cycle, which only forged manifests can form.
+        chain.take(bases.len()).any(Option::is_none)
+    };
+    bases.keys().copied().filter(reaches_full_backup).collect()
 }
 
 /// Reads the plan of an unfinished backup.

@@ -1,6 +1,7 @@
 //! Applies a retention period to a target: deletes the backups and archived changes that are no longer needed.
 //!
-//! Invariants: each cluster's latest backup is kept, and so is every base of a kept incremental backup.
+//! Invariants: each cluster's latest backup is kept, and so is every base of a kept incremental backup. A backup that
+//! has lost a base never replaces one that can be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use kv_proto::timestamp::now_ms;
 
 use crate::archive::{begins_after, needed_from};
 use crate::error::Result;
-use crate::listing::{Listed, baselines, delete, finished, list, plan};
+use crate::listing::{Listed, baselines, delete, finished, list, plan, restorable};
 use crate::manifest::Manifest;
 use crate::plan::id as name_at;
 use crate::record::{ARCHIVE, Record};
@@ -31,6 +32,16 @@ pub struct Pruned {
 /// Returns the backups of one cluster that no restore at or after `from` needs, oldest first. The `bases` of backups in
 /// progress are kept.
 fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String> {
+    let restorable = restorable(done.iter().copied());
+    let intact: Vec<&Manifest> = done.iter().copied().filter(|one| restorable.contains(one.id.as_str())).collect();
+    // Backups that have lost a base stay for their usual time, because the base may be put back.
+    let mut kept = needed(done, bases, from);
+    kept.extend(needed(&intact, bases, from));
+    done.iter().map(|manifest| &manifest.id).filter(|id| !kept.contains(id.as_str())).cloned().collect()
+}
+
+/// Returns the backups that restores at or after `from` would read, if all of `done` could be restored.
+fn needed<'m>(done: &[&'m Manifest], bases: &'m [String], from: Timestamp) -> BTreeSet<&'m str> {
     let (early, late): (Vec<&Manifest>, Vec<&Manifest>) =
         done.iter().copied().partition(|manifest| manifest.timestamp() <= from);
     let mut needed: BTreeSet<&str> = late.iter().chain(done.last()).map(|manifest| manifest.id.as_str()).collect();
@@ -48,7 +59,7 @@ fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String>
             needed.insert(base);
         }
     }
-    done.iter().map(|manifest| &manifest.id).filter(|id| !needed.contains(id.as_str())).cloned().collect()
+    needed
 }
 
 /// Returns the timestamp from which the archives of keyspaces that exist at `from` are needed. `kept` are the backups
@@ -108,8 +119,10 @@ async fn prune_baselines(target: &Target, backups: &[Manifest], from: Timestamp)
     sweep(&target, &listed).await?;
     let mut done = finished(listed);
     done.retain(|baseline| backups.iter().any(|backup| backup.cluster_id == baseline.cluster_id));
+    let restorable = restorable(backups);
+    let others = backups.iter().filter(|backup| restorable.contains(backup.id.as_str())).chain(&done);
     let mut files = 0;
-    for baseline in done.iter().filter(|baseline| is_superseded(baseline, backups.iter().chain(&done), from)) {
+    for baseline in done.iter().filter(|baseline| is_superseded(baseline, others.clone(), from)) {
         delete(&target, &baseline.id).await?;
         files += 1 + baseline.keyspaces.values().map(|keyspace| keyspace.parts.len()).sum::<usize>();
     }
@@ -147,23 +160,45 @@ pub fn prune<'a>(target: &'a Target, from: Timestamp, of: Option<&'a str>) -> Lo
     Box::pin(run(target, from, of))
 }
 
+/// Returns the IDs of the finished backups that [`prune`] would delete, and deletes nothing.
+///
+/// # Errors
+/// If the target cannot be read.
+pub async fn preview(target: &Target, from: Timestamp) -> Result<Vec<String>> {
+    let listed = list(target).await?;
+    let mut bases = Vec::new();
+    for listed in &listed {
+        if let Listed::Unfinished { id } = listed {
+            bases.extend(plan(target, id).await?.and_then(|plan| plan.base));
+        }
+    }
+    Ok(surplus_of_all_clusters(&finished(listed), &bases, from))
+}
+
+fn clusters(done: &[Manifest]) -> BTreeSet<&str> {
+    done.iter().map(|manifest| manifest.cluster_id.as_str()).collect()
+}
+
+fn surplus_of_all_clusters(done: &[Manifest], bases: &[String], from: Timestamp) -> Vec<String> {
+    let of_cluster = |cluster: &str| {
+        let own: Vec<_> = done.iter().filter(|manifest| manifest.cluster_id == cluster).collect();
+        surplus(&own, bases, from)
+    };
+    clusters(done).into_iter().flat_map(of_cluster).collect()
+}
+
 async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Pruned> {
     let listed = list(target).await?;
     let bases = sweep(target, &listed).await?;
     let mut done = finished(listed);
     done.retain(|manifest| of.is_none_or(|cluster| manifest.cluster_id == cluster));
-    let clusters: BTreeSet<&str> = done.iter().map(|manifest| manifest.cluster_id.as_str()).collect();
-    let surplus = clusters.iter().flat_map(|cluster| {
-        let own: Vec<_> = done.iter().filter(|manifest| manifest.cluster_id == *cluster).collect();
-        surplus(&own, &bases, from)
-    });
-    let mut pruned = Pruned { backups: surplus.collect(), files: 0 };
+    let mut pruned = Pruned { backups: surplus_of_all_clusters(&done, &bases, from), files: 0 };
     // Newest first, so that no remaining backup depends on a deleted one.
     for id in pruned.backups.iter().rev() {
         delete(target, id).await?;
     }
     pruned.files += prune_baselines(target, &done, from).await?;
-    for cluster in clusters {
+    for cluster in clusters(&done) {
         let is_kept = |manifest: &&Manifest| manifest.cluster_id == cluster && !pruned.backups.contains(&manifest.id);
         let kept: Vec<&Manifest> = done.iter().filter(is_kept).collect();
         pruned.files += prune_archive(target, &kept, &bases, from).await?;
@@ -205,6 +240,20 @@ mod tests {
         assert_eq!([5, 15, 25, 45, 55].map(pruned), ["", "", "a", "a", "abcd"]);
         assert_eq!(surplus(&all, &["d".to_owned()], Timestamp(55)), ["a"], "another one is being made on top of it");
         assert_eq!(surplus(&[], &[], Timestamp(9)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_backup_that_has_lost_its_base_replaces_no_restorable_one() {
+        let all = [
+            backup("a", 10, None, &["k"]),
+            backup("c", 30, Some("lost"), &["k"]),
+            backup("d", 40, Some("c"), &["k"]),
+            backup("e", 50, None, &["k"]),
+        ];
+        let all: Vec<_> = all.iter().collect();
+        let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
+        assert_eq!([35, 45, 55].map(pruned), ["", "", "acd"]);
+        assert!(restorable([&backup("a", 10, Some("a"), &["k"])]).is_empty());
     }
 
     #[test]

@@ -1,8 +1,10 @@
-//! `kvctl backup`: creates, lists, verifies, restores and deletes backups in a directory or an S3-compatible store.
+//! `kvctl backup`: creates, lists and verifies backups in a directory or an S3-compatible store.
 //!
-//! Not here: reading and writing backup files (kv-backup); continuous archiving for point-in-time recovery (`archive`).
+//! Not here: reading and writing backup files (kv-backup); continuous archiving for point-in-time recovery (`archive`);
+//! deleting and pruning (`delete`).
 
 mod archive;
+mod delete;
 pub(crate) mod schedule;
 mod restore;
 mod restore_report;
@@ -15,24 +17,21 @@ use clap::Subcommand;
 use kv_backup::create::{self, create};
 use kv_backup::error::BackupError;
 use kv_backup::key_counts::KeyCounts;
-use kv_backup::listing::{self, BackupSelector, Listed, chain, elsewhere, find};
+use kv_backup::listing::{BackupSelector, Listed, chain, elsewhere, find, restorable};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
-use kv_backup::prune::prune;
 use kv_backup::target::{Startup, Target};
 use kv_backup::verify::verify;
-use kv_proto::timestamp;
-use kv_proto::timestamp::Timestamp;
 use kv_view::encryption::backup_key;
 use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::commands::backup::archive::ArchiveArgs;
+use crate::commands::backup::delete::{DeleteArgs, PruneArgs, finished, name};
 use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::context::Context;
-use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Output, Text, toned};
 use crate::io::progress;
@@ -57,26 +56,12 @@ pub(crate) enum BackupCommand {
     /// Archive changes continuously for point-in-time recovery, until stopped
     Archive(ArchiveArgs),
     /// Delete backups and archived changes that are older than a recovery window
-    Prune {
-        #[command(flatten)]
-        target: TargetArg,
-        /// How far back restores must remain possible; the latest backup is always kept
-        #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-        keep: Duration,
-    },
+    Prune(PruneArgs),
     /// Manage scheduled backups
     #[command(subcommand)]
     Schedule(ScheduleCommand),
     /// Delete a backup; incremental backups based on it become unusable
-    Delete {
-        #[command(flatten)]
-        target: TargetArg,
-        /// Backup ID, from `backup list`
-        id: String,
-        /// Do not prompt for confirmation
-        #[arg(long)]
-        yes: bool,
-    },
+    Delete(DeleteArgs),
 }
 
 /// Arguments of `backup create`.
@@ -124,7 +109,14 @@ impl Context {
                 let (listed, counts): (Vec<Listed>, Vec<KeyCounts>) =
                     KeyCounts::list(&target).await.map_err(failed)?.into_iter().unzip();
                 let hint = if listed.is_empty() { elsewhere(&target).await.map_err(failed)? } else { None };
-                let backups = listed.iter().zip(&counts).map(|(one, counts)| listed_json(one, counts));
+                let restorable = restorable(finished(&listed));
+                let backups = listed.iter().zip(&counts).map(|(one, counts)| {
+                    let mut json = listed_json(one, counts);
+                    if let Value::Object(fields) = &mut json {
+                        fields.insert("restorable".into(), restorable.contains(name(one)).into());
+                    }
+                    json
+                });
                 let json = json!({ "backups": backups.collect::<Vec<_>>() });
                 self.output.show(json, |style| {
                     let nothing =
@@ -137,33 +129,8 @@ impl Context {
             BackupCommand::Restore(args) => self.restore_backup(args).await,
             BackupCommand::Archive(args) => self.archive(args).await,
             BackupCommand::Schedule(command) => self.schedule(command).await,
-            BackupCommand::Prune { target, keep } => {
-                let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
-                let from = Timestamp::from_millis(timestamp::now_ms().saturating_sub(keep_ms));
-                let pruned = prune(&self.open_target(target, false)?, from, None).await.map_err(failed)?;
-                let json = json!({ "deleted": pruned.backups, "archive_files_deleted": pruned.files });
-                self.output.show(json, |_| {
-                    let backups = human::count(pruned.backups.len(), "backup");
-                    format!("{backups} and {} of the archive deleted", human::count(pruned.files, "file"))
-                })?;
-                Ok(Exit::Ok)
-            }
-            BackupCommand::Delete { target, id, yes } => {
-                let target = self.open_target(target, false)?;
-                let listed = listing::list(&target).await.map_err(failed)?;
-                if !listed.iter().any(|listed| name(listed) == id) {
-                    return Err(Failure::no("NOT_FOUND", format!("{target} has no backup {id}")));
-                }
-                if !yes {
-                    let dependents = listed.iter().filter(|listed| base(listed) == Some(id)).map(name);
-                    let lost: Vec<_> =
-                        dependents.map(|name| format!(" Backup {name} cannot be restored without it.")).collect();
-                    self.confirm(&format!("Delete backup {id}?{} Type yes:", lost.concat())).await?;
-                }
-                listing::delete(&target, id).await.map_err(failed)?;
-                self.output.show(json!({ "deleted": id }), |_| format!("backup {id} is deleted"))?;
-                Ok(Exit::Ok)
-            }
+            BackupCommand::Prune(args) => self.prune_backups(args).await,
+            BackupCommand::Delete(args) => self.delete_backup(args).await,
         }
     }
 
@@ -243,21 +210,6 @@ fn cluster(listed: &Listed) -> Option<&str> {
     }
 }
 
-/// Returns the ID of the backup that an incremental backup is based on.
-fn base(listed: &Listed) -> Option<&str> {
-    match listed {
-        Listed::Done(manifest) => manifest.base.as_deref(),
-        Listed::Unfinished { .. } | Listed::Damaged { .. } => None,
-    }
-}
-
-fn name(listed: &Listed) -> &str {
-    match listed {
-        Listed::Done(manifest) => &manifest.id,
-        Listed::Unfinished { id } | Listed::Damaged { id, .. } => id,
-    }
-}
-
 /// Returns the backup's keyspace names, separated by commas.
 fn names(manifest: &Manifest) -> String {
     manifest.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect::<Vec<_>>().join(", ")
@@ -311,6 +263,7 @@ fn listed_json(listed: &Listed, counts: &KeyCounts) -> Value {
 
 fn table(listed: &[Listed], counts: &[KeyCounts]) -> Grid {
     let clusters = listed.iter().filter_map(cluster).collect::<BTreeSet<_>>().len();
+    let restorable = restorable(finished(listed));
     let mut grid = Grid::new(&["BACKUP", "STATE", ">KEYS", ">SIZE", "CLUSTER=-", "_BASED ON=-", "_KEYSPACES=-"]);
     for (listed, counts) in listed.iter().zip(counts) {
         let nothing = || Text::from(human::NOTHING);
@@ -320,7 +273,11 @@ fn table(listed: &[Listed], counts: &[KeyCounts]) -> Grid {
         grid.row(match listed {
             Listed::Done(manifest) => vec![
                 manifest.id.as_str().into(),
-                toned("done", Tone::Good),
+                if restorable.contains(name(listed)) {
+                    toned("done", Tone::Good)
+                } else {
+                    toned("base missing", Tone::Bad)
+                },
                 key_count(manifest, counts).into(),
                 human::size(manifest.bytes()).into(),
                 if clusters > 1 { manifest.cluster_id.as_str().into() } else { nothing() },
