@@ -84,6 +84,7 @@ const (
 	ErrKeyspaceNotFound    Reason = fault.KeyspaceNotFound
 	ErrKeyspaceClosed      Reason = "KEYSPACE_CLOSED"
 	ErrNotFound            Reason = "NOT_FOUND"
+	ErrAlreadyExists       Reason = "ALREADY_EXISTS"
 	ErrRefused             Reason = "REFUSED"
 	ErrClusterMismatch     Reason = fault.ClusterMismatch
 	ErrUnauthenticated     Reason = fault.Unauthenticated

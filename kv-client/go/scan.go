@@ -8,8 +8,10 @@ import (
 	"context"
 	"iter"
 	"math"
+	"slices"
 
 	"example.com/kv/internal/execute"
+	"example.com/kv/internal/glob"
 	"example.com/kv/internal/keys"
 	"example.com/kv/internal/pb"
 )
@@ -20,7 +22,7 @@ const (
 	pageSizeMax     = 10_000
 )
 
-// ScanOption configures [Client.Scan]: a [ReadMode], [Limit], [PageSize], [Reverse] or [KeysOnly].
+// ScanOption configures [Client.Scan]: a [ReadMode], [Matching], [Limit], [PageSize], [Reverse] or [KeysOnly].
 type ScanOption interface {
 	applyToScan(*scan)
 }
@@ -30,6 +32,10 @@ type Limit int
 
 // PageSize is the maximum number of entries per request, from 1 to 10,000. The default is 1,000.
 type PageSize int
+
+// Matching keeps only the keys that match a glob pattern with *, ?, [a-z], [^a] and backslash escapes. The empty pattern
+// keeps all keys.
+type Matching string
 
 // ScanOrWatchOption configures either a scan or a watch.
 type ScanOrWatchOption interface {
@@ -53,6 +59,7 @@ func Reverse() ScanOption {
 
 func (reverse) applyToScan(s *scan)    { s.reverse = true }
 func (m ReadMode) applyToScan(s *scan) { s.mode = m }
+func (p Matching) applyToScan(s *scan) { s.pattern = string(p) }
 func (n Limit) applyToScan(s *scan)    { s.limit = int(n) }
 func (n PageSize) applyToScan(s *scan) { s.pageSize = int(n) }
 func (keysOnly) applyToScan(s *scan)   { s.keysOnly = true }
@@ -60,6 +67,7 @@ func (keysOnly) applyToScan(s *scan)   { s.keysOnly = true }
 type scan struct {
 	client          *Client
 	of              Keys
+	pattern         string
 	mode            ReadMode
 	limit, pageSize int
 	keysOnly        bool
@@ -91,7 +99,7 @@ func (c *Client) Scan(ctx context.Context, of Keys, options ...ScanOption) iter.
 		for given := 0; err == nil && !s.done; {
 			var page []*pb.KeyValue
 			page, err = s.page(ctx)
-			for _, found := range page {
+			for _, found := range s.matching(page) {
 				if given++; !yield(*entryOf(found), nil) || given == s.limit {
 					return
 				}
@@ -117,7 +125,13 @@ func (c *Client) scanAll(ctx context.Context, of Keys) ([]Entry, error) {
 // Count returns the number of keys without transferring them. It may take several requests, so use [At] for a
 // consistent count.
 func (c *Client) Count(ctx context.Context, of Keys, mode ...ReadMode) (int64, error) {
-	s := scan{client: c, of: of, mode: lastMode(mode), limit: math.MaxInt, pageSize: pageSizeMax, keysOnly: true, countOnly: true}
+	return c.CountMatching(ctx, of, "", mode...)
+}
+
+// CountMatching is like [Client.Count], for the keys that match a pattern. See [Matching].
+func (c *Client) CountMatching(ctx context.Context, of Keys, pattern string, mode ...ReadMode) (int64, error) {
+	s := scan{client: c, of: of, pattern: pattern, mode: lastMode(mode), limit: math.MaxInt, pageSize: pageSizeMax}
+	s.keysOnly, s.countOnly = true, true
 	if err := s.begin(ctx); err != nil {
 		return 0, err
 	}
@@ -128,9 +142,18 @@ func (c *Client) Count(ctx context.Context, of Keys, mode ...ReadMode) (int64, e
 			return 0, err
 		}
 		// An older node returns the entries instead of their count.
-		count += int64(page.GetCount()) + int64(len(page.GetEntries()))
+		count += int64(page.GetCount()) + int64(len(s.matching(page.GetEntries())))
 	}
 	return count, nil
+}
+
+// matching applies the pattern, which older nodes ignore.
+func (s *scan) matching(entries []*pb.KeyValue) []*pb.KeyValue {
+	if s.pattern == "" {
+		return entries
+	}
+	pattern := glob.New(s.pattern)
+	return slices.DeleteFunc(entries, func(entry *pb.KeyValue) bool { return !pattern.Matches(entry.GetKey()) })
 }
 
 func (s *scan) begin(ctx context.Context) error {
@@ -203,7 +226,7 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 func (s *scan) message(header *pb.RequestHeader) *pb.PipelineCall {
 	header.Reserve = s.reserve
 	request := &pb.ScanRequest{Header: header, Cursor: s.cursor, KeysOnly: s.keysOnly, Read: s.mode.message()}
-	request.Reverse, request.CountOnly = s.reverse, s.countOnly
+	request.Pattern, request.Reverse, request.CountOnly = []byte(s.pattern), s.reverse, s.countOnly
 	request.PageSize = int32(min(s.pageSize, s.limit))
 	if s.of.form == formPrefix {
 		request.Prefix = []byte(s.of.first)

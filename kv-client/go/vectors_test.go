@@ -15,6 +15,7 @@ import (
 	"example.com/kv/internal/budget"
 	"example.com/kv/internal/circuit"
 	"example.com/kv/internal/fault"
+	"example.com/kv/internal/glob"
 	"example.com/kv/internal/keys"
 	"example.com/kv/internal/pb"
 	"example.com/kv/internal/retry"
@@ -52,6 +53,19 @@ func faultOf(t *testing.T, encoded hexadecimal) *fault.Fault {
 		t.Fatal(err)
 	}
 	return fault.FromFailure(&failure)
+}
+
+func TestPatternsMatchTheKeysOfTheVectors(t *testing.T) {
+	for _, c := range vectors[struct {
+		Pattern          hexadecimal
+		Matching, Others []hexadecimal
+	}](t, "patterns") {
+		pattern := glob.New(string(c.Pattern))
+		found := slices.DeleteFunc(slices.Concat(c.Matching, c.Others), func(key hexadecimal) bool { return !pattern.Matches([]byte(key)) })
+		if !slices.Equal(found, c.Matching) {
+			t.Errorf("%q matches %q, expected %q", c.Pattern, found, c.Matching)
+		}
+	}
 }
 
 func TestKeysHaveTheSlotsAndEncodingsOfTheVectors(t *testing.T) {

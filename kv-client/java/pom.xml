@@ -77,10 +77,12 @@
           <protocVersion>${protobuf.version}</protocVersion>
           <sourceDirectories>
             <sourceDirectory>${project.basedir}/../../kv-proto/proto</sourceDirectory>
+            <sourceDirectory>${project.basedir}/src/main/proto</sourceDirectory>
           </sourceDirectories>
           <includes>
             <include>kv/v1/kv.proto</include>
             <include>kv/access/v1/access.proto</include>
+            <include>keyspaces.proto</include>
           </includes>
           <embedSourcesInClassOutputs>false</embedSourcesInClassOutputs>
         </configuration>

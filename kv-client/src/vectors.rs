@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, REASONS, ServiceError};
+use kv_proto::glob::Glob;
 use kv_proto::ids::{KeyspaceId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
@@ -331,4 +332,23 @@ fn positions() {
         json!({"reached": reached, "stored": hex(&pb::WatchStarted { positions: positions.to_pb(), after_timestamp: 0 }.encode_to_vec())})
     };
     keep("positions", stories.map(case));
+}
+
+#[test]
+fn patterns() {
+    let words = |text: &'static [u8]| text.split(|byte| *byte == b' ');
+    let patterns = words(
+        b"* ? ?? a a* *a a**b *a*b* *ab a?b [ab] [^a] [a-c] [c-a] [a\\-c] [a-] [-a] [a-c-e] [\\^a] [^^] [\\]] [] [^] []a] \
+          a[bc [a\\ a\\*b a\\ \\a . [\x7f-\xff] [^\xff] \xc3? *\xff",
+    );
+    let keys: Vec<_> =
+        words(b"a b c d - ^ ] \\ . \n \xff \xc3\xa9 a\\ a\xff ab ba aab abab a*b a/b a\nb xaxbx a[bc").collect();
+    let case = |pattern: &[u8]| {
+        let glob = Glob::new(pattern);
+        let listed = |expected: bool| -> Vec<String> {
+            keys.iter().filter(|key| glob.matches(key) == expected).map(|key| hex(key)).collect()
+        };
+        json!({"pattern": hex(pattern), "matching": listed(true), "others": listed(false)})
+    };
+    keep("patterns", patterns.map(case));
 }

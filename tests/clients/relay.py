@@ -14,12 +14,17 @@ class Relay:
         self._listener = socket.create_server((host, 0))
         self._sockets: list[socket.socket] = []
         self._is_dropping = False
+        self._trigger: bytes | None = None
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
     def drop_replies(self) -> None:
         """Until `reset`, open connections deliver only requests, and new connections are closed."""
         self._is_dropping = True
+
+    def drop_replies_from(self, trigger: bytes) -> None:
+        """Calls `drop_replies` once, before forwarding the first plaintext request that contains these bytes."""
+        self._trigger = trigger
 
     def reset(self) -> None:
         """Breaks the open connections, and forwards new ones in both directions."""
@@ -51,6 +56,9 @@ class Relay:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(1 << 16):
+                if not is_reply and (trigger := self._trigger) is not None and trigger in data:
+                    self._trigger = None
+                    self.drop_replies()
                 if not (is_reply and self._is_dropping):
                     sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)

@@ -46,6 +46,10 @@ def setUpModule() -> None:
     run(BINARIES / "kvctl", "cluster-secret", "--out", nodes[0].folder / "other")
     # The key as its file holds it, with the end of its line.
     given.update(key=control("key", "create", "ann"), ca=authority("secret"), other=authority("other"))
+    control("role", "create", "manager")
+    control("role", "grant", "manager", "observe,manage")
+    control("user", "create", "bo", "--role=manager", "--no-password")
+    given.update(manager_key=control("key", "create", "bo"))
 
 
 @long_tier("clients give a login only a few seconds")
@@ -76,6 +80,19 @@ class Closed(unittest.TestCase):
                 error = at_once
             self.assertEqual((error.reason, error.outcome), ("UNAUTHENTICATED", "NOT_APPLIED"))
             self.assertNotIn("mistaken", error.message)
+
+    @each
+    def test_keyspaces_are_managed_only_with_the_permissions_for_it(self, kv: Handle) -> None:
+        if kv.language == "rust":
+            return  # Its driver lacks these ops.
+        name = fresh("managed-").removesuffix("/")
+        ann, bo = (connect(kv.language, nodes, ca=given["ca"], bearer=given[key]) for key in ("key", "manager_key"))
+        bo.ask("create_keyspace", name=name, shards=1)
+        for error in (ann.refusal("create_keyspace", name=name + "-2"), ann.refusal("delete_keyspace", name=name)):
+            self.assertEqual((error.reason, error.outcome), ("PERMISSION_DENIED", "NOT_APPLIED"))
+        self.assertEqual(bo.ask("delete_keyspace", name=name), {"existed": True})
+        ann.ask("close")
+        bo.ask("close")
 
     @each
     def test_nodes_of_another_authority_are_not_trusted(self, kv: Handle) -> None:

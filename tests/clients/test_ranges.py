@@ -1,4 +1,4 @@
-"""Range deletions, counts and reverse scans of each client."""
+"""Range deletions, counts, reverse scans and patterns of each client."""
 
 import json
 import unittest
@@ -110,3 +110,40 @@ class CountsAndReverseScans(unittest.TestCase):
         for scans, counts in readers:
             scans.ask("close")
             counts.ask("close")
+
+
+class Patterns(unittest.TestCase):
+    """The scenario `patterns` covers nodes that ignore them, and the vectors cover the syntax."""
+
+    @each
+    def test_a_pattern_filters_a_scan_and_a_count_across_shards_and_pages(self, kv: Handle) -> None:
+        prefix = fresh()
+        keys = fill(kv, prefix, 40)
+        pattern, wanted = prefix + "0[^1]?", keys[:10] + keys[20:]
+        self.assertCountEqual(kv.keys(pattern=pattern, page_size=4), wanted)
+        self.assertCountEqual(kv.keys(prefix=prefix, pattern="*7", keys_only=True), keys[7::10])
+        self.assertEqual([count(kv, pattern=pattern), count(kv, prefix=prefix, pattern="*x")], [30, 0])
+        self.assertEqual(count(kv, prefix=prefix, pattern=""), 40)
+
+    @each
+    def test_a_pattern_combines_with_bounds_a_limit_reverse_order_and_a_snapshot(self, kv: Handle) -> None:
+        kv, prefix = kv.within(ORDERED), fresh("a")
+        keys = fill(kv, prefix, 40)
+        self.assertEqual(kv.keys(start=keys[8], end=keys[37], pattern="*7"), [keys[17], keys[27]])
+        self.assertEqual(kv.keys(prefix=prefix, pattern="*7", limit=2), [keys[7], keys[17]])
+        self.assertEqual(kv.keys(prefix=prefix, pattern="*7", limit=3, page_size=2, reverse=True), keys[37:7:-10])
+        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
+        kv.ask("delete", key=keys[7])
+        self.assertEqual(kv.keys(prefix=prefix, pattern="*07", read=read), [keys[7]])
+        self.assertEqual(count(kv, prefix=prefix, pattern="*7"), 3)
+
+    @each
+    def test_a_pattern_matches_bytes_and_has_at_most_256(self, kv: Handle) -> None:
+        prefix = fresh()
+        kv.put_all({prefix + end: "v" for end in ("\xff", "\xc3\xa9", "*", "a")})
+        self.assertEqual(kv.keys(pattern=prefix + "[\x80-\xff]"), [prefix + "\xff"])
+        self.assertEqual(kv.keys(pattern=prefix + "\\*"), [prefix + "*"])
+        for op in ("scan", "count"):
+            error = kv.refusal(op, pattern="?" * 257)
+            self.assertEqual(error.reason, "INVALID_REQUEST")
+            self.assertRegex(error.message, "pattern.*256")

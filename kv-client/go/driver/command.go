@@ -66,6 +66,7 @@ type command struct {
 
 	Key, Value, Prefix *text
 	Start, End         text
+	Pattern            text
 	Keys               []text
 	Read               *read
 	Limit              *kv.Limit
@@ -87,6 +88,12 @@ type command struct {
 	Consumer           string
 	Partitions         *int
 	Wait               *millis `json:"wait_ms"`
+
+	Kind             kv.KeyspaceKind
+	Shards, Replicas int
+	SplitKeys        []text `json:"split_keys"`
+	Retention        millis `json:"retention_ms"`
+	IfNotExists      bool   `json:"if_not_exists"`
 }
 
 type read struct {

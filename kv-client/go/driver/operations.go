@@ -38,6 +38,13 @@ func (d *driver) do(ctx context.Context, c *command) (object, error) {
 	ctx, cancel := c.context(ctx)
 	defer cancel()
 	switch c.Op {
+	case "create_keyspace":
+		return nil, createKeyspace(ctx, d.client(c), c)
+	case "keyspaces":
+		return keyspaces(ctx, d.client(c))
+	case "delete_keyspace":
+		existed, err := d.client(c).DeleteKeyspace(ctx, c.Name)
+		return object{"existed": existed}, err
 	case "watch":
 		return d.watch(ctx, c)
 	case "next":
@@ -129,7 +136,7 @@ func (d *driver) data(ctx context.Context, client *kv.Client, c *command) (objec
 		if err != nil {
 			return nil, err
 		}
-		count, err := client.Count(ctx, keys, c.Read.mode())
+		count, err := client.CountMatching(ctx, keys, string(c.Pattern), c.Read.mode())
 		return object{"count": count}, err
 	case "delete_range":
 		result, err := deleteRange(ctx, client, c)
@@ -198,7 +205,7 @@ func scan(ctx context.Context, client *kv.Client, c *command) (object, error) {
 	if err != nil {
 		return nil, err
 	}
-	options := []kv.ScanOption{c.Read.mode()}
+	options := []kv.ScanOption{c.Read.mode(), kv.Matching(c.Pattern)}
 	if c.Limit != nil {
 		options = append(options, *c.Limit)
 	}

@@ -198,6 +198,12 @@ public final class Driver {
         Bytes key = request.bytes("key");
         return switch (request.text("op")) {
             case "get" -> kv.get(key).thenApply(entry -> Fields.answer("entry", entry));
+            case "create_keyspace" ->
+                kv.createKeyspace(request.text("name"), request.keyspaceOptions())
+                        .thenApply(any -> Fields.answer());
+            case "keyspaces" -> kv.keyspaces().thenApply(listed -> Fields.answer("keyspaces", listed));
+            case "delete_keyspace" ->
+                kv.deleteKeyspace(request.text("name")).thenApply(existed -> Fields.answer("existed", existed));
             case "get_many" ->
                 kv.getMany(request.list("keys")
                                 .map(item -> Fields.decode(item.getAsString()))

@@ -10,6 +10,7 @@ import com.google.gson.JsonPrimitive;
 import java.time.Duration;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.Locale;
 import java.util.Optional;
 import java.util.stream.Stream;
 import kv.client.Bytes;
@@ -19,6 +20,8 @@ import kv.client.ConsumerRequest;
 import kv.client.DeleteRange;
 import kv.client.Entry;
 import kv.client.Event;
+import kv.client.KeyspaceInfo;
+import kv.client.KeyspaceOptions;
 import kv.client.Leader;
 import kv.client.LockMode;
 import kv.client.LockRequest;
@@ -102,6 +105,12 @@ record Fields(JsonObject json) {
                     event.previous());
         } else if (value instanceof Claim claim) {
             return answer("owner", claim.owner(), "mode", claim.mode(), "token", claim.token(), "holds", claim.holds());
+        } else if (value instanceof KeyspaceInfo info) {
+            String kind = info.kind().name().toLowerCase(Locale.ROOT);
+            JsonObject object = answer("name", info.name(), "kind", kind, "retention_ms", info.retention());
+            object.addProperty("shards", info.shards());
+            object.addProperty("replicas", info.replicas());
+            return object;
         } else if (value instanceof Leader leader) {
             return answer("value", leader.value(), "token", leader.token());
         } else if (value instanceof Bytes bytes) {
@@ -118,10 +127,24 @@ record Fields(JsonObject json) {
 
     Scan scan() {
         Scan scan = has("prefix") ? Scan.prefix(bytes("prefix")) : Scan.range(bytes("start"), bytes("end"));
+        scan = has("pattern") ? scan.matching(bytes("pattern")) : scan;
         scan = has("limit") ? scan.limit(number("limit")) : scan;
         scan = has("page_size") ? scan.pageSize(json.get("page_size").getAsInt()) : scan;
         scan = flag("reverse") ? scan.reverse() : scan;
         return flag("keys_only") ? scan.keysOnly() : scan;
+    }
+
+    KeyspaceOptions keyspaceOptions() {
+        KeyspaceOptions options = KeyspaceOptions.hash();
+        if (maybe("kind").equals(Optional.of("range"))) {
+            Stream<JsonElement> keys = has("split_keys") ? list("split_keys") : Stream.empty();
+            options = KeyspaceOptions.range(
+                    keys.map(key -> decode(key.getAsString())).toList());
+        }
+        options = has("shards") ? options.shards(json.get("shards").getAsInt()) : options;
+        options = has("replicas") ? options.replicas(json.get("replicas").getAsInt()) : options;
+        options = options.retention(millis("retention_ms").orElse(Duration.ZERO));
+        return flag("if_not_exists") ? options.ifNotExists() : options;
     }
 
     DeleteRange deleteRange() {

@@ -14,7 +14,7 @@ import javax.tools.ToolProvider;
 import kv.client.Batch;
 import kv.client.KvClient;
 
-/** Compiles the README's blocks after the ten lines, and runs all but that of TLS at the first node of KV_ENDPOINTS. */
+/** Compiles the README's blocks other than the quick start and the test, and runs all but that of TLS at the first node of KV_ENDPOINTS. */
 public final class Examples {
     private static final Pattern BLOCK = Pattern.compile("^```java\\n(.*?)^```", Pattern.MULTILINE | Pattern.DOTALL);
     private static final String IMPORTS =
@@ -40,6 +40,7 @@ public final class Examples {
                 .results()
                 .map(block -> block.group(1))
                 .skip(1)
+                .filter(block -> !block.contains("@Test"))
                 .toList();
         StringBuilder source = new StringBuilder(IMPORTS + "public class Blocks {\n");
         for (int at = 0; at < blocks.size(); at++) {

@@ -57,6 +57,19 @@ final class VectorsTest {
     }
 
     @Test
+    void patternsMatchTheSameKeys() throws IOException {
+        for (JsonObject one : cases("patterns")) {
+            Glob glob = new Glob(bytes(one, "pattern").wire);
+            for (String list : List.of("matching", "others")) {
+                for (JsonElement key : one.getAsJsonArray(list)) {
+                    boolean matches = glob.matches(ByteString.fromHex(key.getAsString()));
+                    assertEquals(list.equals("matching"), matches, () -> one.get("pattern") + " on " + key);
+                }
+            }
+        }
+    }
+
+    @Test
     void keysHaveTheirSlotsAndEncodings() throws IOException {
         for (JsonObject one : cases("keys")) {
             Bytes key = bytes(one, "key");

@@ -58,6 +58,11 @@ def leader(found: kv.Leader | None) -> Json:
     return {"leader": found and {"value": found.value, "token": str(found.token)}}
 
 
+def keyspace(info: kv.KeyspaceInfo) -> Json:
+    settings = {"shards": info.shards, "replicas": info.replicas, "retention_ms": info.retention * 1000}
+    return {"name": info.name, "kind": info.kind, **settings}
+
+
 def written(result: kv.Written) -> Json:
     if result:
         return {"applied": True, "version": str(result.version)}
@@ -84,9 +89,10 @@ def read(told: Json) -> kv.Read:
 
 
 CONVERTED: dict[str, Callable[[Any], object]] = {
-    **dict.fromkeys(("key", "value", "prefix", "start", "end"), raw),
+    **dict.fromkeys(("key", "value", "prefix", "start", "end", "pattern"), raw),
     **dict.fromkeys(("version", "after_version", "delta"), int),
     "read": read,
+    "split_keys": lambda keys: list(map(raw, keys)),
     "after": bytes.fromhex,
     "mode": lambda mode: kv.Among(int(mode.removeprefix("among:"))) if mode.startswith("among:") else mode,
 }
@@ -143,6 +149,20 @@ class Driver:
     async def close(self, request: Json) -> None:
         await got(self.clients[request["client"]].close())
 
+    async def create_keyspace(self, request: Json) -> None:
+        settings = ("kind", "shards", "split_keys", "replicas", "retention_ms")
+        given = options(request, "name", *settings, "if_not_exists", "timeout_ms")
+        created: object = self.clients[request["client"]].create_keyspace(**given)
+        await got(created)
+
+    async def keyspaces(self, request: Json) -> Json:
+        listed = await got(self.clients[request["client"]].keyspaces(**options(request, "timeout_ms")))
+        return {"keyspaces": list(map(keyspace, listed))}
+
+    async def delete_keyspace(self, request: Json) -> Json:
+        given = options(request, "name", "timeout_ms")
+        return {"existed": await got(self.clients[request["client"]].delete_keyspace(**given))}
+
     async def get(self, request: Json) -> Json:
         return {"entry": entry(await got(self._keys(request).get(**options(request, "key", "read", "timeout_ms"))))}
 
@@ -151,13 +171,12 @@ class Driver:
         return {"entries": list(map(entry, await got(self._keys(request).get_many(keys, **given))))}
 
     async def scan(self, request: Json) -> Json:
-        given = options(
-            request, "prefix", "start", "end", "limit", "page_size", "keys_only", "reverse", "read", "timeout_ms"
-        )
+        selection = ("prefix", "start", "end", "pattern")
+        given = options(request, *selection, "limit", "page_size", "keys_only", "reverse", "read", "timeout_ms")
         return {"entries": list(map(entry, await all_of(self._keys(request).scan(**given))))}
 
     async def count(self, request: Json) -> Json:
-        given = options(request, "prefix", "start", "end", "read", "timeout_ms")
+        given = options(request, "prefix", "start", "end", "pattern", "read", "timeout_ms")
         return {"count": await got(self._keys(request).count(**given))}
 
     async def delete_range(self, request: Json) -> Json:

@@ -9,6 +9,7 @@ from kv_client._budget import Budget
 from kv_client._connection.circuit import Circuit
 from kv_client._failure import Failure, Silence, decode, silent
 from kv_client._generated import messages as pb
+from kv_client._glob import Glob
 from kv_client._keys import KeyRange, Layout, slot
 from kv_client._positions import Positions
 from kv_client._requests.lock import read_claims
@@ -33,6 +34,13 @@ def test_keys_get_the_same_slots_and_encodings() -> None:
         key = bytes.fromhex(case["key"])
         encoded = [Layout(case["keyspace_id"], hashed).encode(key).hex() for hashed in (True, False)]
         assert [slot(key), *encoded] == [case["slot"], case["hashed"], case["ranged"]]
+
+
+def test_patterns_match_the_same_keys() -> None:
+    for case in cases("patterns"):
+        glob = Glob(bytes.fromhex(case["pattern"]))
+        keys = case["matching"] + case["others"]
+        assert [key for key in keys if glob.matches(bytes.fromhex(key))] == case["matching"], case["pattern"]
 
 
 def test_errors_are_read_the_same() -> None:

@@ -68,7 +68,7 @@ def main(scratch: Path, cache: str) -> None:
             sys.exit(f"the ten lines printed {printed!r}")
     project = projects[0]
     install(project, re.findall(r"`(pip install .*\[otel].*?)`", README)[0], url)
-    program(project, "\n".join(block for block in others if "Tls(" not in block))
+    program(project, "\n".join([*(block for block in others if "Tls(" not in block), "unittest.main()"]))
     (project / "ten_lines.py").write_text(ten_lines)
     (project / "others.py").write_text("\n".join(others))
     mypy = [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={cache}", "--python-executable=venv/bin/python"]

@@ -5,6 +5,7 @@
 //! - `put KEY VALUE`, `get KEY`, `add KEY` (a transactional increment) and `scan` send a request, and print its calls
 //!   and its result. `timeout=MS` sets the timeout, and `calls=no` prints only the result.
 //! - `increment KEY DELTA`, `delete_range PREFIX [dry_run=yes]`, `count PREFIX` and `scan reverse=yes` do the same.
+//!   `scan` and `count` take `pattern=GLOB`, and `scan` takes `limit=N`.
 //! - `start put KEY VALUE` waits only until the call arrives, and `finish` waits for its result.
 //! - `applied` prints the number of applied writes, and `seen` the `seen_timestamp` of the last call.
 //!
@@ -32,6 +33,9 @@ const GATE_SLOWDOWN: u64 = 4;
 
 /// How often to reconnect when a busy machine delays some of the client's connections.
 const CONNECTS_MAX: usize = 10;
+
+/// The default limit of a scan, which no scenario reaches.
+const SCAN_LIMIT: u32 = 1_000_000;
 
 /// Runs one scenario, or all in a directory, and prints each result.
 ///
@@ -171,6 +175,7 @@ impl Player<'_> {
         let timeout = given.map_or(HANG_TIMEOUT_MS, |ms| ms * kv_tier::choose(GATE_SLOWDOWN, 1));
         let client = self.name;
         let key = words.at(1);
+        let pattern = words.option("pattern").unwrap_or_default().trim_matches(['"', '\'']);
         Ok(match words.at(0)? {
             "put" => {
                 let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "value": words.at(2)?});
@@ -183,7 +188,10 @@ impl Player<'_> {
                 })
             }
             "scan" => {
-                let fields = json!({"client": client, "page_size": 2, "reverse": words.option("reverse").is_some()});
+                let reverse = words.option("reverse").is_some();
+                let limit: u32 = words.option("limit").map_or(Ok(SCAN_LIMIT), str::parse)?;
+                let fields =
+                    json!({"client": client, "page_size": 2, "reverse": reverse, "pattern": pattern, "limit": limit});
                 self.driver.ask("scan", fields).await.map(|found| {
                     let entries = found.get("entries").and_then(Value::as_array).into_iter().flatten();
                     format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
@@ -203,7 +211,8 @@ impl Player<'_> {
                 result.map(|result| listed(&result, &["deleted", "atomic", "version"]))
             }
             "count" => {
-                let result = self.driver.ask("count", json!({"client": client, "prefix": key?})).await;
+                let result =
+                    self.driver.ask("count", json!({"client": client, "prefix": key?, "pattern": pattern})).await;
                 result.map(|result| listed(&result, &["count"]))
             }
             "add" => self.add(key?).await,

@@ -90,12 +90,23 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         return { cluster_id: client.clusterId ?? null };
     },
     close: (m) => clients.of(m.client).close(),
+    async create_keyspace(m) {
+        const { kind, shards, replicas, retention_ms: retentionMs, if_not_exists: ifNotExists } = m;
+        const settings = { kind, shards, splitKeys: m.split_keys?.map(bytes), replicas, retentionMs, ifNotExists };
+        await clients.of(m.client).createKeyspace(m.name, { ...settings, ...options(m) });
+    },
+    async keyspaces(m) {
+        const listed = await clients.of(m.client).keyspaces(options(m));
+        return { keyspaces: listed.map(({ retentionMs, ...info }) => ({ ...info, retention_ms: retentionMs })) };
+    },
+    delete_keyspace: async (m) => ({ existed: await clients.of(m.client).deleteKeyspace(m.name, options(m)) }),
     get: async (m) => ({ entry: entry(await keys(m).get(bytes(m.key), reading(m))) }),
     get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), reading(m))),
     async scan(m) {
         const found: Entry[] = [];
         const wanted = {
             ...bounds(m),
+            pattern: bytes(m.pattern),
             limit: m.limit,
             pageSize: m.page_size,
             keysOnly: m.keys_only,
@@ -108,7 +119,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     },
     put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), { ...options(m), ...lifetime(m) }) }),
     delete: (m) => keys(m).delete(bytes(m.key), options(m)),
-    count: async (m) => ({ count: await keys(m).count({ ...bounds(m), ...reading(m) }) }),
+    count: async (m) => ({ count: await keys(m).count({ ...bounds(m), pattern: bytes(m.pattern), ...reading(m) }) }),
     delete_range(m) {
         const wanted = { ...options(m), dryRun: m.dry_run };
         if (m.all) {

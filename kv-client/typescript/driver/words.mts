@@ -1,6 +1,6 @@
 // The driver's JSON commands, and their conversion to and from the client's types.
 
-import type { Bounds, Condition, Entry, LockMode, Operation, Read, WatchEvent } from "kv-client";
+import type { Bounds, Condition, Entry, KeyspaceKind, LockMode, Operation, Read, WatchEvent } from "kv-client";
 
 interface ConditionWords {
     key: string;
@@ -35,6 +35,7 @@ export interface Message {
     prefix?: string;
     start?: string;
     end?: string;
+    pattern?: string;
     limit?: number;
     page_size?: number;
     keys_only?: boolean;
@@ -62,6 +63,12 @@ export interface Message {
     after_version?: string;
     consumer: string;
     partitions?: number;
+    kind?: KeyspaceKind;
+    shards?: number;
+    split_keys?: string[];
+    replicas?: number;
+    retention_ms?: number;
+    if_not_exists?: boolean;
 }
 
 export function bytes(characters: string | undefined): Buffer {

@@ -1,4 +1,4 @@
-// The client: connects, hands out keyspaces, closes.
+// The client: connects, hands out and manages keyspaces, closes.
 //
 // Not here: the requests (keyspace).
 
@@ -6,15 +6,24 @@ import { X509Certificate } from "node:crypto";
 import { setImmediate } from "node:timers/promises";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { readEndpoints } from "./address.js";
-import { checkFlag, checkObject, checkText, checkTimeout } from "./arguments.js";
+import { AdminCall } from "./admin.js";
+import { checkFlag, checkObject, checkOptions, checkText, checkTimeout } from "./arguments.js";
 import { Credentials, type Proof } from "./connection/credentials.js";
 import { Pool } from "./connection/pool.js";
 import { Core } from "./core.js";
+import type { CallOptions } from "./data.js";
 import { invalid, UNSENT, UnreachableError } from "./errors.js";
 import { Silence, Told } from "./failure.js";
 import { FIELDS } from "./fields.js";
 import { type Hook, type Logger, toObservers } from "./hooks.js";
 import { Keyspace } from "./keyspace.js";
+import {
+    type CreateKeyspaceOptions,
+    createKeyspace,
+    deleteKeyspace,
+    type KeyspaceInfo,
+    listKeyspaces,
+} from "./requests/keyspaces.js";
 import { DEFAULT_KEYSPACE, Scope } from "./scope.js";
 import { type Deadline, sleepUntil } from "./waiting.js";
 
@@ -64,13 +73,15 @@ export interface ConnectOptions extends Proof {
 /** A client for a cluster, which supports any number of concurrent calls. It also acts as its default keyspace. */
 export class Client extends Keyspace implements AsyncDisposable {
     readonly #core: Core;
-    readonly #keyspaces = new Map<string, Keyspace>();
+    readonly #scope: Scope;
+    readonly #keyspaces = new Map<string, Handle>();
 
     /** @internal */
     constructor(scope: Scope) {
         super(scope);
         this.#core = scope.core;
-        this.#keyspaces.set(scope.name, new Keyspace(scope));
+        this.#scope = scope;
+        this.#keyspaces.set(scope.name, toHandle(scope));
     }
 
     /** The cluster's id, or undefined if it is not known yet. */
@@ -80,11 +91,25 @@ export class Client extends Keyspace implements AsyncDisposable {
 
     /** Returns a keyspace by name. It need not exist yet, but requests fail until it does. */
     keyspace(name: string): Keyspace {
-        const keyspace = this.#keyspaces.get(name) ?? new Keyspace(new Scope(this.#core, checkText("keyspace", name)));
-        if (this.#keyspaces.size < KEYSPACES_KEPT_MAX) {
-            this.#keyspaces.set(name, keyspace);
-        }
+        return this.#handle(name).keyspace;
+    }
+
+    /** Creates a keyspace, and returns it once it is ready. Rejects with `AlreadyExistsError` if the name is taken. */
+    async createKeyspace(name: string, options: CreateKeyspaceOptions = {}): Promise<Keyspace> {
+        const call = this.#adminCall(options, FIELDS.createKeyspace);
+        const { scope, keyspace } = this.#handle(checkText("name", name));
+        await createKeyspace(call, scope, options);
         return keyspace;
+    }
+
+    /** Lists the keyspaces by name. */
+    async keyspaces(options: CallOptions = {}): Promise<KeyspaceInfo[]> {
+        return await listKeyspaces(this.#adminCall(options, FIELDS.call));
+    }
+
+    /** Deletes a keyspace with all its data, irreversibly. Returns whether it existed. */
+    async deleteKeyspace(name: string, options: CallOptions = {}): Promise<boolean> {
+        return await deleteKeyspace(this.#adminCall(options, FIELDS.call), checkText("name", name));
     }
 
     /** Closes all connections. Pending calls fail. Leases and locks that are still held are left to expire. */
@@ -97,6 +122,29 @@ export class Client extends Keyspace implements AsyncDisposable {
     [Symbol.asyncDispose](): Promise<void> {
         return this.close();
     }
+
+    #handle(name: string): Handle {
+        const handle = this.#keyspaces.get(name) ?? toHandle(new Scope(this.#core, checkText("keyspace", name)));
+        if (this.#keyspaces.size < KEYSPACES_KEPT_MAX) {
+            this.#keyspaces.set(name, handle);
+        }
+        return handle;
+    }
+
+    #adminCall(options: CallOptions, fields: readonly string[]): AdminCall {
+        checkOptions(options, fields);
+        return new AdminCall(this.#scope, this.#scope.deadline(options));
+    }
+}
+
+/** A public keyspace with its internal state. */
+interface Handle {
+    readonly scope: Scope;
+    readonly keyspace: Keyspace;
+}
+
+function toHandle(scope: Scope): Handle {
+    return { scope, keyspace: new Keyspace(scope) };
 }
 
 /**

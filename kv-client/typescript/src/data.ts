@@ -53,9 +53,12 @@ export interface Bounds {
     readonly end?: Data | undefined;
 }
 
-export interface CountOptions extends Bounds, ReadOptions {}
+export interface CountOptions extends Bounds, ReadOptions {
+    /** Keeps only the keys that match a glob with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes. */
+    readonly pattern?: Data | undefined;
+}
 
-export interface ScanOptions extends Bounds, ReadOptions {
+export interface ScanOptions extends CountOptions {
     /** The maximum total number of entries. */
     readonly limit?: number | undefined;
     /** The maximum number of entries per request: 1 to 10,000, by default 1,000. The timeout applies per page. */

@@ -45,9 +45,14 @@ export class ServiceError extends KvError {
     override readonly name: string = "ServiceError";
 }
 
-/** The keyspace does not exist. Create it with `kvctl keyspace create`. */
+/** The keyspace does not exist. Create it with `createKeyspace` or `kvctl keyspace create`. */
 export class KeyspaceNotFoundError extends ServiceError {
     override readonly name: string = "KeyspaceNotFoundError";
+}
+
+/** A keyspace with this name exists already. */
+export class AlreadyExistsError extends ServiceError {
+    override readonly name: string = "AlreadyExistsError";
 }
 
 /** A range deletion failed after it had deleted keys. `reason` and `cause` are those of the failed step. */

@@ -19,7 +19,7 @@ import {
     ServiceError,
     UnreachableError,
 } from "./errors.js";
-import { Failure, Told } from "./failure.js";
+import { Failure, isTold, Told } from "./failure.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import { Observation } from "./hooks.js";
 import type { Binary } from "./keys.js";
@@ -118,7 +118,7 @@ export async function knownRoutes(scope: Scope, deadline: Deadline): Promise<Rou
 }
 
 /** The one silence that is not met with another attempt is that of a closed client. */
-function toError(failure: Failure, progress: Progress): KvError {
+export function toError(failure: Failure, progress: Progress): KvError {
     return failure instanceof Told ? failure.toError(progress) : new ClosedError(progress);
 }
 
@@ -220,8 +220,11 @@ class Course implements Progress {
         this.turn++;
         await sleepUntil(deadline.within(pauseMs(decision)), [deadline.signal, core.pool.closed]);
         if (decision.step === "refresh") {
-            // Old routes do until better ones can be had.
-            await routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal);
+            // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
+            const found = await routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal);
+            if (isTold(failure, "SHARD_NOT_FOUND") && found instanceof Told && found.reason === "KEYSPACE_NOT_FOUND") {
+                throw found.toError(this);
+            }
         }
         this.#checkTime();
     }

@@ -5,6 +5,7 @@
 // Not here: the retry policy (retry), the errors that callers see (errors).
 
 import {
+    AlreadyExistsError,
     InvalidRequestError,
     KeyspaceNotFoundError,
     type KvError,
@@ -101,6 +102,9 @@ export class Told extends Failure {
     toError(progress: Progress): KvError {
         if (this.reason === "KEYSPACE_NOT_FOUND") {
             return new KeyspaceNotFoundError(this.reason, this.message, progress);
+        }
+        if (this.reason === "ALREADY_EXISTS") {
+            return new AlreadyExistsError(this.reason, this.message, progress);
         }
         return this.violations.length > 0
             ? new InvalidRequestError(this.violations, progress)

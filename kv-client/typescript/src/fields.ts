@@ -19,8 +19,8 @@ export const FIELDS = {
     staleRead: ["mode", "maxMs"],
     snapshotRead: ["mode", "at"],
     put: [...LIFETIME, ...CALL],
-    scan: [...BOUNDS, "limit", "pageSize", "keysOnly", "reverse", "read", ...CALL],
-    count: [...BOUNDS, "read", ...CALL],
+    scan: [...BOUNDS, "pattern", "limit", "pageSize", "keysOnly", "reverse", "read", ...CALL],
+    count: [...BOUNDS, "pattern", "read", ...CALL],
     deleteRange: ["dryRun", ...CALL],
     batch: ["conditions", "operations"],
     condition: ["key", "value", "version", "exists"],
@@ -37,5 +37,6 @@ export const FIELDS = {
     campaign: ["ttlMs", ...CALL],
     consumer: ["prefix", "partitions", "after", "owner", "ttlMs", "batchSize", ...CALL],
     resetConsumer: ["after", ...CALL],
+    createKeyspace: ["kind", "shards", "splitKeys", "replicas", "retentionMs", "ifNotExists", ...CALL],
     signal: ["signal"],
 } as const;

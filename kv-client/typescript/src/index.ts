@@ -13,6 +13,7 @@ export type * from "./data.js";
 export type { CampaignOptions, Election, Leader, LeaderWatch } from "./election.js";
 export {
     AbortError,
+    AlreadyExistsError,
     ClosedError,
     DeadlineError,
     InvalidRequestError,
@@ -28,6 +29,7 @@ export type { Hook, Logger, RequestInfo } from "./hooks.js";
 export { Keyspace, type Snapshot, type SnapshotOptions } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Lock, LockOptions, TryLockOptions } from "./lock.js";
+export type { CreateKeyspaceOptions, KeyspaceInfo, KeyspaceKind } from "./requests/keyspaces.js";
 export type { Scan } from "./requests/scan.js";
 export type { Committed, Transaction, TransactionFunction } from "./requests/transaction.js";
 export type { Commit, Watch, WatchEvent, WatchOptions } from "./requests/watch.js";

@@ -5,6 +5,7 @@ export const VALUE_BYTES_MAX = 1 << 20;
 export const BATCH_OPERATIONS_MAX = 4096;
 export const BATCH_BYTES_MAX = 4 << 20;
 export const PAGE_ENTRIES_MAX = 10_000;
+export const PATTERN_BYTES_MAX = 256;
 export const MESSAGE_BYTES_MAX = 8 << 20;
 export const PIPELINE_CALLS_MAX = 4096;
 export const SESSION_WINDOW_MAX = 1024;

@@ -30,6 +30,7 @@ const PRINTED: Record<string, RegExp> = {
     Leases: /^not registered any more\n$/,
     Locks: /^true \d+n .*worker 7.*\nundefined\n$/s,
     "Deadlines and cancellation": /^CANCELLED NOT_APPLIED\n$/,
+    "Keyspaces and tests": /pass 1\n/,
 };
 
 function blocks(language: string): { heading: string; code: string }[] {

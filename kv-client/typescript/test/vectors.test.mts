@@ -9,6 +9,7 @@ import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
 import { Silence, type SilenceKind, Told } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
+import { Glob } from "#internal/glob";
 import { encode, slotOf } from "#internal/keys";
 import { Positions } from "#internal/positions";
 import { decide } from "#internal/retry";
@@ -35,6 +36,15 @@ test("keys have their slots and are encoded", () => {
         assert.equal(slotOf(binary(key)), slot, key);
         assert.equal(encode({ keyspaceId, isHashed: true }, binary(key)), binary(hashed), key);
         assert.equal(encode({ keyspaceId, isHashed: false }, binary(key)), binary(ranged), key);
+    }
+});
+
+test("patterns match the same keys", () => {
+    type Case = { pattern: string; matching: string[]; others: string[] };
+    for (const { pattern, matching, others } of cases<Case>("patterns")) {
+        const glob = new Glob(binary(pattern));
+        const found = [...matching, ...others].filter((key) => glob.matches(binary(key)));
+        assert.deepEqual(found, matching, pattern);
     }
 });
 

@@ -23,6 +23,12 @@ plugins:
           - google.rpc.RetryInfo
           - kv.access.v1.LoginRequest
           - kv.access.v1.LoginResponse
+          - kv.admin.v1.CreateKeyspaceRequest
+          - kv.admin.v1.CreateKeyspaceResponse
+          - kv.admin.v1.DeleteKeyspaceRequest
+          - kv.admin.v1.DeleteKeyspaceResponse
+          - kv.admin.v1.ListKeyspacesRequest
+          - kv.admin.v1.ListKeyspacesResponse
           - kv.v1.ListRoutesRequest
           - kv.v1.ListRoutesResponse
           - kv.v1.PipelineRequest

@@ -247,8 +247,11 @@ func (r *request) recover(ctx context.Context, f *fault.Fault, asked choice) *Fa
 	r.turn++
 	r.Pool.Sleep(ctx, min(decision.Pause(), time.Until(r.deadline)))
 	if decision.Step == retry.Refresh {
-		// Old routes do until better ones can be had.
-		_, _ = r.refresh(ctx, within(r.deadline, r.options.AttemptTimeout))
+		// If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
+		_, missing := r.refresh(ctx, within(r.deadline, r.options.AttemptTimeout))
+		if f.Reason == fault.ShardNotFound && missing != nil && missing.Reason == fault.KeyspaceNotFound {
+			return r.failed(missing)
+		}
 	}
 	return nil
 }

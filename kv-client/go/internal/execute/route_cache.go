@@ -187,6 +187,10 @@ func (s *Scope) listRoutes(ctx context.Context, node *connection.Node, deadline 
 	if f != nil {
 		return nil, f
 	}
+	return s.listRoutesOver(ctx, link, deadline)
+}
+
+func (s *Scope) listRoutesOver(ctx context.Context, link *connection.Link, deadline time.Time) (*pb.ListRoutesResponse, *fault.Fault) {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	header := &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.Name, TimeoutMs: connection.TimeoutMs(deadline)}

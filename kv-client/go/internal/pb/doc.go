@@ -1,4 +1,5 @@
-// Package pb holds the messages of kv.proto and of Login, as `scripts/clients/go generate` writes them.
+// Package pb holds the messages of kv.proto, of Login and of keyspace management, as `scripts/clients/go generate`
+// writes them.
 package pb
 
 // The methods that the client calls.
@@ -7,4 +8,8 @@ const (
 	MethodListRoutes = "/kv.v1.KvService/ListRoutes"
 	MethodWatch      = "/kv.v1.KvService/Watch"
 	MethodLogin      = "/kv.access.v1.AccessService/Login"
+
+	MethodCreateKeyspace = "/kv.admin.v1.AdminService/CreateKeyspace"
+	MethodListKeyspaces  = "/kv.admin.v1.AdminService/ListKeyspaces"
+	MethodDeleteKeyspace = "/kv.admin.v1.AdminService/DeleteKeyspace"
 )

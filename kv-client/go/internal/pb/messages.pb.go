@@ -22,6 +22,107 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type KeyspaceKind int32
+
+const (
+	KeyspaceKind_KEYSPACE_KIND_UNSPECIFIED KeyspaceKind = 0
+	KeyspaceKind_KEYSPACE_KIND_HASH        KeyspaceKind = 1
+	KeyspaceKind_KEYSPACE_KIND_RANGE       KeyspaceKind = 2
+)
+
+// Enum value maps for KeyspaceKind.
+var (
+	KeyspaceKind_name = map[int32]string{
+		0: "KEYSPACE_KIND_UNSPECIFIED",
+		1: "KEYSPACE_KIND_HASH",
+		2: "KEYSPACE_KIND_RANGE",
+	}
+	KeyspaceKind_value = map[string]int32{
+		"KEYSPACE_KIND_UNSPECIFIED": 0,
+		"KEYSPACE_KIND_HASH":        1,
+		"KEYSPACE_KIND_RANGE":       2,
+	}
+)
+
+func (x KeyspaceKind) Enum() *KeyspaceKind {
+	p := new(KeyspaceKind)
+	*p = x
+	return p
+}
+
+func (x KeyspaceKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (KeyspaceKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[0].Descriptor()
+}
+
+func (KeyspaceKind) Type() protoreflect.EnumType {
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[0]
+}
+
+func (x KeyspaceKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use KeyspaceKind.Descriptor instead.
+func (KeyspaceKind) EnumDescriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{0}
+}
+
+type AuditLevel int32
+
+const (
+	AuditLevel_AUDIT_LEVEL_UNSPECIFIED AuditLevel = 0
+	AuditLevel_AUDIT_LEVEL_OFF         AuditLevel = 1
+	AuditLevel_AUDIT_LEVEL_WRITES      AuditLevel = 2
+	AuditLevel_AUDIT_LEVEL_ALL         AuditLevel = 3
+)
+
+// Enum value maps for AuditLevel.
+var (
+	AuditLevel_name = map[int32]string{
+		0: "AUDIT_LEVEL_UNSPECIFIED",
+		1: "AUDIT_LEVEL_OFF",
+		2: "AUDIT_LEVEL_WRITES",
+		3: "AUDIT_LEVEL_ALL",
+	}
+	AuditLevel_value = map[string]int32{
+		"AUDIT_LEVEL_UNSPECIFIED": 0,
+		"AUDIT_LEVEL_OFF":         1,
+		"AUDIT_LEVEL_WRITES":      2,
+		"AUDIT_LEVEL_ALL":         3,
+	}
+)
+
+func (x AuditLevel) Enum() *AuditLevel {
+	p := new(AuditLevel)
+	*p = x
+	return p
+}
+
+func (x AuditLevel) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AuditLevel) Descriptor() protoreflect.EnumDescriptor {
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[1].Descriptor()
+}
+
+func (AuditLevel) Type() protoreflect.EnumType {
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[1]
+}
+
+func (x AuditLevel) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AuditLevel.Descriptor instead.
+func (AuditLevel) EnumDescriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{1}
+}
+
 type WrongNode int32
 
 const (
@@ -55,11 +156,11 @@ func (x WrongNode) String() string {
 }
 
 func (WrongNode) Descriptor() protoreflect.EnumDescriptor {
-	return file_example_com_kv_internal_pb_messages_proto_enumTypes[0].Descriptor()
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[2].Descriptor()
 }
 
 func (WrongNode) Type() protoreflect.EnumType {
-	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[0]
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[2]
 }
 
 func (x WrongNode) Number() protoreflect.EnumNumber {
@@ -68,7 +169,108 @@ func (x WrongNode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WrongNode.Descriptor instead.
 func (WrongNode) EnumDescriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{0}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{2}
+}
+
+type KeyspaceState int32
+
+const (
+	KeyspaceState_KEYSPACE_STATE_UNSPECIFIED KeyspaceState = 0
+	KeyspaceState_KEYSPACE_STATE_CREATING    KeyspaceState = 1
+	KeyspaceState_KEYSPACE_STATE_READY       KeyspaceState = 2
+	KeyspaceState_KEYSPACE_STATE_DELETING    KeyspaceState = 3
+)
+
+// Enum value maps for KeyspaceState.
+var (
+	KeyspaceState_name = map[int32]string{
+		0: "KEYSPACE_STATE_UNSPECIFIED",
+		1: "KEYSPACE_STATE_CREATING",
+		2: "KEYSPACE_STATE_READY",
+		3: "KEYSPACE_STATE_DELETING",
+	}
+	KeyspaceState_value = map[string]int32{
+		"KEYSPACE_STATE_UNSPECIFIED": 0,
+		"KEYSPACE_STATE_CREATING":    1,
+		"KEYSPACE_STATE_READY":       2,
+		"KEYSPACE_STATE_DELETING":    3,
+	}
+)
+
+func (x KeyspaceState) Enum() *KeyspaceState {
+	p := new(KeyspaceState)
+	*p = x
+	return p
+}
+
+func (x KeyspaceState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (KeyspaceState) Descriptor() protoreflect.EnumDescriptor {
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[3].Descriptor()
+}
+
+func (KeyspaceState) Type() protoreflect.EnumType {
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[3]
+}
+
+func (x KeyspaceState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use KeyspaceState.Descriptor instead.
+func (KeyspaceState) EnumDescriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{3}
+}
+
+type SplitMode int32
+
+const (
+	SplitMode_SPLIT_MODE_UNSPECIFIED SplitMode = 0
+	SplitMode_SPLIT_MODE_AUTO        SplitMode = 1
+	SplitMode_SPLIT_MODE_OFF         SplitMode = 2
+)
+
+// Enum value maps for SplitMode.
+var (
+	SplitMode_name = map[int32]string{
+		0: "SPLIT_MODE_UNSPECIFIED",
+		1: "SPLIT_MODE_AUTO",
+		2: "SPLIT_MODE_OFF",
+	}
+	SplitMode_value = map[string]int32{
+		"SPLIT_MODE_UNSPECIFIED": 0,
+		"SPLIT_MODE_AUTO":        1,
+		"SPLIT_MODE_OFF":         2,
+	}
+)
+
+func (x SplitMode) Enum() *SplitMode {
+	p := new(SplitMode)
+	*p = x
+	return p
+}
+
+func (x SplitMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SplitMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[4].Descriptor()
+}
+
+func (SplitMode) Type() protoreflect.EnumType {
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[4]
+}
+
+func (x SplitMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SplitMode.Descriptor instead.
+func (SplitMode) EnumDescriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{4}
 }
 
 type TransactionStep int32
@@ -113,11 +315,11 @@ func (x TransactionStep) String() string {
 }
 
 func (TransactionStep) Descriptor() protoreflect.EnumDescriptor {
-	return file_example_com_kv_internal_pb_messages_proto_enumTypes[1].Descriptor()
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[5].Descriptor()
 }
 
 func (TransactionStep) Type() protoreflect.EnumType {
-	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[1]
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[5]
 }
 
 func (x TransactionStep) Number() protoreflect.EnumNumber {
@@ -126,7 +328,7 @@ func (x TransactionStep) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransactionStep.Descriptor instead.
 func (TransactionStep) EnumDescriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{1}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{5}
 }
 
 type TransactionState int32
@@ -171,11 +373,11 @@ func (x TransactionState) String() string {
 }
 
 func (TransactionState) Descriptor() protoreflect.EnumDescriptor {
-	return file_example_com_kv_internal_pb_messages_proto_enumTypes[2].Descriptor()
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[6].Descriptor()
 }
 
 func (TransactionState) Type() protoreflect.EnumType {
-	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[2]
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[6]
 }
 
 func (x TransactionState) Number() protoreflect.EnumNumber {
@@ -184,7 +386,62 @@ func (x TransactionState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransactionState.Descriptor instead.
 func (TransactionState) EnumDescriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{2}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{6}
+}
+
+type LinkRole int32
+
+const (
+	LinkRole_LINK_ROLE_UNSPECIFIED LinkRole = 0
+	LinkRole_LINK_ROLE_FOLLOWS     LinkRole = 1
+	LinkRole_LINK_ROLE_MERGES      LinkRole = 2
+	LinkRole_LINK_ROLE_TOOK_OVER   LinkRole = 3
+	LinkRole_LINK_ROLE_HANDED_OVER LinkRole = 4
+)
+
+// Enum value maps for LinkRole.
+var (
+	LinkRole_name = map[int32]string{
+		0: "LINK_ROLE_UNSPECIFIED",
+		1: "LINK_ROLE_FOLLOWS",
+		2: "LINK_ROLE_MERGES",
+		3: "LINK_ROLE_TOOK_OVER",
+		4: "LINK_ROLE_HANDED_OVER",
+	}
+	LinkRole_value = map[string]int32{
+		"LINK_ROLE_UNSPECIFIED": 0,
+		"LINK_ROLE_FOLLOWS":     1,
+		"LINK_ROLE_MERGES":      2,
+		"LINK_ROLE_TOOK_OVER":   3,
+		"LINK_ROLE_HANDED_OVER": 4,
+	}
+)
+
+func (x LinkRole) Enum() *LinkRole {
+	p := new(LinkRole)
+	*p = x
+	return p
+}
+
+func (x LinkRole) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LinkRole) Descriptor() protoreflect.EnumDescriptor {
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[7].Descriptor()
+}
+
+func (LinkRole) Type() protoreflect.EnumType {
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[7]
+}
+
+func (x LinkRole) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LinkRole.Descriptor instead.
+func (LinkRole) EnumDescriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{7}
 }
 
 type Consistency int32
@@ -226,11 +483,11 @@ func (x Consistency) String() string {
 }
 
 func (Consistency) Descriptor() protoreflect.EnumDescriptor {
-	return file_example_com_kv_internal_pb_messages_proto_enumTypes[3].Descriptor()
+	return file_example_com_kv_internal_pb_messages_proto_enumTypes[8].Descriptor()
 }
 
 func (Consistency) Type() protoreflect.EnumType {
-	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[3]
+	return &file_example_com_kv_internal_pb_messages_proto_enumTypes[8]
 }
 
 func (x Consistency) Number() protoreflect.EnumNumber {
@@ -239,7 +496,7 @@ func (x Consistency) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Consistency.Descriptor instead.
 func (Consistency) EnumDescriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{3}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{8}
 }
 
 type PipelineRequest struct {
@@ -810,6 +1067,326 @@ func (x *LoginResponse) GetExpiresMs() uint64 {
 	return 0
 }
 
+type CreateKeyspaceRequest struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Name             string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Kind             KeyspaceKind           `protobuf:"varint,2,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
+	Replicas         uint32                 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	RetentionSeconds uint64                 `protobuf:"varint,4,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
+	Shards           uint32                 `protobuf:"varint,5,opt,name=shards,proto3" json:"shards,omitempty"`
+	SplitKeys        [][]byte               `protobuf:"bytes,6,rep,name=split_keys,json=splitKeys,proto3" json:"split_keys,omitempty"`
+	Tenant           string                 `protobuf:"bytes,7,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Audit            AuditLevel             `protobuf:"varint,8,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
+	MaxAgeSeconds    uint64                 `protobuf:"varint,9,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *CreateKeyspaceRequest) Reset() {
+	*x = CreateKeyspaceRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateKeyspaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateKeyspaceRequest) ProtoMessage() {}
+
+func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateKeyspaceRequest.ProtoReflect.Descriptor instead.
+func (*CreateKeyspaceRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CreateKeyspaceRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CreateKeyspaceRequest) GetKind() KeyspaceKind {
+	if x != nil {
+		return x.Kind
+	}
+	return KeyspaceKind_KEYSPACE_KIND_UNSPECIFIED
+}
+
+func (x *CreateKeyspaceRequest) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetRetentionSeconds() uint64 {
+	if x != nil {
+		return x.RetentionSeconds
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetSplitKeys() [][]byte {
+	if x != nil {
+		return x.SplitKeys
+	}
+	return nil
+}
+
+func (x *CreateKeyspaceRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *CreateKeyspaceRequest) GetAudit() AuditLevel {
+	if x != nil {
+		return x.Audit
+	}
+	return AuditLevel_AUDIT_LEVEL_UNSPECIFIED
+}
+
+func (x *CreateKeyspaceRequest) GetMaxAgeSeconds() uint64 {
+	if x != nil {
+		return x.MaxAgeSeconds
+	}
+	return 0
+}
+
+type CreateKeyspaceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace      *Keyspace              `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateKeyspaceResponse) Reset() {
+	*x = CreateKeyspaceResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateKeyspaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateKeyspaceResponse) ProtoMessage() {}
+
+func (x *CreateKeyspaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateKeyspaceResponse.ProtoReflect.Descriptor instead.
+func (*CreateKeyspaceResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CreateKeyspaceResponse) GetKeyspace() *Keyspace {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
+}
+
+type ListKeyspacesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeyspacesRequest) Reset() {
+	*x = ListKeyspacesRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeyspacesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeyspacesRequest) ProtoMessage() {}
+
+func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeyspacesRequest.ProtoReflect.Descriptor instead.
+func (*ListKeyspacesRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{11}
+}
+
+type ListKeyspacesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keyspaces     []*KeyspaceListing     `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeyspacesResponse) Reset() {
+	*x = ListKeyspacesResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeyspacesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeyspacesResponse) ProtoMessage() {}
+
+func (x *ListKeyspacesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeyspacesResponse.ProtoReflect.Descriptor instead.
+func (*ListKeyspacesResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ListKeyspacesResponse) GetKeyspaces() []*KeyspaceListing {
+	if x != nil {
+		return x.Keyspaces
+	}
+	return nil
+}
+
+type DeleteKeyspaceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeyspaceRequest) Reset() {
+	*x = DeleteKeyspaceRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeyspaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeyspaceRequest) ProtoMessage() {}
+
+func (x *DeleteKeyspaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeyspaceRequest.ProtoReflect.Descriptor instead.
+func (*DeleteKeyspaceRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DeleteKeyspaceRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DeleteKeyspaceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace      *Keyspace              `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeyspaceResponse) Reset() {
+	*x = DeleteKeyspaceResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeyspaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeyspaceResponse) ProtoMessage() {}
+
+func (x *DeleteKeyspaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeyspaceResponse.ProtoReflect.Descriptor instead.
+func (*DeleteKeyspaceResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *DeleteKeyspaceResponse) GetKeyspace() *Keyspace {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
+}
+
 type PipelineCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -835,7 +1412,7 @@ type PipelineCall struct {
 
 func (x *PipelineCall) Reset() {
 	*x = PipelineCall{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[9]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +1424,7 @@ func (x *PipelineCall) String() string {
 func (*PipelineCall) ProtoMessage() {}
 
 func (x *PipelineCall) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[9]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +1437,7 @@ func (x *PipelineCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineCall.ProtoReflect.Descriptor instead.
 func (*PipelineCall) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{9}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PipelineCall) GetId() uint64 {
@@ -1102,7 +1679,7 @@ type PipelineReply struct {
 
 func (x *PipelineReply) Reset() {
 	*x = PipelineReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[10]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1114,7 +1691,7 @@ func (x *PipelineReply) String() string {
 func (*PipelineReply) ProtoMessage() {}
 
 func (x *PipelineReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[10]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1127,7 +1704,7 @@ func (x *PipelineReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineReply.ProtoReflect.Descriptor instead.
 func (*PipelineReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{10}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PipelineReply) GetId() uint64 {
@@ -1381,7 +1958,7 @@ type RequestHeader struct {
 
 func (x *RequestHeader) Reset() {
 	*x = RequestHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[11]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1393,7 +1970,7 @@ func (x *RequestHeader) String() string {
 func (*RequestHeader) ProtoMessage() {}
 
 func (x *RequestHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[11]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1406,7 +1983,7 @@ func (x *RequestHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHeader.ProtoReflect.Descriptor instead.
 func (*RequestHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{11}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RequestHeader) GetClusterId() string {
@@ -1529,7 +2106,7 @@ type ShardRoute struct {
 
 func (x *ShardRoute) Reset() {
 	*x = ShardRoute{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[12]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1541,7 +2118,7 @@ func (x *ShardRoute) String() string {
 func (*ShardRoute) ProtoMessage() {}
 
 func (x *ShardRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[12]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1554,7 +2131,7 @@ func (x *ShardRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRoute.ProtoReflect.Descriptor instead.
 func (*ShardRoute) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{12}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ShardRoute) GetShardId() uint64 {
@@ -1628,7 +2205,7 @@ type StartWatch struct {
 
 func (x *StartWatch) Reset() {
 	*x = StartWatch{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[13]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1640,7 +2217,7 @@ func (x *StartWatch) String() string {
 func (*StartWatch) ProtoMessage() {}
 
 func (x *StartWatch) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[13]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1653,7 +2230,7 @@ func (x *StartWatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartWatch.ProtoReflect.Descriptor instead.
 func (*StartWatch) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{13}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StartWatch) GetHeader() *RequestHeader {
@@ -1776,7 +2353,7 @@ type StopWatch struct {
 
 func (x *StopWatch) Reset() {
 	*x = StopWatch{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[14]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +2365,7 @@ func (x *StopWatch) String() string {
 func (*StopWatch) ProtoMessage() {}
 
 func (x *StopWatch) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[14]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +2378,7 @@ func (x *StopWatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopWatch.ProtoReflect.Descriptor instead.
 func (*StopWatch) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{14}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{20}
 }
 
 type WatchStarted struct {
@@ -1814,7 +2391,7 @@ type WatchStarted struct {
 
 func (x *WatchStarted) Reset() {
 	*x = WatchStarted{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[15]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +2403,7 @@ func (x *WatchStarted) String() string {
 func (*WatchStarted) ProtoMessage() {}
 
 func (x *WatchStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[15]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +2416,7 @@ func (x *WatchStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStarted.ProtoReflect.Descriptor instead.
 func (*WatchStarted) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{15}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchStarted) GetPositions() []*WatchPosition {
@@ -1868,7 +2445,7 @@ type WatchChanges struct {
 
 func (x *WatchChanges) Reset() {
 	*x = WatchChanges{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[16]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2457,7 @@ func (x *WatchChanges) String() string {
 func (*WatchChanges) ProtoMessage() {}
 
 func (x *WatchChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[16]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2470,7 @@ func (x *WatchChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchChanges.ProtoReflect.Descriptor instead.
 func (*WatchChanges) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{16}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WatchChanges) GetChanges() []*KeyChange {
@@ -1935,7 +2512,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[17]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1947,7 +2524,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[17]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1960,7 +2537,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{17}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Failure) GetCode() int32 {
@@ -1984,6 +2561,222 @@ func (x *Failure) GetDetails() []*anypb.Any {
 	return nil
 }
 
+type Keyspace struct {
+	state                 protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId            uint32                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Name                  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Kind                  KeyspaceKind           `protobuf:"varint,3,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
+	Replicas              uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	RetentionSeconds      uint64                 `protobuf:"varint,5,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
+	State                 KeyspaceState          `protobuf:"varint,6,opt,name=state,proto3,enum=example.kv.internal.KeyspaceState" json:"state,omitempty"`
+	Epoch                 uint64                 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	TenantId              uint64                 `protobuf:"varint,8,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
+	Audit                 AuditLevel             `protobuf:"varint,9,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
+	MaxAgeSeconds         uint64                 `protobuf:"varint,10,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	Split                 SplitMode              `protobuf:"varint,11,opt,name=split,proto3,enum=example.kv.internal.SplitMode" json:"split,omitempty"`
+	SplitBytes            uint64                 `protobuf:"varint,12,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
+	LeaderZones           []string               `protobuf:"bytes,13,rep,name=leader_zones,json=leaderZones,proto3" json:"leader_zones,omitempty"`
+	FirstRetentionSeconds *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
+	Link                  *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
+	Lineage               *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
+}
+
+func (x *Keyspace) Reset() {
+	*x = Keyspace{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Keyspace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Keyspace) ProtoMessage() {}
+
+func (x *Keyspace) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Keyspace.ProtoReflect.Descriptor instead.
+func (*Keyspace) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *Keyspace) GetKeyspaceId() uint32 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *Keyspace) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Keyspace) GetKind() KeyspaceKind {
+	if x != nil {
+		return x.Kind
+	}
+	return KeyspaceKind_KEYSPACE_KIND_UNSPECIFIED
+}
+
+func (x *Keyspace) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *Keyspace) GetRetentionSeconds() uint64 {
+	if x != nil {
+		return x.RetentionSeconds
+	}
+	return 0
+}
+
+func (x *Keyspace) GetState() KeyspaceState {
+	if x != nil {
+		return x.State
+	}
+	return KeyspaceState_KEYSPACE_STATE_UNSPECIFIED
+}
+
+func (x *Keyspace) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Keyspace) GetTenantId() uint64 {
+	if x != nil {
+		return x.TenantId
+	}
+	return 0
+}
+
+func (x *Keyspace) GetAudit() AuditLevel {
+	if x != nil {
+		return x.Audit
+	}
+	return AuditLevel_AUDIT_LEVEL_UNSPECIFIED
+}
+
+func (x *Keyspace) GetMaxAgeSeconds() uint64 {
+	if x != nil {
+		return x.MaxAgeSeconds
+	}
+	return 0
+}
+
+func (x *Keyspace) GetSplit() SplitMode {
+	if x != nil {
+		return x.Split
+	}
+	return SplitMode_SPLIT_MODE_UNSPECIFIED
+}
+
+func (x *Keyspace) GetSplitBytes() uint64 {
+	if x != nil {
+		return x.SplitBytes
+	}
+	return 0
+}
+
+func (x *Keyspace) GetLeaderZones() []string {
+	if x != nil {
+		return x.LeaderZones
+	}
+	return nil
+}
+
+func (x *Keyspace) GetFirstRetentionSeconds() uint64 {
+	if x != nil && x.FirstRetentionSeconds != nil {
+		return *x.FirstRetentionSeconds
+	}
+	return 0
+}
+
+func (x *Keyspace) GetLink() *KeyspaceLink {
+	if x != nil {
+		return x.Link
+	}
+	return nil
+}
+
+func (x *Keyspace) GetLineage() *KeyspaceLineage {
+	if x != nil {
+		return x.Lineage
+	}
+	return nil
+}
+
+type KeyspaceListing struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace      *Keyspace              `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Shards        uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceListing) Reset() {
+	*x = KeyspaceListing{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceListing) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceListing) ProtoMessage() {}
+
+func (x *KeyspaceListing) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceListing.ProtoReflect.Descriptor instead.
+func (*KeyspaceListing) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *KeyspaceListing) GetKeyspace() *Keyspace {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
+}
+
+func (x *KeyspaceListing) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
 type GetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -1995,7 +2788,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[18]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2007,7 +2800,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[18]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2020,7 +2813,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{18}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetRequest) GetHeader() *RequestHeader {
@@ -2056,7 +2849,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[19]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2861,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[19]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2874,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{19}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PutRequest) GetHeader() *RequestHeader {
@@ -2122,7 +2915,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[20]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2134,7 +2927,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[20]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2147,7 +2940,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{20}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteRequest) GetHeader() *RequestHeader {
@@ -2176,7 +2969,7 @@ type CompareAndSetRequest struct {
 
 func (x *CompareAndSetRequest) Reset() {
 	*x = CompareAndSetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2188,7 +2981,7 @@ func (x *CompareAndSetRequest) String() string {
 func (*CompareAndSetRequest) ProtoMessage() {}
 
 func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2201,7 +2994,7 @@ func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetRequest.ProtoReflect.Descriptor instead.
 func (*CompareAndSetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{21}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CompareAndSetRequest) GetHeader() *RequestHeader {
@@ -2243,7 +3036,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +3048,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +3061,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{22}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BatchGetRequest) GetHeader() *RequestHeader {
@@ -2303,7 +3096,7 @@ type BatchWriteRequest struct {
 
 func (x *BatchWriteRequest) Reset() {
 	*x = BatchWriteRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2315,7 +3108,7 @@ func (x *BatchWriteRequest) String() string {
 func (*BatchWriteRequest) ProtoMessage() {}
 
 func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2328,7 +3121,7 @@ func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteRequest.ProtoReflect.Descriptor instead.
 func (*BatchWriteRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{23}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BatchWriteRequest) GetHeader() *RequestHeader {
@@ -2371,7 +3164,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +3176,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +3189,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{24}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ScanRequest) GetHeader() *RequestHeader {
@@ -2498,7 +3291,7 @@ type ParticipateRequest struct {
 
 func (x *ParticipateRequest) Reset() {
 	*x = ParticipateRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +3303,7 @@ func (x *ParticipateRequest) String() string {
 func (*ParticipateRequest) ProtoMessage() {}
 
 func (x *ParticipateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +3316,7 @@ func (x *ParticipateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateRequest.ProtoReflect.Descriptor instead.
 func (*ParticipateRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{25}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ParticipateRequest) GetHeader() *RequestHeader {
@@ -2635,7 +3428,7 @@ type TakeSnapshotRequest struct {
 
 func (x *TakeSnapshotRequest) Reset() {
 	*x = TakeSnapshotRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2647,7 +3440,7 @@ func (x *TakeSnapshotRequest) String() string {
 func (*TakeSnapshotRequest) ProtoMessage() {}
 
 func (x *TakeSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2660,7 +3453,7 @@ func (x *TakeSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{26}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TakeSnapshotRequest) GetHeader() *RequestHeader {
@@ -2694,7 +3487,7 @@ type TakeTurnRequest struct {
 
 func (x *TakeTurnRequest) Reset() {
 	*x = TakeTurnRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2706,7 +3499,7 @@ func (x *TakeTurnRequest) String() string {
 func (*TakeTurnRequest) ProtoMessage() {}
 
 func (x *TakeTurnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2719,7 +3512,7 @@ func (x *TakeTurnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnRequest.ProtoReflect.Descriptor instead.
 func (*TakeTurnRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{27}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TakeTurnRequest) GetHeader() *RequestHeader {
@@ -2748,7 +3541,7 @@ type TransactRequest struct {
 
 func (x *TransactRequest) Reset() {
 	*x = TransactRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2760,7 +3553,7 @@ func (x *TransactRequest) String() string {
 func (*TransactRequest) ProtoMessage() {}
 
 func (x *TransactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2773,7 +3566,7 @@ func (x *TransactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactRequest.ProtoReflect.Descriptor instead.
 func (*TransactRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{28}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TransactRequest) GetHeader() *RequestHeader {
@@ -2819,7 +3612,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2831,7 +3624,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2844,7 +3637,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeleteRangeRequest) GetHeader() *RequestHeader {
@@ -2908,7 +3701,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +3713,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3726,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *IncrementRequest) GetHeader() *RequestHeader {
@@ -2974,7 +3767,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3779,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3792,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -3026,7 +3819,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3038,7 +3831,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3051,7 +3844,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -3079,7 +3872,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3091,7 +3884,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3104,7 +3897,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -3140,7 +3933,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3152,7 +3945,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3165,7 +3958,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CompareAndSetResponse) GetHeader() *ResponseHeader {
@@ -3206,7 +3999,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3218,7 +4011,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3231,7 +4024,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *BatchGetResponse) GetHeader() *ResponseHeader {
@@ -3262,7 +4055,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3274,7 +4067,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3287,7 +4080,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *BatchWriteResponse) GetHeader() *ResponseHeader {
@@ -3346,7 +4139,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3358,7 +4151,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3371,7 +4164,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ScanResponse) GetHeader() *ResponseHeader {
@@ -3432,7 +4225,7 @@ type ParticipateResponse struct {
 
 func (x *ParticipateResponse) Reset() {
 	*x = ParticipateResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3444,7 +4237,7 @@ func (x *ParticipateResponse) String() string {
 func (*ParticipateResponse) ProtoMessage() {}
 
 func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3457,7 +4250,7 @@ func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateResponse.ProtoReflect.Descriptor instead.
 func (*ParticipateResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ParticipateResponse) GetHeader() *ResponseHeader {
@@ -3526,7 +4319,7 @@ type TakeSnapshotResponse struct {
 
 func (x *TakeSnapshotResponse) Reset() {
 	*x = TakeSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3538,7 +4331,7 @@ func (x *TakeSnapshotResponse) String() string {
 func (*TakeSnapshotResponse) ProtoMessage() {}
 
 func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3551,7 +4344,7 @@ func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TakeSnapshotResponse) GetHeader() *ResponseHeader {
@@ -3577,7 +4370,7 @@ type TakeTurnResponse struct {
 
 func (x *TakeTurnResponse) Reset() {
 	*x = TakeTurnResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3589,7 +4382,7 @@ func (x *TakeTurnResponse) String() string {
 func (*TakeTurnResponse) ProtoMessage() {}
 
 func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3602,7 +4395,7 @@ func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnResponse.ProtoReflect.Descriptor instead.
 func (*TakeTurnResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TakeTurnResponse) GetHeader() *ResponseHeader {
@@ -3624,7 +4417,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +4429,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +4442,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TransactResponse) GetHeader() *ResponseHeader {
@@ -3693,7 +4486,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3705,7 +4498,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3718,7 +4511,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -3767,7 +4560,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3779,7 +4572,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3792,7 +4585,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *IncrementResponse) GetHeader() *ResponseHeader {
@@ -3827,7 +4620,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3839,7 +4632,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3852,7 +4645,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Session) GetClientId() []byte {
@@ -3888,7 +4681,7 @@ type TraceContext struct {
 
 func (x *TraceContext) Reset() {
 	*x = TraceContext{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3900,7 +4693,7 @@ func (x *TraceContext) String() string {
 func (*TraceContext) ProtoMessage() {}
 
 func (x *TraceContext) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3913,7 +4706,7 @@ func (x *TraceContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceContext.ProtoReflect.Descriptor instead.
 func (*TraceContext) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TraceContext) GetTraceHigh() uint64 {
@@ -3956,7 +4749,7 @@ type LeaseCaller struct {
 
 func (x *LeaseCaller) Reset() {
 	*x = LeaseCaller{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3968,7 +4761,7 @@ func (x *LeaseCaller) String() string {
 func (*LeaseCaller) ProtoMessage() {}
 
 func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3981,7 +4774,7 @@ func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
 func (*LeaseCaller) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LeaseCaller) GetUser() uint64 {
@@ -4023,7 +4816,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4035,7 +4828,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4048,7 +4841,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -4082,7 +4875,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4094,7 +4887,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4107,7 +4900,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -4135,7 +4928,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4940,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4953,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -4194,7 +4987,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4206,7 +4999,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4219,7 +5012,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -4248,7 +5041,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4260,7 +5053,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4273,7 +5066,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -4304,6 +5097,134 @@ func (x *KeyChange) GetPrevious() *KeyValue {
 	return nil
 }
 
+type KeyspaceLink struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Role          LinkRole               `protobuf:"varint,1,opt,name=role,proto3,enum=example.kv.internal.LinkRole" json:"role,omitempty"`
+	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	Number        uint64                 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceLink) Reset() {
+	*x = KeyspaceLink{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceLink) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceLink) ProtoMessage() {}
+
+func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceLink.ProtoReflect.Descriptor instead.
+func (*KeyspaceLink) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *KeyspaceLink) GetRole() LinkRole {
+	if x != nil {
+		return x.Role
+	}
+	return LinkRole_LINK_ROLE_UNSPECIFIED
+}
+
+func (x *KeyspaceLink) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *KeyspaceLink) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *KeyspaceLink) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+type KeyspaceLineage struct {
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	Generation           uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	UnmarkedSinceMs      uint64                 `protobuf:"varint,2,opt,name=unmarked_since_ms,json=unmarkedSinceMs,proto3" json:"unmarked_since_ms,omitempty"`
+	PredecessorClusterId string                 `protobuf:"bytes,3,opt,name=predecessor_cluster_id,json=predecessorClusterId,proto3" json:"predecessor_cluster_id,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *KeyspaceLineage) Reset() {
+	*x = KeyspaceLineage{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceLineage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceLineage) ProtoMessage() {}
+
+func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceLineage.ProtoReflect.Descriptor instead.
+func (*KeyspaceLineage) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *KeyspaceLineage) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *KeyspaceLineage) GetUnmarkedSinceMs() uint64 {
+	if x != nil {
+		return x.UnmarkedSinceMs
+	}
+	return 0
+}
+
+func (x *KeyspaceLineage) GetPredecessorClusterId() string {
+	if x != nil {
+		return x.PredecessorClusterId
+	}
+	return ""
+}
+
 type ReadOptions struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Consistency       Consistency            `protobuf:"varint,1,opt,name=consistency,proto3,enum=example.kv.internal.Consistency" json:"consistency,omitempty"`
@@ -4315,7 +5236,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4327,7 +5248,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4340,7 +5261,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -4379,7 +5300,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4391,7 +5312,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4404,7 +5325,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -4495,7 +5416,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4507,7 +5428,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4520,7 +5441,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -4630,7 +5551,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4642,7 +5563,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4655,7 +5576,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -4724,7 +5645,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4736,7 +5657,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4749,7 +5670,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -4778,7 +5699,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4790,7 +5711,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4803,7 +5724,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -4849,7 +5770,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4861,7 +5782,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4874,7 +5795,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -4937,7 +5858,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4949,7 +5870,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4962,7 +5883,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -4995,7 +5916,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5007,7 +5928,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5020,7 +5941,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -5040,7 +5961,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5052,7 +5973,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5065,7 +5986,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -5123,7 +6044,27 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xaa\a\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xd9\x02\n" +
+	"\x15CreateKeyspaceRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
+	"\x04kind\x18\x02 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
+	"\breplicas\x18\x03 \x01(\rR\breplicas\x12+\n" +
+	"\x11retention_seconds\x18\x04 \x01(\x04R\x10retentionSeconds\x12\x16\n" +
+	"\x06shards\x18\x05 \x01(\rR\x06shards\x12\x1d\n" +
+	"\n" +
+	"split_keys\x18\x06 \x03(\fR\tsplitKeys\x12\x16\n" +
+	"\x06tenant\x18\a \x01(\tR\x06tenant\x125\n" +
+	"\x05audit\x18\b \x01(\x0e2\x1f.example.kv.internal.AuditLevelR\x05audit\x12&\n" +
+	"\x0fmax_age_seconds\x18\t \x01(\x04R\rmaxAgeSeconds\"S\n" +
+	"\x16CreateKeyspaceResponse\x129\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
+	"\x14ListKeyspacesRequest\"[\n" +
+	"\x15ListKeyspacesResponse\x12B\n" +
+	"\tkeyspaces\x18\x01 \x03(\v2$.example.kv.internal.KeyspaceListingR\tkeyspaces\"+\n" +
+	"\x15DeleteKeyspaceRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"S\n" +
+	"\x16DeleteKeyspaceResponse\x129\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xaa\a\n" +
 	"\fPipelineCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x03get\x18\x02 \x01(\v2\x1f.example.kv.internal.GetRequestH\x00R\x03get\x123\n" +
@@ -5219,7 +6160,31 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\x90\x01\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xd5\x05\n" +
+	"\bKeyspace\x12\x1f\n" +
+	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
+	"keyspaceId\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +
+	"\x04kind\x18\x03 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\x12+\n" +
+	"\x11retention_seconds\x18\x05 \x01(\x04R\x10retentionSeconds\x128\n" +
+	"\x05state\x18\x06 \x01(\x0e2\".example.kv.internal.KeyspaceStateR\x05state\x12\x14\n" +
+	"\x05epoch\x18\a \x01(\x04R\x05epoch\x12\x1b\n" +
+	"\ttenant_id\x18\b \x01(\x04R\btenantId\x125\n" +
+	"\x05audit\x18\t \x01(\x0e2\x1f.example.kv.internal.AuditLevelR\x05audit\x12&\n" +
+	"\x0fmax_age_seconds\x18\n" +
+	" \x01(\x04R\rmaxAgeSeconds\x124\n" +
+	"\x05split\x18\v \x01(\x0e2\x1e.example.kv.internal.SplitModeR\x05split\x12\x1f\n" +
+	"\vsplit_bytes\x18\f \x01(\x04R\n" +
+	"splitBytes\x12!\n" +
+	"\fleader_zones\x18\r \x03(\tR\vleaderZones\x12;\n" +
+	"\x17first_retention_seconds\x18\x0e \x01(\x04H\x00R\x15firstRetentionSeconds\x88\x01\x01\x125\n" +
+	"\x04link\x18\x0f \x01(\v2!.example.kv.internal.KeyspaceLinkR\x04link\x12>\n" +
+	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineageB\x1a\n" +
+	"\x18_first_retention_seconds\"d\n" +
+	"\x0fKeyspaceListing\x129\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
+	"\x06shards\x18\x02 \x01(\rR\x06shards\"\x90\x01\n" +
 	"\n" +
 	"GetRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x10\n" +
@@ -5411,7 +6376,19 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05entry\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\x12\x18\n" +
 	"\adeleted\x18\x02 \x01(\bR\adeleted\x12\x14\n" +
 	"\x05place\x18\x03 \x01(\x04R\x05place\x129\n" +
-	"\bprevious\x18\x04 \x01(\v2\x1d.example.kv.internal.KeyValueR\bprevious\"\xaa\x01\n" +
+	"\bprevious\x18\x04 \x01(\v2\x1d.example.kv.internal.KeyValueR\bprevious\"\x92\x01\n" +
+	"\fKeyspaceLink\x121\n" +
+	"\x04role\x18\x01 \x01(\x0e2\x1d.example.kv.internal.LinkRoleR\x04role\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x16\n" +
+	"\x06number\x18\x04 \x01(\x04R\x06number\"\x93\x01\n" +
+	"\x0fKeyspaceLineage\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x12*\n" +
+	"\x11unmarked_since_ms\x18\x02 \x01(\x04R\x0funmarkedSinceMs\x124\n" +
+	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"\xaa\x01\n" +
 	"\vReadOptions\x12B\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2 .example.kv.internal.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12-\n" +
@@ -5464,11 +6441,30 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\fR\x03key\"X\n" +
 	"\x0fExpireOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x123\n" +
-	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry*X\n" +
+	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry*^\n" +
+	"\fKeyspaceKind\x12\x1d\n" +
+	"\x19KEYSPACE_KIND_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12KEYSPACE_KIND_HASH\x10\x01\x12\x17\n" +
+	"\x13KEYSPACE_KIND_RANGE\x10\x02*k\n" +
+	"\n" +
+	"AuditLevel\x12\x1b\n" +
+	"\x17AUDIT_LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fAUDIT_LEVEL_OFF\x10\x01\x12\x16\n" +
+	"\x12AUDIT_LEVEL_WRITES\x10\x02\x12\x13\n" +
+	"\x0fAUDIT_LEVEL_ALL\x10\x03*X\n" +
 	"\tWrongNode\x12\x1a\n" +
 	"\x16WRONG_NODE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12WRONG_NODE_FORWARD\x10\x01\x12\x17\n" +
-	"\x13WRONG_NODE_REDIRECT\x10\x02*\xc9\x01\n" +
+	"\x13WRONG_NODE_REDIRECT\x10\x02*\x83\x01\n" +
+	"\rKeyspaceState\x12\x1e\n" +
+	"\x1aKEYSPACE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17KEYSPACE_STATE_CREATING\x10\x01\x12\x18\n" +
+	"\x14KEYSPACE_STATE_READY\x10\x02\x12\x1b\n" +
+	"\x17KEYSPACE_STATE_DELETING\x10\x03*P\n" +
+	"\tSplitMode\x12\x1a\n" +
+	"\x16SPLIT_MODE_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fSPLIT_MODE_AUTO\x10\x01\x12\x12\n" +
+	"\x0eSPLIT_MODE_OFF\x10\x02*\xc9\x01\n" +
 	"\x0fTransactionStep\x12 \n" +
 	"\x1cTRANSACTION_STEP_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18TRANSACTION_STEP_PREPARE\x10\x01\x12\x1c\n" +
@@ -5482,7 +6478,13 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x1bTRANSACTION_STATE_COMMITTED\x10\x02\x12\x1d\n" +
 	"\x19TRANSACTION_STATE_REFUSED\x10\x03\x12\x1d\n" +
 	"\x19TRANSACTION_STATE_ABORTED\x10\x04\x12\x1f\n" +
-	"\x1bTRANSACTION_STATE_FORGOTTEN\x10\x05*\x90\x01\n" +
+	"\x1bTRANSACTION_STATE_FORGOTTEN\x10\x05*\x86\x01\n" +
+	"\bLinkRole\x12\x19\n" +
+	"\x15LINK_ROLE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11LINK_ROLE_FOLLOWS\x10\x01\x12\x14\n" +
+	"\x10LINK_ROLE_MERGES\x10\x02\x12\x17\n" +
+	"\x13LINK_ROLE_TOOK_OVER\x10\x03\x12\x19\n" +
+	"\x15LINK_ROLE_HANDED_OVER\x10\x04*\x90\x01\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
@@ -5502,192 +6504,220 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 	return file_example_com_kv_internal_pb_messages_proto_rawDescData
 }
 
-var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
-	(WrongNode)(0),                // 0: example.kv.internal.WrongNode
-	(TransactionStep)(0),          // 1: example.kv.internal.TransactionStep
-	(TransactionState)(0),         // 2: example.kv.internal.TransactionState
-	(Consistency)(0),              // 3: example.kv.internal.Consistency
-	(*PipelineRequest)(nil),       // 4: example.kv.internal.PipelineRequest
-	(*PipelineResponse)(nil),      // 5: example.kv.internal.PipelineResponse
-	(*ListRoutesRequest)(nil),     // 6: example.kv.internal.ListRoutesRequest
-	(*ListRoutesResponse)(nil),    // 7: example.kv.internal.ListRoutesResponse
-	(*WatchRequest)(nil),          // 8: example.kv.internal.WatchRequest
-	(*WatchResponse)(nil),         // 9: example.kv.internal.WatchResponse
-	(*RouteHint)(nil),             // 10: example.kv.internal.RouteHint
-	(*LoginRequest)(nil),          // 11: example.kv.internal.LoginRequest
-	(*LoginResponse)(nil),         // 12: example.kv.internal.LoginResponse
-	(*PipelineCall)(nil),          // 13: example.kv.internal.PipelineCall
-	(*PipelineReply)(nil),         // 14: example.kv.internal.PipelineReply
-	(*RequestHeader)(nil),         // 15: example.kv.internal.RequestHeader
-	(*ShardRoute)(nil),            // 16: example.kv.internal.ShardRoute
-	(*StartWatch)(nil),            // 17: example.kv.internal.StartWatch
-	(*StopWatch)(nil),             // 18: example.kv.internal.StopWatch
-	(*WatchStarted)(nil),          // 19: example.kv.internal.WatchStarted
-	(*WatchChanges)(nil),          // 20: example.kv.internal.WatchChanges
-	(*Failure)(nil),               // 21: example.kv.internal.Failure
-	(*GetRequest)(nil),            // 22: example.kv.internal.GetRequest
-	(*PutRequest)(nil),            // 23: example.kv.internal.PutRequest
-	(*DeleteRequest)(nil),         // 24: example.kv.internal.DeleteRequest
-	(*CompareAndSetRequest)(nil),  // 25: example.kv.internal.CompareAndSetRequest
-	(*BatchGetRequest)(nil),       // 26: example.kv.internal.BatchGetRequest
-	(*BatchWriteRequest)(nil),     // 27: example.kv.internal.BatchWriteRequest
-	(*ScanRequest)(nil),           // 28: example.kv.internal.ScanRequest
-	(*ParticipateRequest)(nil),    // 29: example.kv.internal.ParticipateRequest
-	(*TakeSnapshotRequest)(nil),   // 30: example.kv.internal.TakeSnapshotRequest
-	(*TakeTurnRequest)(nil),       // 31: example.kv.internal.TakeTurnRequest
-	(*TransactRequest)(nil),       // 32: example.kv.internal.TransactRequest
-	(*DeleteRangeRequest)(nil),    // 33: example.kv.internal.DeleteRangeRequest
-	(*IncrementRequest)(nil),      // 34: example.kv.internal.IncrementRequest
-	(*GetResponse)(nil),           // 35: example.kv.internal.GetResponse
-	(*PutResponse)(nil),           // 36: example.kv.internal.PutResponse
-	(*DeleteResponse)(nil),        // 37: example.kv.internal.DeleteResponse
-	(*CompareAndSetResponse)(nil), // 38: example.kv.internal.CompareAndSetResponse
-	(*BatchGetResponse)(nil),      // 39: example.kv.internal.BatchGetResponse
-	(*BatchWriteResponse)(nil),    // 40: example.kv.internal.BatchWriteResponse
-	(*ScanResponse)(nil),          // 41: example.kv.internal.ScanResponse
-	(*ParticipateResponse)(nil),   // 42: example.kv.internal.ParticipateResponse
-	(*TakeSnapshotResponse)(nil),  // 43: example.kv.internal.TakeSnapshotResponse
-	(*TakeTurnResponse)(nil),      // 44: example.kv.internal.TakeTurnResponse
-	(*TransactResponse)(nil),      // 45: example.kv.internal.TransactResponse
-	(*DeleteRangeResponse)(nil),   // 46: example.kv.internal.DeleteRangeResponse
-	(*IncrementResponse)(nil),     // 47: example.kv.internal.IncrementResponse
-	(*Session)(nil),               // 48: example.kv.internal.Session
-	(*TraceContext)(nil),          // 49: example.kv.internal.TraceContext
-	(*LeaseCaller)(nil),           // 50: example.kv.internal.LeaseCaller
-	(*RouteReplica)(nil),          // 51: example.kv.internal.RouteReplica
-	(*UserRange)(nil),             // 52: example.kv.internal.UserRange
-	(*WatchPosition)(nil),         // 53: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),             // 54: example.kv.internal.SlotRange
-	(*KeyChange)(nil),             // 55: example.kv.internal.KeyChange
-	(*ReadOptions)(nil),           // 56: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                // 57: example.kv.internal.Expiry
-	(*Condition)(nil),             // 58: example.kv.internal.Condition
-	(*WriteOperation)(nil),        // 59: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),             // 60: example.kv.internal.KeptRange
-	(*ResponseHeader)(nil),        // 61: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),              // 62: example.kv.internal.KeyValue
-	(*PutOperation)(nil),          // 63: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),       // 64: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),       // 65: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),             // 66: google.protobuf.Any
+	(KeyspaceKind)(0),              // 0: example.kv.internal.KeyspaceKind
+	(AuditLevel)(0),                // 1: example.kv.internal.AuditLevel
+	(WrongNode)(0),                 // 2: example.kv.internal.WrongNode
+	(KeyspaceState)(0),             // 3: example.kv.internal.KeyspaceState
+	(SplitMode)(0),                 // 4: example.kv.internal.SplitMode
+	(TransactionStep)(0),           // 5: example.kv.internal.TransactionStep
+	(TransactionState)(0),          // 6: example.kv.internal.TransactionState
+	(LinkRole)(0),                  // 7: example.kv.internal.LinkRole
+	(Consistency)(0),               // 8: example.kv.internal.Consistency
+	(*PipelineRequest)(nil),        // 9: example.kv.internal.PipelineRequest
+	(*PipelineResponse)(nil),       // 10: example.kv.internal.PipelineResponse
+	(*ListRoutesRequest)(nil),      // 11: example.kv.internal.ListRoutesRequest
+	(*ListRoutesResponse)(nil),     // 12: example.kv.internal.ListRoutesResponse
+	(*WatchRequest)(nil),           // 13: example.kv.internal.WatchRequest
+	(*WatchResponse)(nil),          // 14: example.kv.internal.WatchResponse
+	(*RouteHint)(nil),              // 15: example.kv.internal.RouteHint
+	(*LoginRequest)(nil),           // 16: example.kv.internal.LoginRequest
+	(*LoginResponse)(nil),          // 17: example.kv.internal.LoginResponse
+	(*CreateKeyspaceRequest)(nil),  // 18: example.kv.internal.CreateKeyspaceRequest
+	(*CreateKeyspaceResponse)(nil), // 19: example.kv.internal.CreateKeyspaceResponse
+	(*ListKeyspacesRequest)(nil),   // 20: example.kv.internal.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),  // 21: example.kv.internal.ListKeyspacesResponse
+	(*DeleteKeyspaceRequest)(nil),  // 22: example.kv.internal.DeleteKeyspaceRequest
+	(*DeleteKeyspaceResponse)(nil), // 23: example.kv.internal.DeleteKeyspaceResponse
+	(*PipelineCall)(nil),           // 24: example.kv.internal.PipelineCall
+	(*PipelineReply)(nil),          // 25: example.kv.internal.PipelineReply
+	(*RequestHeader)(nil),          // 26: example.kv.internal.RequestHeader
+	(*ShardRoute)(nil),             // 27: example.kv.internal.ShardRoute
+	(*StartWatch)(nil),             // 28: example.kv.internal.StartWatch
+	(*StopWatch)(nil),              // 29: example.kv.internal.StopWatch
+	(*WatchStarted)(nil),           // 30: example.kv.internal.WatchStarted
+	(*WatchChanges)(nil),           // 31: example.kv.internal.WatchChanges
+	(*Failure)(nil),                // 32: example.kv.internal.Failure
+	(*Keyspace)(nil),               // 33: example.kv.internal.Keyspace
+	(*KeyspaceListing)(nil),        // 34: example.kv.internal.KeyspaceListing
+	(*GetRequest)(nil),             // 35: example.kv.internal.GetRequest
+	(*PutRequest)(nil),             // 36: example.kv.internal.PutRequest
+	(*DeleteRequest)(nil),          // 37: example.kv.internal.DeleteRequest
+	(*CompareAndSetRequest)(nil),   // 38: example.kv.internal.CompareAndSetRequest
+	(*BatchGetRequest)(nil),        // 39: example.kv.internal.BatchGetRequest
+	(*BatchWriteRequest)(nil),      // 40: example.kv.internal.BatchWriteRequest
+	(*ScanRequest)(nil),            // 41: example.kv.internal.ScanRequest
+	(*ParticipateRequest)(nil),     // 42: example.kv.internal.ParticipateRequest
+	(*TakeSnapshotRequest)(nil),    // 43: example.kv.internal.TakeSnapshotRequest
+	(*TakeTurnRequest)(nil),        // 44: example.kv.internal.TakeTurnRequest
+	(*TransactRequest)(nil),        // 45: example.kv.internal.TransactRequest
+	(*DeleteRangeRequest)(nil),     // 46: example.kv.internal.DeleteRangeRequest
+	(*IncrementRequest)(nil),       // 47: example.kv.internal.IncrementRequest
+	(*GetResponse)(nil),            // 48: example.kv.internal.GetResponse
+	(*PutResponse)(nil),            // 49: example.kv.internal.PutResponse
+	(*DeleteResponse)(nil),         // 50: example.kv.internal.DeleteResponse
+	(*CompareAndSetResponse)(nil),  // 51: example.kv.internal.CompareAndSetResponse
+	(*BatchGetResponse)(nil),       // 52: example.kv.internal.BatchGetResponse
+	(*BatchWriteResponse)(nil),     // 53: example.kv.internal.BatchWriteResponse
+	(*ScanResponse)(nil),           // 54: example.kv.internal.ScanResponse
+	(*ParticipateResponse)(nil),    // 55: example.kv.internal.ParticipateResponse
+	(*TakeSnapshotResponse)(nil),   // 56: example.kv.internal.TakeSnapshotResponse
+	(*TakeTurnResponse)(nil),       // 57: example.kv.internal.TakeTurnResponse
+	(*TransactResponse)(nil),       // 58: example.kv.internal.TransactResponse
+	(*DeleteRangeResponse)(nil),    // 59: example.kv.internal.DeleteRangeResponse
+	(*IncrementResponse)(nil),      // 60: example.kv.internal.IncrementResponse
+	(*Session)(nil),                // 61: example.kv.internal.Session
+	(*TraceContext)(nil),           // 62: example.kv.internal.TraceContext
+	(*LeaseCaller)(nil),            // 63: example.kv.internal.LeaseCaller
+	(*RouteReplica)(nil),           // 64: example.kv.internal.RouteReplica
+	(*UserRange)(nil),              // 65: example.kv.internal.UserRange
+	(*WatchPosition)(nil),          // 66: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),              // 67: example.kv.internal.SlotRange
+	(*KeyChange)(nil),              // 68: example.kv.internal.KeyChange
+	(*KeyspaceLink)(nil),           // 69: example.kv.internal.KeyspaceLink
+	(*KeyspaceLineage)(nil),        // 70: example.kv.internal.KeyspaceLineage
+	(*ReadOptions)(nil),            // 71: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                 // 72: example.kv.internal.Expiry
+	(*Condition)(nil),              // 73: example.kv.internal.Condition
+	(*WriteOperation)(nil),         // 74: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),              // 75: example.kv.internal.KeptRange
+	(*ResponseHeader)(nil),         // 76: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),               // 77: example.kv.internal.KeyValue
+	(*PutOperation)(nil),           // 78: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),        // 79: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),        // 80: example.kv.internal.ExpireOperation
+	(*anypb.Any)(nil),              // 81: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
-	13,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
-	14,  // 1: example.kv.internal.PipelineResponse.replies:type_name -> example.kv.internal.PipelineReply
-	15,  // 2: example.kv.internal.ListRoutesRequest.header:type_name -> example.kv.internal.RequestHeader
-	16,  // 3: example.kv.internal.ListRoutesResponse.shards:type_name -> example.kv.internal.ShardRoute
-	17,  // 4: example.kv.internal.WatchRequest.start:type_name -> example.kv.internal.StartWatch
-	18,  // 5: example.kv.internal.WatchRequest.stop:type_name -> example.kv.internal.StopWatch
-	19,  // 6: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
-	20,  // 7: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
-	21,  // 8: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
-	16,  // 9: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
-	16,  // 10: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
-	22,  // 11: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
-	23,  // 12: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
-	24,  // 13: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
-	25,  // 14: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
-	26,  // 15: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
-	27,  // 16: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
-	28,  // 17: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
-	29,  // 18: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
-	30,  // 19: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
-	31,  // 20: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
-	32,  // 21: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
-	33,  // 22: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
-	34,  // 23: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
-	35,  // 24: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	36,  // 25: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	37,  // 26: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	38,  // 27: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	39,  // 28: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	40,  // 29: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	41,  // 30: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	21,  // 31: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	42,  // 32: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	43,  // 33: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	44,  // 34: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	45,  // 35: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	46,  // 36: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
-	47,  // 37: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
-	0,   // 38: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	48,  // 39: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	49,  // 40: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	50,  // 41: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	51,  // 42: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	15,  // 43: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	52,  // 44: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	53,  // 45: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	54,  // 46: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	53,  // 47: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	55,  // 48: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	53,  // 49: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	66,  // 50: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	15,  // 51: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	56,  // 52: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 53: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	57,  // 54: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	15,  // 55: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 56: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	58,  // 57: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	57,  // 58: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	15,  // 59: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	56,  // 60: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 61: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	58,  // 62: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	59,  // 63: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	15,  // 64: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	56,  // 65: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	15,  // 66: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	1,   // 67: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	58,  // 68: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	59,  // 69: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	59,  // 70: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	60,  // 71: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	15,  // 72: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 73: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 74: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	58,  // 75: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	59,  // 76: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	59,  // 77: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	15,  // 78: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	15,  // 79: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	57,  // 80: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	61,  // 81: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 82: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	61,  // 83: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 84: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 85: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 86: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	61,  // 87: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 88: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	61,  // 89: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 90: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	61,  // 91: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 92: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	61,  // 93: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	2,   // 94: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	62,  // 95: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	61,  // 96: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 97: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 98: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 99: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	61,  // 100: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	62,  // 101: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	62,  // 102: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	3,   // 103: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	63,  // 104: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	64,  // 105: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	65,  // 106: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	57,  // 107: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	57,  // 108: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	109, // [109:109] is the sub-list for method output_type
-	109, // [109:109] is the sub-list for method input_type
-	109, // [109:109] is the sub-list for extension type_name
-	109, // [109:109] is the sub-list for extension extendee
-	0,   // [0:109] is the sub-list for field type_name
+	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
+	25,  // 1: example.kv.internal.PipelineResponse.replies:type_name -> example.kv.internal.PipelineReply
+	26,  // 2: example.kv.internal.ListRoutesRequest.header:type_name -> example.kv.internal.RequestHeader
+	27,  // 3: example.kv.internal.ListRoutesResponse.shards:type_name -> example.kv.internal.ShardRoute
+	28,  // 4: example.kv.internal.WatchRequest.start:type_name -> example.kv.internal.StartWatch
+	29,  // 5: example.kv.internal.WatchRequest.stop:type_name -> example.kv.internal.StopWatch
+	30,  // 6: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
+	31,  // 7: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
+	32,  // 8: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
+	27,  // 9: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
+	27,  // 10: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
+	0,   // 11: example.kv.internal.CreateKeyspaceRequest.kind:type_name -> example.kv.internal.KeyspaceKind
+	1,   // 12: example.kv.internal.CreateKeyspaceRequest.audit:type_name -> example.kv.internal.AuditLevel
+	33,  // 13: example.kv.internal.CreateKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
+	34,  // 14: example.kv.internal.ListKeyspacesResponse.keyspaces:type_name -> example.kv.internal.KeyspaceListing
+	33,  // 15: example.kv.internal.DeleteKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
+	35,  // 16: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
+	36,  // 17: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
+	37,  // 18: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
+	38,  // 19: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
+	39,  // 20: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
+	40,  // 21: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
+	41,  // 22: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
+	42,  // 23: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
+	43,  // 24: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
+	44,  // 25: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
+	45,  // 26: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
+	46,  // 27: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
+	47,  // 28: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
+	48,  // 29: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	49,  // 30: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	50,  // 31: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	51,  // 32: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	52,  // 33: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	53,  // 34: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	54,  // 35: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	32,  // 36: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	55,  // 37: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	56,  // 38: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	57,  // 39: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	58,  // 40: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	59,  // 41: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
+	60,  // 42: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
+	2,   // 43: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	61,  // 44: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	62,  // 45: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	63,  // 46: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	64,  // 47: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	26,  // 48: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	65,  // 49: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	66,  // 50: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	67,  // 51: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	66,  // 52: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	68,  // 53: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	66,  // 54: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	81,  // 55: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	0,   // 56: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
+	3,   // 57: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
+	1,   // 58: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
+	4,   // 59: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
+	69,  // 60: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
+	70,  // 61: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
+	33,  // 62: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 63: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	71,  // 64: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 65: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	72,  // 66: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 67: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 68: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	73,  // 69: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	72,  // 70: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 71: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	71,  // 72: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 73: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	73,  // 74: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	74,  // 75: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 76: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	71,  // 77: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 78: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 79: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	73,  // 80: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	74,  // 81: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	74,  // 82: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	75,  // 83: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	26,  // 84: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 85: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 86: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	73,  // 87: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	74,  // 88: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	74,  // 89: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 90: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 91: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	72,  // 92: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	76,  // 93: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 94: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	76,  // 95: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 96: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 97: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 98: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	76,  // 99: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 100: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	76,  // 101: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 102: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	76,  // 103: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 104: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	76,  // 105: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 106: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	77,  // 107: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	76,  // 108: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 109: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 110: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 111: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	76,  // 112: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	77,  // 113: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	77,  // 114: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 115: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 116: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	78,  // 117: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	79,  // 118: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	80,  // 119: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	72,  // 120: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	72,  // 121: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	122, // [122:122] is the sub-list for method output_type
+	122, // [122:122] is the sub-list for method input_type
+	122, // [122:122] is the sub-list for extension type_name
+	122, // [122:122] is the sub-list for extension extendee
+	0,   // [0:122] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -5704,7 +6734,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*WatchResponse_Changes)(nil),
 		(*WatchResponse_Ended)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[9].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[15].OneofWrappers = []any{
 		(*PipelineCall_Get)(nil),
 		(*PipelineCall_Put)(nil),
 		(*PipelineCall_Delete)(nil),
@@ -5719,7 +6749,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineCall_DeleteRange)(nil),
 		(*PipelineCall_Increment)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[10].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[16].OneofWrappers = []any{
 		(*PipelineReply_Get)(nil),
 		(*PipelineReply_Put)(nil),
 		(*PipelineReply_Delete)(nil),
@@ -5735,39 +6765,40 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineReply_DeleteRange)(nil),
 		(*PipelineReply_Increment)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[13].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[19].OneofWrappers = []any{
 		(*StartWatch_Key)(nil),
 		(*StartWatch_Prefix)(nil),
 		(*StartWatch_Range)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[21].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[37].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[53].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[24].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[45].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[63].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[54].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[64].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[55].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[65].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[58].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   62,
+			NumEnums:      9,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -32,6 +32,9 @@ var wanted = []string{
 	".kv.v1.PipelineRequest", ".kv.v1.PipelineResponse", ".kv.v1.ListRoutesRequest", ".kv.v1.ListRoutesResponse",
 	".kv.v1.WatchRequest", ".kv.v1.WatchResponse", ".kv.v1.RouteHint",
 	".kv.access.v1.LoginRequest", ".kv.access.v1.LoginResponse",
+	".kv.admin.v1.CreateKeyspaceRequest", ".kv.admin.v1.CreateKeyspaceResponse",
+	".kv.admin.v1.ListKeyspacesRequest", ".kv.admin.v1.ListKeyspacesResponse",
+	".kv.admin.v1.DeleteKeyspaceRequest", ".kv.admin.v1.DeleteKeyspaceResponse",
 }
 
 func main() {
@@ -54,7 +57,7 @@ func main() {
 func collect(folder string) (*descriptorpb.FileDescriptorProto, error) {
 	resolver := protocompile.WithStandardImports(&protocompile.SourceResolver{ImportPaths: []string{folder}})
 	compiler := protocompile.Compiler{Resolver: resolver}
-	sources, err := compiler.Compile(context.Background(), "kv/v1/kv.proto", "kv/access/v1/access.proto")
+	sources, err := compiler.Compile(context.Background(), "kv/v1/kv.proto", "kv/access/v1/access.proto", "kv/admin/v1/admin.proto")
 	if err != nil {
 		return nil, err
 	}

@@ -1,8 +1,8 @@
 // Readme turns a README's code blocks into a Go project: readme README ENDPOINT DIRECTORY.
 //
-// Shell blocks become install-1.sh, install-2.sh and so on, and the complete program becomes main.go. The other Go
-// blocks become the program in _blocks/, which `go mod tidy` ignores and
-// which runs all except those that need TLS.
+// Shell blocks become install-1.sh, install-2.sh and so on, and the complete program becomes main.go, and the test
+// main_test.go. The other Go blocks become the program in _blocks/, which `go mod tidy` ignores and which runs all
+// except those that need TLS.
 package main
 
 import (
@@ -64,6 +64,8 @@ func extract(readme, endpoint, folder string) error {
 			return fmt.Errorf("this block is not as gofmt has it (%v):\n%s", err, code)
 		}
 		switch {
+		case strings.Contains(code, "*testing.T"):
+			files["main_test.go"] = code
 		case strings.HasPrefix(code, "package "):
 			files["main.go"] = code
 		case strings.Contains(code, "kv.WithCA("):

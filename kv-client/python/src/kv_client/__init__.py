@@ -30,6 +30,8 @@ from .data import (
     Entry,
     Event,
     Incremented,
+    KeyspaceInfo,
+    KeyspaceKind,
     Leader,
     LockMode,
     Put,
@@ -41,6 +43,7 @@ from .data import (
     Written,
 )
 from .errors import (
+    AlreadyExistsError,
     ClosedError,
     DeadlineExceededError,
     InvalidRequestError,
@@ -61,6 +64,7 @@ VERSION = __version__
 
 __all__ = [
     "VERSION",
+    "AlreadyExistsError",
     "Among",
     "AsyncClient",
     "AsyncConsumer",
@@ -92,6 +96,8 @@ __all__ = [
     "Incremented",
     "InvalidRequestError",
     "Keyspace",
+    "KeyspaceInfo",
+    "KeyspaceKind",
     "KeyspaceNotFoundError",
     "KvError",
     "Leader",

@@ -211,10 +211,13 @@ class Request:
             self._turn += 1
             await scope.pause(min(least + window * random.random(), deadline.remaining()))
             if step is Step.REFRESH:
-                # The old routes do until better ones can be had.
-                await scope.routes.refresh(scope.wait, scope.core.attempt_until(deadline))
+                # If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
+                routes = await scope.routes.refresh(scope.wait, scope.core.attempt_until(deadline))
+                is_shard_gone = failure.reason == "SHARD_NOT_FOUND"
+                if is_shard_gone and isinstance(routes, Failure) and routes.reason == "KEYSPACE_NOT_FOUND":
+                    raise routes.error(self._outcome)
         if step is Step.TOO_LATE or not deadline.remaining():
-            raise deadline.exceeded(f"in {_counted(attempts)}: {self._troubles}", self._outcome)
+            raise deadline.exceeded(f"in {counted(attempts)}: {self._troubles}", self._outcome)
 
     def _learn(self, failure: Failure) -> None:
         if failure.hint is not None:
@@ -226,7 +229,7 @@ class Request:
                 route.leader = 0
 
 
-def _counted(attempts: int) -> str:
+def counted(attempts: int) -> str:
     return "1 attempt" if attempts == 1 else f"{attempts} attempts"
 
 
@@ -243,7 +246,7 @@ async def known_routes(scope: Scope, deadline: Deadline) -> Routes:
         if step is Step.FAIL:
             raise routes.error()
         if step is Step.TOO_LATE:
-            raise deadline.exceeded(f"in {_counted(attempts)}: {routes.message}")
+            raise deadline.exceeded(f"in {counted(attempts)}: {routes.message}")
         await scope.pause(min(least + window * random.random(), deadline.remaining()))
 
 

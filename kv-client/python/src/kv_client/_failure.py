@@ -58,6 +58,7 @@ _ERRORS = {
         errors.PermissionDeniedError,
         errors.PositionCollectedError,
         errors.KeyspaceNotFoundError,
+        errors.AlreadyExistsError,
     )
 }
 

@@ -25,9 +25,9 @@ from ._consumer import admin as groups
 from ._consumer.consuming import Consuming, member_options
 from ._execute import reach
 from ._opening import Opening
+from ._requests import keyspaces, reads, writes
 from ._requests import lease as leases
 from ._requests import lock as locks
-from ._requests import reads, writes
 from ._requests.delete_range import delete_range
 from ._requests.scan import PAGE_SIZE, Scan, count
 from ._requests.transaction import transact
@@ -45,6 +45,8 @@ from .data import (
     Entry,
     HasId,
     Incremented,
+    KeyspaceInfo,
+    KeyspaceKind,
     LockMode,
     Put,
     RangeDeleted,
@@ -91,6 +93,7 @@ class AsyncKeyspace(KeyspaceBase):
         *,
         start: Data = b"",
         end: Data = b"",
+        pattern: Data = b"",
         limit: int | None = None,
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
@@ -102,9 +105,11 @@ class AsyncKeyspace(KeyspaceBase):
 
         The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
         and by key within a slot. `reverse` returns keys in descending order, and needs a range keyspace.
+
+        `pattern` keeps only the keys that match a glob with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes.
         """
         self._begin(timeout)
-        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse)
+        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse, pattern=pattern)
 
         async def entries() -> AsyncIterator[Entry]:
             while not scan.is_over:
@@ -119,11 +124,12 @@ class AsyncKeyspace(KeyspaceBase):
         *,
         start: Data = b"",
         end: Data = b"",
+        pattern: Data = b"",
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> int:
         """Counts the keys that `scan` would return, without fetching them. The timeout applies to each page."""
-        return await count(self._scope(), (prefix, start, end), read, timeout)
+        return await count(self._scope(), (prefix, start, end), pattern, read, timeout)
 
     async def put(
         self,
@@ -347,6 +353,45 @@ class AsyncClient(ClientBase, AsyncKeyspace):
     def keyspace(self, name: str) -> AsyncKeyspace:
         """Returns another keyspace that shares this client's connections."""
         return AsyncKeyspace(self._handle, name)
+
+    async def create_keyspace(
+        self,
+        name: str,
+        *,
+        kind: KeyspaceKind = "hash",
+        shards: int | None = None,
+        split_keys: Iterable[Data] = (),
+        replicas: int | None = None,
+        retention: Seconds = 0,
+        if_not_exists: bool = False,
+        timeout: Seconds | None = None,
+    ) -> AsyncKeyspace:
+        """Creates a keyspace, and returns it once it is ready. Raises AlreadyExistsError if the name is taken.
+
+        Args:
+            name: Consists of a-z, 0-9, `-` and `_`.
+            kind: A "hash" keyspace spreads keys evenly, and a "range" keyspace keeps them in order.
+            shards: The initial number of shards of a hash keyspace. By default, the cluster's.
+            split_keys: The first keys of the second and later shards of a range keyspace.
+            replicas: The copies of each shard: 1, 3, 5 or 7. By default 3, or fewer in a smaller cluster.
+            retention: How long overwritten versions are kept.
+            if_not_exists: Accepts an existing keyspace of the same kind, and leaves its settings unchanged. The call
+                is then safe to repeat.
+            timeout: Overrides the client's timeout.
+        """
+        scope, deadline = self._begin(timeout)
+        request = keyspaces.creation(name, kind, shards, split_keys, replicas, retention)
+        await keyspaces.create(scope, self._handle.scope(name), request, if_not_exists, deadline)
+        return self.keyspace(name)
+
+    async def keyspaces(self, *, timeout: Seconds | None = None) -> list[KeyspaceInfo]:
+        """Lists the keyspaces by name."""
+        return await keyspaces.listing(*self._begin(timeout))
+
+    async def delete_keyspace(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Deletes a keyspace with all its data, irreversibly. Returns whether it existed."""
+        scope, deadline = self._begin(timeout)
+        return await keyspaces.delete(scope, name, deadline)
 
     async def connect(self) -> None:
         """Connects now, as `async with` does. Raises UnreachableError if no node responds."""

@@ -12,9 +12,9 @@ from ._blocking_handles import Consumer, Delivery, Election, LeaderWatch, Lease,
 from ._consumer import admin as groups
 from ._consumer.consuming import Consuming, member_options
 from ._execute import reach
+from ._requests import keyspaces, reads, writes
 from ._requests import lease as leases
 from ._requests import lock as locks
-from ._requests import reads, writes
 from ._requests.delete_range import delete_range
 from ._requests.scan import PAGE_SIZE, Scan, count
 from ._requests.transaction import transact
@@ -32,6 +32,8 @@ from .data import (
     Entry,
     HasId,
     Incremented,
+    KeyspaceInfo,
+    KeyspaceKind,
     LockMode,
     Put,
     RangeDeleted,
@@ -78,6 +80,7 @@ class Keyspace(KeyspaceBase):
         *,
         start: Data = b"",
         end: Data = b"",
+        pattern: Data = b"",
         limit: int | None = None,
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
@@ -89,9 +92,11 @@ class Keyspace(KeyspaceBase):
 
         The timeout applies to each page. A range keyspace returns keys in order. A hash keyspace orders them by slot,
         and by key within a slot. `reverse` returns keys in descending order, and needs a range keyspace.
+
+        `pattern` keeps only the keys that match a glob with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes.
         """
         self._begin(timeout)
-        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse)
+        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse, pattern=pattern)
 
         def entries() -> Iterator[Entry]:
             while not scan.is_over:
@@ -105,11 +110,12 @@ class Keyspace(KeyspaceBase):
         *,
         start: Data = b"",
         end: Data = b"",
+        pattern: Data = b"",
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> int:
         """Counts the keys that `scan` would return, without fetching them. The timeout applies to each page."""
-        return run(count(self._scope(), (prefix, start, end), read, timeout))
+        return run(count(self._scope(), (prefix, start, end), pattern, read, timeout))
 
     def put(
         self,
@@ -307,6 +313,45 @@ class Client(ClientBase, Keyspace):
     def keyspace(self, name: str) -> Keyspace:
         """Returns another keyspace that shares this client's connections."""
         return Keyspace(self._handle, name)
+
+    def create_keyspace(
+        self,
+        name: str,
+        *,
+        kind: KeyspaceKind = "hash",
+        shards: int | None = None,
+        split_keys: Iterable[Data] = (),
+        replicas: int | None = None,
+        retention: Seconds = 0,
+        if_not_exists: bool = False,
+        timeout: Seconds | None = None,
+    ) -> Keyspace:
+        """Creates a keyspace, and returns it once it is ready. Raises AlreadyExistsError if the name is taken.
+
+        Args:
+            name: Consists of a-z, 0-9, `-` and `_`.
+            kind: A "hash" keyspace spreads keys evenly, and a "range" keyspace keeps them in order.
+            shards: The initial number of shards of a hash keyspace. By default, the cluster's.
+            split_keys: The first keys of the second and later shards of a range keyspace.
+            replicas: The copies of each shard: 1, 3, 5 or 7. By default 3, or fewer in a smaller cluster.
+            retention: How long overwritten versions are kept.
+            if_not_exists: Accepts an existing keyspace of the same kind, and leaves its settings unchanged. The call
+                is then safe to repeat.
+            timeout: Overrides the client's timeout.
+        """
+        scope, deadline = self._begin(timeout)
+        request = keyspaces.creation(name, kind, shards, split_keys, replicas, retention)
+        run(keyspaces.create(scope, self._handle.scope(name), request, if_not_exists, deadline))
+        return self.keyspace(name)
+
+    def keyspaces(self, *, timeout: Seconds | None = None) -> list[KeyspaceInfo]:
+        """Lists the keyspaces by name."""
+        return run(keyspaces.listing(*self._begin(timeout)))
+
+    def delete_keyspace(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Deletes a keyspace with all its data, irreversibly. Returns whether it existed."""
+        scope, deadline = self._begin(timeout)
+        return run(keyspaces.delete(scope, name, deadline))
 
     def connect(self) -> None:
         """Connects now, as `with` does. Raises UnreachableError if no node responds."""

@@ -201,3 +201,19 @@ class ConsumerState:
     prefix: bytes
     members: list[Claim]
     partitions: list[ConsumerPartition]
+
+
+KeyspaceKind: TypeAlias = Literal["hash", "range"]
+"""A hash keyspace spreads keys evenly over its shards. A range keyspace keeps them in order."""
+
+
+@dataclass(frozen=True)
+class KeyspaceInfo:
+    """A keyspace with its current number of shards and its settings."""
+
+    name: str
+    kind: KeyspaceKind
+    shards: int
+    replicas: int
+    retention: int
+    """The seconds for which overwritten versions are kept."""

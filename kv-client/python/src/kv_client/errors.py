@@ -77,9 +77,15 @@ class PositionCollectedError(KvError):
 
 
 class KeyspaceNotFoundError(KvError):
-    """The keyspace does not exist. Create it with `kvctl keyspace create`."""
+    """The keyspace does not exist. Create it with `create_keyspace` or `kvctl keyspace create`."""
 
     reason = "KEYSPACE_NOT_FOUND"
+
+
+class AlreadyExistsError(KvError):
+    """A keyspace with this name exists already."""
+
+    reason = "ALREADY_EXISTS"
 
 
 class PartialDeleteError(KvError):

@@ -66,7 +66,8 @@ pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<Lease
 
 fn scan(keys: &Keyspace, request: &Request) -> Scan {
     let scan = if request.keys_only { keys.scan().keys_only() } else { keys.scan() };
-    let scan = with!(scan, prefix = &request.prefix, start = &request.start, end = &request.end);
+    let scan =
+        with!(scan, prefix = &request.prefix, start = &request.start, end = &request.end, matching = &request.pattern);
     let scan = with!(scan, limit = request.limit, page_size = request.page_size, timeout = request.timeout());
     let scan = if request.reverse { scan.reverse() } else { scan };
     scan.consistency(request.consistency())

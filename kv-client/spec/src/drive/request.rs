@@ -45,6 +45,7 @@ pub(super) struct Request {
     pub(super) prefix: Option<Latin>,
     pub(super) start: Option<Latin>,
     pub(super) end: Option<Latin>,
+    pub(super) pattern: Option<Latin>,
     pub(super) limit: Option<usize>,
     pub(super) page_size: Option<usize>,
     pub(super) keys_only: bool,

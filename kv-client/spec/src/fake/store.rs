@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
+use kv_proto::glob::Glob;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::v1 as pb;
@@ -206,6 +207,10 @@ impl Store {
         let reverse = request.reverse && !self.is_older_build;
         let count_only = request.count_only && !self.is_older_build;
         let mut listed = self.matching(hashed, range, request);
+        if !request.pattern.is_empty() && !self.is_older_build {
+            let glob = Glob::new(&request.pattern);
+            listed.retain(|encoded| glob.matches(&keys::decode(layout(hashed), encoded).unwrap()));
+        }
         if reverse {
             listed.retain(|encoded| request.cursor.is_empty() || *encoded <= request.cursor);
             listed.reverse();

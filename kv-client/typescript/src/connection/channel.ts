@@ -1,4 +1,4 @@
-// One gRPC connection to a node, and the four methods that the client calls. Contains all code specific to grpc-js.
+// One gRPC connection to a node, and the methods that the client calls. Contains all code specific to grpc-js.
 //
 // Invariant: closing the channel destroys its socket in any connection state, even if the node is unresponsive.
 //
@@ -10,13 +10,14 @@ import * as grpc from "@grpc/grpc-js";
 import { splitAddress } from "../address.js";
 import { type Failure, lost, NOT_TRUSTED, Told, timedOut } from "../failure.js";
 import { LoginRequest, LoginResponse } from "../generated/kv/access/v1/access.js";
+import * as admin from "../generated/kv/admin/v1/admin.js";
 import * as pb from "../generated/kv/v1/kv.js";
 import { MESSAGE_BYTES_MAX } from "../limits.js";
 import { ignore } from "../waiting.js";
 
 export type Stream<Request, Response> = grpc.ClientDuplexStream<Request, Response>;
 
-interface Method<Request, Response> {
+export interface Method<Request, Response> {
     readonly path: string;
     readonly encode: (request: Request) => Buffer;
     readonly decode: (bytes: Buffer) => Response;
@@ -38,6 +39,19 @@ export const PIPELINE = method("/kv.v1.KvService/Pipeline", pb.PipelineRequest, 
 export const WATCH = method("/kv.v1.KvService/Watch", pb.WatchRequest, pb.WatchResponse);
 export const LIST_ROUTES = method("/kv.v1.KvService/ListRoutes", pb.ListRoutesRequest, pb.ListRoutesResponse);
 export const LOGIN = method("/kv.access.v1.AccessService/Login", LoginRequest, LoginResponse);
+
+const ADMIN = "/kv.admin.v1.AdminService";
+export const CREATE_KEYSPACE = method(
+    `${ADMIN}/CreateKeyspace`,
+    admin.CreateKeyspaceRequest,
+    admin.CreateKeyspaceResponse,
+);
+export const LIST_KEYSPACES = method(`${ADMIN}/ListKeyspaces`, admin.ListKeyspacesRequest, admin.ListKeyspacesResponse);
+export const DELETE_KEYSPACE = method(
+    `${ADMIN}/DeleteKeyspace`,
+    admin.DeleteKeyspaceRequest,
+    admin.DeleteKeyspaceResponse,
+);
 
 const OPTIONS: grpc.ChannelOptions = {
     // A node that is silent but keeps its socket is noticed by pings.

@@ -3,12 +3,13 @@
 // Invariants: entries are ordered by encoded key; a key that exists throughout the scan is returned exactly once, even
 // if shards split or merge.
 
-import { type CheckedBounds, checkCount, NO_BYTES, toBounds, toEntry, toRead } from "../arguments.js";
+import { type CheckedBounds, checkCount, NO_BYTES, toBounds, toBytes, toEntry, toRead } from "../arguments.js";
 import type { CountOptions, Entry, ScanOptions } from "../data.js";
 import { UNSENT } from "../errors.js";
 import { type Answer, execute, knownRoutes } from "../execute.js";
 import { unsupported } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
+import { Glob } from "../glob.js";
 import {
     type Binary,
     contains,
@@ -20,7 +21,7 @@ import {
     toBinary,
     wholeKeyspace,
 } from "../keys.js";
-import { PAGE_ENTRIES_MAX } from "../limits.js";
+import { PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX } from "../limits.js";
 import type { Routes } from "../routes.js";
 import type { Scope } from "../scope.js";
 import { type Deadline, ignore } from "../waiting.js";
@@ -34,6 +35,7 @@ const SHARDS_AHEAD = 4;
 
 export interface Plan {
     readonly bounds: CheckedBounds;
+    readonly pattern?: Buffer;
     readonly read: pb.ReadOptions;
     readonly limit: number;
     readonly pageSize: number;
@@ -92,18 +94,20 @@ export class Scan implements AsyncIterable<Entry> {
 
 export async function count(scope: Scope, options: CountOptions): Promise<number> {
     let total = 0;
-    for await (const page of followCursors(scope, { ...toPlan(scope, options), keysOnly: true, countOnly: true })) {
+    const plan = { ...toPlan(scope, options), keysOnly: true, countOnly: true };
+    for await (const page of followCursors(scope, plan)) {
         // An older node returns the keys instead of their number.
-        total += Number(page.count ?? page.entries.length);
+        total += Number(page.count ?? matching(plan, page.entries).length);
     }
     return total;
 }
 
 function toPlan(scope: Scope, options: ScanOptions): Plan {
     const bounds = toBounds(options);
-    const { read, limit, pageSize = PAGE_SIZE, keysOnly, reverse, timeoutMs, signal } = options;
+    const { pattern = NO_BYTES, read, limit, pageSize = PAGE_SIZE, keysOnly, reverse, timeoutMs, signal } = options;
     return {
         bounds,
+        pattern: toBytes("pattern", pattern, PATTERN_BYTES_MAX),
         read: toRead(read),
         limit: toLimit(limit),
         pageSize: checkCount("pageSize", pageSize, 1, PAGE_ENTRIES_MAX),
@@ -144,7 +148,7 @@ export async function* pages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], 
             return;
         }
         while (page) {
-            const entries = page.entries.slice(0, left).map(toEntry);
+            const entries = matching(plan, page.entries).slice(0, left).map(toEntry);
             left -= entries.length;
             yield entries;
             if (left === 0) {
@@ -161,13 +165,22 @@ async function* reversePages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], 
         if (!page.reverse) {
             throw unsupported("reverse scans").toError(UNSENT);
         }
-        const entries = page.entries.slice(0, left).map(toEntry);
+        const entries = matching(plan, page.entries).slice(0, left).map(toEntry);
         left -= entries.length;
         yield entries;
         if (left === 0) {
             return;
         }
     }
+}
+
+/** Applies the pattern, which older nodes ignore. */
+function matching({ pattern = NO_BYTES }: Plan, entries: pb.KeyValue[]): pb.KeyValue[] {
+    if (pattern.length === 0) {
+        return entries;
+    }
+    const glob = new Glob(toBinary(pattern));
+    return entries.filter(({ key }) => glob.matches(toBinary(key)));
 }
 
 /** Reads pages whose shard the node finds from the cursor. */
@@ -220,15 +233,15 @@ function requestPage(
     deadline: Deadline,
     position?: Binary,
 ): Promise<Answer<"scan">> {
-    const { read, keysOnly, reserve, reverse = false, countOnly = false } = plan;
+    const { read, keysOnly, reserve, reverse = false, countOnly = false, pattern = NO_BYTES } = plan;
     const { prefix, start, end, keys } = plan.bounds;
     const pageSize = Math.min(plan.pageSize, plan.limit);
-    const asked = { prefix, start, end, pageSize, cursor, keysOnly, reverse, countOnly, read, pattern: NO_BYTES };
+    const asked = { prefix, start, end, pageSize, cursor, keysOnly, reverse, countOnly, read, pattern };
     return execute(scope, "scan", {
         kind: kindOf(read),
         target: position ?? fromBinary(keys.start),
         isRoutedByNode: position === undefined,
-        bytes: prefix.length + start.length + end.length + cursor.length,
+        bytes: prefix.length + start.length + end.length + pattern.length + cursor.length,
         deadline,
         message: (header) => ({ $case: "scan", value: { ...asked, header: { ...header, reserve } } }),
     });

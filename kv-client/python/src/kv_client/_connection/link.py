@@ -5,11 +5,15 @@ Not here: when to connect (pool).
 
 import asyncio
 import threading
+from dataclasses import replace
 from time import monotonic
+
+from google.protobuf.message import Message
 
 from .._failure import Failure, Silence, silent
 from .._generated import messages as pb
 from .._waiting import BLOCKING, Cell, Mailbox, Wait, run
+from ..errors import Outcome
 from .credentials import Credentials
 from .pipeline import Answer, Closed, Pipeline
 from .wire import Stream, Wire
@@ -123,20 +127,24 @@ class Link:
         return silent(Silence.LOST, "the client is logging in again")
 
     async def list_routes(self, wait: Wait, request: pb.ListRoutesRequest, until: float) -> bytes | Failure:
+        return await self.unary(wait, "/kv.v1.KvService/ListRoutes", request, until)
+
+    async def unary(self, wait: Wait, method: str, request: Message, until: float) -> bytes | Failure:
+        """Makes a call beside the pipeline. If the call gets no response, its outcome is unknown."""
         answer: Cell[bytes | Failure] = Cell()
         wire, encoded = self._wire, request.SerializeToString()
 
         def ask() -> None:
             said = self.denied or self._credentials.authorize(wire, self._token)
-            method = "/kv.v1.KvService/ListRoutes"
             answer.set(said if isinstance(said, Failure) else wire.unary(method, encoded, said, until))
 
         if not wire.spawn(ask):
             return wire.lost()
         await wait(until, answer)
-        if answer.value is None:
-            return silent(Silence.TIMED_OUT, "no response in time")
-        return await self.refused(wait, until, answer.value) if isinstance(answer.value, Failure) else answer.value
+        found = silent(Silence.TIMED_OUT, "no response in time") if answer.value is None else answer.value
+        if not isinstance(found, Failure):
+            return found
+        return replace(found, outcome=Outcome.UNKNOWN) if found.silence else await self.refused(wait, until, found)
 
     def watch(self, request: pb.WatchRequest) -> Feed:
         feed = Feed(request.SerializeToString())

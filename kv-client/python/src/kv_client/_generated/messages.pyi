@@ -39,6 +39,40 @@ class TransactionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRANSACTION_STATE_REFUSED: _ClassVar[TransactionState]
     TRANSACTION_STATE_ABORTED: _ClassVar[TransactionState]
     TRANSACTION_STATE_FORGOTTEN: _ClassVar[TransactionState]
+
+class KeyspaceKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    KEYSPACE_KIND_UNSPECIFIED: _ClassVar[KeyspaceKind]
+    KEYSPACE_KIND_HASH: _ClassVar[KeyspaceKind]
+    KEYSPACE_KIND_RANGE: _ClassVar[KeyspaceKind]
+
+class AuditLevel(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    AUDIT_LEVEL_UNSPECIFIED: _ClassVar[AuditLevel]
+    AUDIT_LEVEL_OFF: _ClassVar[AuditLevel]
+    AUDIT_LEVEL_WRITES: _ClassVar[AuditLevel]
+    AUDIT_LEVEL_ALL: _ClassVar[AuditLevel]
+
+class KeyspaceState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    KEYSPACE_STATE_UNSPECIFIED: _ClassVar[KeyspaceState]
+    KEYSPACE_STATE_CREATING: _ClassVar[KeyspaceState]
+    KEYSPACE_STATE_READY: _ClassVar[KeyspaceState]
+    KEYSPACE_STATE_DELETING: _ClassVar[KeyspaceState]
+
+class SplitMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SPLIT_MODE_UNSPECIFIED: _ClassVar[SplitMode]
+    SPLIT_MODE_AUTO: _ClassVar[SplitMode]
+    SPLIT_MODE_OFF: _ClassVar[SplitMode]
+
+class LinkRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LINK_ROLE_UNSPECIFIED: _ClassVar[LinkRole]
+    LINK_ROLE_FOLLOWS: _ClassVar[LinkRole]
+    LINK_ROLE_MERGES: _ClassVar[LinkRole]
+    LINK_ROLE_TOOK_OVER: _ClassVar[LinkRole]
+    LINK_ROLE_HANDED_OVER: _ClassVar[LinkRole]
 WRONG_NODE_UNSPECIFIED: WrongNode
 WRONG_NODE_FORWARD: WrongNode
 WRONG_NODE_REDIRECT: WrongNode
@@ -59,6 +93,25 @@ TRANSACTION_STATE_COMMITTED: TransactionState
 TRANSACTION_STATE_REFUSED: TransactionState
 TRANSACTION_STATE_ABORTED: TransactionState
 TRANSACTION_STATE_FORGOTTEN: TransactionState
+KEYSPACE_KIND_UNSPECIFIED: KeyspaceKind
+KEYSPACE_KIND_HASH: KeyspaceKind
+KEYSPACE_KIND_RANGE: KeyspaceKind
+AUDIT_LEVEL_UNSPECIFIED: AuditLevel
+AUDIT_LEVEL_OFF: AuditLevel
+AUDIT_LEVEL_WRITES: AuditLevel
+AUDIT_LEVEL_ALL: AuditLevel
+KEYSPACE_STATE_UNSPECIFIED: KeyspaceState
+KEYSPACE_STATE_CREATING: KeyspaceState
+KEYSPACE_STATE_READY: KeyspaceState
+KEYSPACE_STATE_DELETING: KeyspaceState
+SPLIT_MODE_UNSPECIFIED: SplitMode
+SPLIT_MODE_AUTO: SplitMode
+SPLIT_MODE_OFF: SplitMode
+LINK_ROLE_UNSPECIFIED: LinkRole
+LINK_ROLE_FOLLOWS: LinkRole
+LINK_ROLE_MERGES: LinkRole
+LINK_ROLE_TOOK_OVER: LinkRole
+LINK_ROLE_HANDED_OVER: LinkRole
 
 class Session(_message.Message):
     __slots__ = ("client_id", "sequence", "lowest_unfinished")
@@ -836,22 +889,6 @@ class RouteHint(_message.Message):
     current: _containers.RepeatedCompositeFieldContainer[ShardRoute]
     def __init__(self, shard: _Optional[_Union[ShardRoute, _Mapping]] = ..., current: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ...) -> None: ...
 
-class LoginRequest(_message.Message):
-    __slots__ = ("user", "password")
-    USER_FIELD_NUMBER: _ClassVar[int]
-    PASSWORD_FIELD_NUMBER: _ClassVar[int]
-    user: str
-    password: str
-    def __init__(self, user: _Optional[str] = ..., password: _Optional[str] = ...) -> None: ...
-
-class LoginResponse(_message.Message):
-    __slots__ = ("token", "expires_ms")
-    TOKEN_FIELD_NUMBER: _ClassVar[int]
-    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
-    token: str
-    expires_ms: int
-    def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
-
 class Any(_message.Message):
     __slots__ = ("type_url", "value")
     TYPE_URL_FIELD_NUMBER: _ClassVar[int]
@@ -902,3 +939,135 @@ class FieldViolation(_message.Message):
     FIELD_FIELD_NUMBER: _ClassVar[int]
     field: str
     def __init__(self, field: _Optional[str] = ...) -> None: ...
+
+class LoginRequest(_message.Message):
+    __slots__ = ("user", "password")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    password: str
+    def __init__(self, user: _Optional[str] = ..., password: _Optional[str] = ...) -> None: ...
+
+class LoginResponse(_message.Message):
+    __slots__ = ("token", "expires_ms")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    token: str
+    expires_ms: int
+    def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+
+class CreateKeyspaceRequest(_message.Message):
+    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_KEYS_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    AUDIT_FIELD_NUMBER: _ClassVar[int]
+    MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    kind: KeyspaceKind
+    replicas: int
+    retention_seconds: int
+    shards: int
+    split_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    tenant: str
+    audit: AuditLevel
+    max_age_seconds: int
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ...) -> None: ...
+
+class CreateKeyspaceResponse(_message.Message):
+    __slots__ = ("keyspace",)
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    keyspace: Keyspace
+    def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
+
+class ListKeyspacesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListKeyspacesResponse(_message.Message):
+    __slots__ = ("keyspaces",)
+    KEYSPACES_FIELD_NUMBER: _ClassVar[int]
+    keyspaces: _containers.RepeatedCompositeFieldContainer[KeyspaceListing]
+    def __init__(self, keyspaces: _Optional[_Iterable[_Union[KeyspaceListing, _Mapping]]] = ...) -> None: ...
+
+class DeleteKeyspaceRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class DeleteKeyspaceResponse(_message.Message):
+    __slots__ = ("keyspace",)
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    keyspace: Keyspace
+    def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
+
+class Keyspace(_message.Message):
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage")
+    KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TENANT_ID_FIELD_NUMBER: _ClassVar[int]
+    AUDIT_FIELD_NUMBER: _ClassVar[int]
+    MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    LINK_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    keyspace_id: int
+    name: str
+    kind: KeyspaceKind
+    replicas: int
+    retention_seconds: int
+    state: KeyspaceState
+    epoch: int
+    tenant_id: int
+    audit: AuditLevel
+    max_age_seconds: int
+    split: SplitMode
+    split_bytes: int
+    leader_zones: _containers.RepeatedScalarFieldContainer[str]
+    first_retention_seconds: int
+    link: KeyspaceLink
+    lineage: KeyspaceLineage
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ...) -> None: ...
+
+class KeyspaceListing(_message.Message):
+    __slots__ = ("keyspace", "shards")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    keyspace: Keyspace
+    shards: int
+    def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ..., shards: _Optional[int] = ...) -> None: ...
+
+class KeyspaceLink(_message.Message):
+    __slots__ = ("role", "cluster_id", "address", "number")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    role: LinkRole
+    cluster_id: str
+    address: str
+    number: int
+    def __init__(self, role: _Optional[_Union[LinkRole, str]] = ..., cluster_id: _Optional[str] = ..., address: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
+
+class KeyspaceLineage(_message.Message):
+    __slots__ = ("generation", "unmarked_since_ms", "predecessor_cluster_id")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    UNMARKED_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSOR_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    unmarked_since_ms: int
+    predecessor_cluster_id: str
+    def __init__(self, generation: _Optional[int] = ..., unmarked_since_ms: _Optional[int] = ..., predecessor_cluster_id: _Optional[str] = ...) -> None: ...

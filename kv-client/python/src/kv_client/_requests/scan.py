@@ -3,11 +3,14 @@
 Invariant: a key that exists throughout the scan is returned exactly once, even if shards split or merge.
 """
 
+from collections.abc import Iterable
+
 from .. import _arguments as arguments
 from .._core import Deadline
 from .._execute import Request, known_routes
 from .._failure import unsupported
 from .._generated import messages as pb
+from .._glob import Glob
 from .._scope import Scope
 from ..data import Data, Entry, Read, Seconds
 from .reads import reading
@@ -15,6 +18,7 @@ from .reads import reading
 PAGE_SIZE = 1000
 """Small enough to answer soon, and large enough to hide the round trip."""
 PAGE_SIZE_MAX = 10_000
+PATTERN_BYTES_MAX = 256
 
 
 class Scan:
@@ -31,6 +35,8 @@ class Scan:
         keys_only: bool = False,
         read: Read = "linearizable",
         reverse: bool = False,
+        *,
+        pattern: Data = b"",
     ) -> None:
         """The bounds are prefix, start and end."""
         self.keys = arguments.bounds(*bounds)
@@ -42,6 +48,8 @@ class Scan:
         else:
             self.asked.start, self.asked.end = self.keys
         self.asked.page_size = min(arguments.number(page_size, "page_size", 1, PAGE_SIZE_MAX), self.left)
+        self.asked.pattern = arguments.data(pattern, "pattern", PATTERN_BYTES_MAX)
+        self._glob = Glob(self.asked.pattern) if self.asked.pattern else None
         self._kind = reading(read, self.asked.read)
         self._position = b""
 
@@ -51,13 +59,17 @@ class Scan:
             answer = await self.follow_cursor(scope, deadline)
             if not answer.reverse:
                 raise unsupported("reverse scans").error()
-            entries = [arguments.entry(entry) for entry in answer.entries]
+            entries = self.matching(answer.entries)
         else:
             entries = await self._page_of_shard(scope, deadline)
         del entries[min(self.left, len(entries)) :]
         self.left -= len(entries)
         self.is_over |= self.left == 0
         return entries
+
+    def matching(self, found: Iterable[pb.KeyValue]) -> list[Entry]:
+        """Applies the pattern, which older nodes ignore."""
+        return [arguments.entry(entry) for entry in found if self._glob is None or self._glob.matches(entry.key)]
 
     async def follow_cursor(self, scope: Scope, deadline: Deadline) -> pb.ScanResponse:
         """Reads a page whose shard the node finds from the cursor."""
@@ -77,7 +89,7 @@ class Scan:
         request.position = position
         request.call.scan.CopyFrom(self.asked)
         answer = (await request.execute("scan", self._kind)).scan
-        entries = [arguments.entry(entry) for entry in answer.entries]
+        entries = self.matching(answer.entries)
         # A shard that was merged with those before it answers for them as well.
         if entries and layout.encode(entries[0].key) < position:
             entries = [entry for entry in entries if layout.encode(entry.key) >= position]
@@ -97,12 +109,14 @@ async def read_prefix(scope: Scope, prefix: bytes, deadline: Deadline) -> list[E
     return entries
 
 
-async def count(scope: Scope, bounds: tuple[Data, Data, Data], read: Read, timeout: Seconds | None) -> int:
-    scan = Scan(bounds, keys_only=True, read=read)
+async def count(
+    scope: Scope, bounds: tuple[Data, Data, Data], pattern: Data, read: Read, timeout: Seconds | None
+) -> int:
+    scan = Scan(bounds, keys_only=True, read=read, pattern=pattern)
     scan.asked.count_only = True
     total = 0
     while not scan.is_over:
         answer = await scan.follow_cursor(scope, scope.core.deadline(timeout))
         # An older node returns the keys instead of their number.
-        total += answer.count if answer.HasField("count") else len(answer.entries)
+        total += answer.count if answer.HasField("count") else len(scan.matching(answer.entries))
     return total

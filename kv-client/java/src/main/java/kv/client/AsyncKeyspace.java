@@ -28,6 +28,29 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return new AsyncKeyspace(requests.in(name));
     }
 
+    /** Creates a hash keyspace with default settings. */
+    public CompletableFuture<AsyncKeyspace> createKeyspace(String name) {
+        return createKeyspace(name, KeyspaceOptions.hash());
+    }
+
+    /**
+     * Creates a keyspace, and returns it once it is ready. Fails with {@link KvException.AlreadyExists} if the name is
+     * taken.
+     */
+    public CompletableFuture<AsyncKeyspace> createKeyspace(String name, KeyspaceOptions options) {
+        return requests.jobs().start(Keyspaces.create(requests, name, options).map(AsyncKeyspace::new));
+    }
+
+    /** Lists the keyspaces of the cluster by name. */
+    public CompletableFuture<List<KeyspaceInfo>> keyspaces() {
+        return requests.jobs().start(Keyspaces.list(requests));
+    }
+
+    /** Deletes the named keyspace with all its data, irreversibly. Returns whether it existed. */
+    public CompletableFuture<Boolean> deleteKeyspace(String name) {
+        return requests.jobs().start(Keyspaces.delete(requests, name));
+    }
+
     /** Returns a view with this timeout for each call, scan page or whole transaction. */
     public AsyncKeyspace withTimeout(Duration timeout) {
         return new AsyncKeyspace(requests.withTimeout(timeout));

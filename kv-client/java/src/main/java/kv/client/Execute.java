@@ -221,7 +221,7 @@ final class Execute {
                 boolean goesElsewhere =
                         decision.step() == Retry.Step.ELSEWHERE || decision.step() == Retry.Step.REFRESH;
                 chooser.next(goesElsewhere && choice != null ? choice.node() : null);
-                again(Math.min(decision.drawPause(), remaining), decision.step() == Retry.Step.REFRESH);
+                again(miss, Math.min(decision.drawPause(), remaining), decision.step() == Retry.Step.REFRESH);
             }
         }
     }
@@ -244,16 +244,18 @@ final class Execute {
         }
     }
 
-    private void again(long pause, boolean refreshes) {
+    private void again(Miss last, long pause, boolean refreshes) {
         CompletableFuture<Boolean> ready = job.sleep(pause).thenCompose(slept -> {
             if (!refreshes) {
                 return completedFuture(true);
             }
-            // Old routes do until better ones can be had.
+            // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
             return Futures.recover(
                     scope.refresh(job, attemptDeadline()).thenApply(routes -> true),
                     Miss.class,
-                    miss -> completedFuture(false));
+                    miss -> last.is("SHARD_NOT_FOUND") && miss.is("KEYSPACE_NOT_FOUND")
+                            ? CompletableFuture.failedFuture(miss.told(outcome))
+                            : completedFuture(false));
         });
         Futures.then(
                 ready,

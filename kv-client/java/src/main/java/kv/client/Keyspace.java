@@ -31,6 +31,29 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return new Keyspace(requests.in(name));
     }
 
+    /** Creates a hash keyspace with default settings. */
+    public Keyspace createKeyspace(String name) {
+        return createKeyspace(name, KeyspaceOptions.hash());
+    }
+
+    /**
+     * Creates a keyspace, and returns it once it is ready. Fails with {@link KvException.AlreadyExists} if the name is
+     * taken.
+     */
+    public Keyspace createKeyspace(String name, KeyspaceOptions options) {
+        return requests.jobs().await(Keyspaces.create(requests, name, options).map(Keyspace::new));
+    }
+
+    /** Lists the keyspaces of the cluster by name. */
+    public List<KeyspaceInfo> keyspaces() {
+        return requests.jobs().await(Keyspaces.list(requests));
+    }
+
+    /** Deletes the named keyspace with all its data, irreversibly. Returns whether it existed. */
+    public boolean deleteKeyspace(String name) {
+        return requests.jobs().await(Keyspaces.delete(requests, name));
+    }
+
     /** Returns a view with this timeout for each call, scan page or whole transaction. */
     public Keyspace withTimeout(Duration timeout) {
         return new Keyspace(requests.withTimeout(timeout));

@@ -23,6 +23,7 @@ public sealed class KvException extends RuntimeException {
             case "CANCELLED" -> new Interrupted(outcome, message);
             case "UNAUTHENTICATED", "PERMISSION_DENIED" -> new Denied(reason, outcome, message);
             case "KEYSPACE_NOT_FOUND" -> new KeyspaceNotFound(outcome, message);
+            case "ALREADY_EXISTS" -> new AlreadyExists(outcome, message);
             case "POSITION_COLLECTED" -> new PositionCollected(outcome, message);
             default -> new KvException(reason, outcome, message);
         };
@@ -148,7 +149,16 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The keyspace does not exist. Create it with {@code kvctl keyspace create}. */
+    /** A keyspace with this name exists already. */
+    public static final class AlreadyExists extends KvException {
+        private static final long serialVersionUID = 1;
+
+        private AlreadyExists(Outcome outcome, String message) {
+            super("ALREADY_EXISTS", outcome, message);
+        }
+    }
+
+    /** The keyspace does not exist. Create it with {@link Keyspace#createKeyspace} or {@code kvctl keyspace create}. */
     public static final class KeyspaceNotFound extends KvException {
         private static final long serialVersionUID = 1;
 

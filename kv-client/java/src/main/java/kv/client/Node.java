@@ -108,10 +108,14 @@ final class Node {
 
     /** A call beside the stream, on the same connection. */
     <Q, R> CompletableFuture<R> unary(Job job, MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
-        return pipeline(job, deadline).thenCompose(open -> {
-            var answer = job.own(Rpc.unary(open.channel, method, open.headers(), request, deadline));
-            return Futures.recover(answer, Miss.class, miss -> open.refused(job, miss, deadline));
-        });
+        return pipeline(job, deadline).thenCompose(open -> unary(job, open, method, request, deadline));
+    }
+
+    /** The same, on a given connection. */
+    static <Q, R> CompletableFuture<R> unary(
+            Job job, Pipeline open, MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
+        var answer = job.own(Rpc.unary(open.channel, method, open.headers(), request, deadline));
+        return Futures.recover(answer, Miss.class, miss -> open.refused(job, miss, deadline));
     }
 
     /** A node of another cluster at a known address is as good as none there. */

@@ -118,7 +118,8 @@ public final class Page {
         return job ->
                 job.repeat(() -> readAllShards(requests, scan, request).run(job).thenApply(page -> {
                     // An older node returns the entries instead of their count.
-                    long total = Math.min(count.addAndGet(page.getCount() + page.getEntriesCount()), scan.limit);
+                    long found = page.getCount() + scan.entriesOf(page).count();
+                    long total = Math.min(count.addAndGet(found), scan.limit);
                     request.setCursor(page.getCursor());
                     return page.getCursor().isEmpty() || total == scan.limit ? Optional.of(total) : Optional.empty();
                 }));
@@ -139,10 +140,7 @@ public final class Page {
         if (!response.getReverse()) {
             throw KvException.unsupported("reverse scans");
         }
-        List<Entry> entries = response.getEntriesList().stream()
-                .map(Entry::of)
-                .limit(place.left)
-                .toList();
+        List<Entry> entries = scan.entriesOf(response).limit(place.left).toList();
         return new Page(requests, scan, entries, after(place, response.getCursor(), Bytes.EMPTY, entries.size()));
     }
 
@@ -165,8 +163,7 @@ public final class Page {
                     Kv.ScanResponse response = answer.reply().getScan();
                     Keys keys = requireNonNull(requests.scope().known).keys;
                     // A shard that was merged meanwhile tells again what was read of its other part.
-                    List<Entry> entries = response.getEntriesList().stream()
-                            .map(Entry::of)
+                    List<Entry> entries = scan.entriesOf(response)
                             .dropWhile(entry -> keys.encode(entry.key()).isBefore(place.rest.start()))
                             .limit(place.left)
                             .toList();

@@ -101,9 +101,13 @@ final class RouteCache {
     }
 
     CompletableFuture<Kv.ListRoutesResponse> list(Job job, Node node, Deadline deadline) {
-        var request = Kv.ListRoutesRequest.newBuilder()
-                .setHeader(Core.header(core.cluster, deadline).setKeyspace(name));
-        return node.unary(job, Rpc.LIST_ROUTES, request.build(), deadline);
+        return node.unary(job, Rpc.LIST_ROUTES, listRequest(deadline), deadline);
+    }
+
+    Kv.ListRoutesRequest listRequest(Deadline deadline) {
+        return Kv.ListRoutesRequest.newBuilder()
+                .setHeader(Core.header(core.cluster, deadline).setKeyspace(name))
+                .build();
     }
 
     private Routes take(Node node, Kv.ListRoutesResponse answer) {

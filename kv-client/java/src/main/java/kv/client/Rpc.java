@@ -13,10 +13,11 @@ import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import kv.access.v1.Access;
+import kv.client.wire.Admin;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** The five gRPC methods that the client calls, and the decoding of their errors. */
+/** The gRPC methods that the client calls, and the decoding of their errors. */
 final class Rpc {
     /** Largest message either way. */
     static final int MESSAGE_BYTES_MAX = 8 << 20;
@@ -41,6 +42,22 @@ final class Rpc {
             "kv.access.v1.AccessService/Login",
             Access.LoginRequest.getDefaultInstance(),
             Access.LoginResponse.getDefaultInstance());
+
+    static final MethodDescriptor<Admin.CreateKeyspaceRequest, Empty> CREATE_KEYSPACE = method(
+            MethodDescriptor.MethodType.UNARY,
+            "kv.admin.v1.AdminService/CreateKeyspace",
+            Admin.CreateKeyspaceRequest.getDefaultInstance(),
+            Empty.getDefaultInstance());
+    static final MethodDescriptor<Empty, Admin.ListKeyspacesResponse> LIST_KEYSPACES = method(
+            MethodDescriptor.MethodType.UNARY,
+            "kv.admin.v1.AdminService/ListKeyspaces",
+            Empty.getDefaultInstance(),
+            Admin.ListKeyspacesResponse.getDefaultInstance());
+    static final MethodDescriptor<Admin.DeleteKeyspaceRequest, Empty> DELETE_KEYSPACE = method(
+            MethodDescriptor.MethodType.UNARY,
+            "kv.admin.v1.AdminService/DeleteKeyspace",
+            Admin.DeleteKeyspaceRequest.getDefaultInstance(),
+            Empty.getDefaultInstance());
 
     /** Only that it is answered counts, so its fields are left out. */
     static final MethodDescriptor<Empty, Empty> HEALTH = method(

@@ -79,6 +79,9 @@ final class Run {
         if (scan.wire.getKeysOnly()) {
             throw KvException.invalid("keys_only", "a transaction reads keys with their values");
         }
+        if (!scan.wire.getPattern().isEmpty()) {
+            throw KvException.invalid("pattern", "a transaction reads all keys of a range; filter its result instead");
+        }
         if (scan.wire.getReverse()) {
             throw KvException.invalid("reverse", "a transaction scans in ascending order; use a snapshot instead");
         }

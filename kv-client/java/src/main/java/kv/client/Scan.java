@@ -1,5 +1,6 @@
 package kv.client;
 
+import java.util.stream.Stream;
 import kv.v1.Kv;
 
 /**
@@ -43,6 +44,18 @@ public final class Scan {
         return range(Bytes.of(start), Bytes.of(end));
     }
 
+    /**
+     * Keeps only the keys that match a glob pattern with {@code *}, {@code ?}, {@code [a-z]}, {@code [^a]} and backslash
+     * escapes. Not available in transactions.
+     */
+    public Scan matching(Bytes pattern) {
+        return new Scan(wire.toBuilder().setPattern(pattern.wire), limit);
+    }
+
+    public Scan matching(String pattern) {
+        return matching(Bytes.of(pattern));
+    }
+
     /** Sets the maximum total number of entries. */
     public Scan limit(long entries) {
         if (entries < 0) {
@@ -67,6 +80,16 @@ public final class Scan {
     /** Returns keys in descending order. Requires a range keyspace, and is not available in transactions. */
     public Scan reverse() {
         return new Scan(wire.toBuilder().setReverse(true), limit);
+    }
+
+    /** Returns the entries of a page that match the pattern, which older nodes ignore. */
+    Stream<Entry> entriesOf(Kv.ScanResponse page) {
+        Stream<Kv.KeyValue> entries = page.getEntriesList().stream();
+        if (!wire.getPattern().isEmpty()) {
+            Glob glob = new Glob(wire.getPattern());
+            entries = entries.filter(entry -> glob.matches(entry.getKey()));
+        }
+        return entries.map(Entry::of);
     }
 
     /** Users' keys. */

@@ -4,6 +4,22 @@
 /* eslint-disable */
 import { BinaryReader, BinaryWriter } from "@bufbuild/protobuf/wire";
 
+export const AuditLevel = {
+  AUDIT_LEVEL_UNSPECIFIED: 0,
+  AUDIT_LEVEL_OFF: 1,
+  AUDIT_LEVEL_WRITES: 2,
+  AUDIT_LEVEL_ALL: 3,
+} as const;
+
+export type AuditLevel = typeof AuditLevel[keyof typeof AuditLevel];
+
+export namespace AuditLevel {
+  export type AUDIT_LEVEL_UNSPECIFIED = typeof AuditLevel.AUDIT_LEVEL_UNSPECIFIED;
+  export type AUDIT_LEVEL_OFF = typeof AuditLevel.AUDIT_LEVEL_OFF;
+  export type AUDIT_LEVEL_WRITES = typeof AuditLevel.AUDIT_LEVEL_WRITES;
+  export type AUDIT_LEVEL_ALL = typeof AuditLevel.AUDIT_LEVEL_ALL;
+}
+
 export interface LoginRequest {
   user: string;
   password: string;
