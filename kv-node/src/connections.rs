@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use kv_net::listen::TcpStream;
+use kv_net::listen::{TcpStream, canonical};
 use kv_net::pacer::Pacer;
 use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
@@ -152,7 +152,7 @@ pub fn accept(
             let opened = ConnectionGuard::new(permit, Arc::clone(&metrics));
             // A Redis client may stay in this task for hours. The futures are boxed because each async function that
             // wraps a future stores it twice.
-            let handshake = Box::pin(opened.begin(stream, address, Arc::clone(&tls), first_byte_timeout));
+            let handshake = Box::pin(opened.begin(stream, canonical(address), Arc::clone(&tls), first_byte_timeout));
             owner.spawn(stop.run_until_cancelled_owned(Box::pin(async move {
                 let connection = contain_future(Scope::Request, handshake).await.ok().flatten().map(Box::new);
                 // The server is gone only when the node stops.

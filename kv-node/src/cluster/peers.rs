@@ -6,7 +6,7 @@
 //!
 //! Not here: the server side (`services::peer`), forwarding data requests (`serve`).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,10 +53,9 @@ struct LocalAddresses {
 impl LocalAddresses {
     fn of(config: &Config) -> Self {
         let mut local = config.listen;
-        match local.ip() {
-            IpAddr::V4(ip) if ip.is_unspecified() => local.set_ip(Ipv4Addr::LOCALHOST.into()),
-            IpAddr::V6(ip) if ip.is_unspecified() => local.set_ip(Ipv6Addr::LOCALHOST.into()),
-            IpAddr::V4(_) | IpAddr::V6(_) => {}
+        // Also for `[::]`, which accepts IPv4: a container often has IPv6 sockets, but not the address `::1`.
+        if local.ip().is_unspecified() {
+            local.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         Self { advertised: config.advertise.clone(), local: local.to_string() }
     }

@@ -13,7 +13,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_net::listen::bind;
 use kv_raft::disk_space;
 use rustix::io::Errno;
 
@@ -23,6 +22,7 @@ use crate::listen::Listener as _;
 use crate::listen::http::{Http, Status};
 use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
+use crate::run::ports::listen;
 use crate::run::{RunError, Signals};
 
 /// Free space needed for a restart, which writes files of its own and then replays the log.
@@ -66,7 +66,7 @@ pub async fn wait(config: &Config, why: &str) -> Result<bool, RunError> {
     let full = format!("the disk is full: free space, but delete nothing in {directory}");
     readiness.set("disk", Check::Failed(full));
     let status = Arc::new(Status::new(Arc::default(), readiness));
-    let http = Http::start(bind(config.http_listen).await?, status, Arc::default(), OpenFiles::of_process().probes);
+    let http = Http::start(listen(config.http_listen).await?, status, Arc::default(), OpenFiles::of_process().probes);
     let began = Instant::now();
     let free_space = async {
         let mut was_short = false;

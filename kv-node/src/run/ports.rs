@@ -1,17 +1,21 @@
 //! Binds the node's ports, and prints their addresses for the user of a memory node.
 //!
-//! Invariants: after binding, the configuration names the ports that the system chose for port 0.
+//! Invariants:
+//! - after binding, the configuration names the addresses in use, such as the port that the system chose for port 0;
+//! - `[::]` means all addresses: IPv6 and IPv4, or IPv4 alone on a host without IPv6.
 //!
 //! Not here: serving the ports (`listen`).
 
-use std::io::Write as _;
-use std::net::SocketAddr;
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use kv_net::listen::{TcpListener, bind};
+use kv_net::listen::{BindError, TcpListener, bind, bind_socket};
 use kv_redis::Port as Clients;
+use socket2::SockRef;
+use tokio::net::TcpSocket;
 
 use super::RunError;
 use crate::config::Config;
@@ -53,9 +57,30 @@ impl Ports {
 }
 
 async fn bind_setting(flag: &'static str, address: &mut SocketAddr) -> Result<TcpListener, RunError> {
-    let listener = bind(*address).await.map_err(|error| RunError::Port { flag, error })?;
+    let listener = listen(*address).await.map_err(|error| RunError::Port { flag, error })?;
     *address = listener.local_addr().unwrap_or(*address);
     Ok(listener)
+}
+
+/// Listens on the address of a setting.
+pub(super) async fn listen(address: SocketAddr) -> Result<TcpListener, BindError> {
+    if address.ip() == Ipv6Addr::UNSPECIFIED {
+        listen_on_all(address.port(), TcpSocket::new_v6()).await
+    } else {
+        bind(address).await
+    }
+}
+
+/// Listens on all addresses with the IPv6 socket, or on all IPv4 addresses if the host could not create one.
+async fn listen_on_all(port: u16, ipv6: io::Result<TcpSocket>) -> Result<TcpListener, BindError> {
+    // The option's default depends on the host's `net.ipv6.bindv6only`.
+    match ipv6.and_then(|socket| SockRef::from(&socket).set_only_v6(false).map(|()| socket)) {
+        Ok(socket) => bind_socket(socket, (Ipv6Addr::UNSPECIFIED, port).into()),
+        Err(error) => {
+            tracing::info!(port, %error, "IPv6 is not available: listening on IPv4 only");
+            bind((Ipv4Addr::UNSPECIFIED, port).into()).await
+        }
+    }
 }
 
 /// Prints a memory node's addresses to standard output once the node is ready. Programs parse this text.
@@ -78,4 +103,30 @@ pub(super) async fn print_when_ready(shared: Arc<NodeShared>) {
         std::io::stdout(),
         "{lines}Ready. Data is in memory only, up to {room}: nothing is kept when this node stops."
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_net::listen::{TcpStream, canonical};
+    use rustix::io::Errno;
+
+    use super::*;
+
+    async fn assert_accepts_ipv4(ipv6: io::Result<TcpSocket>) {
+        let listener = listen_on_all(0, ipv6).await.unwrap();
+        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())).await.unwrap();
+        let (_, peer) = listener.accept().await.unwrap();
+        assert_eq!(canonical(peer), client.local_addr().unwrap());
+    }
+
+    #[tokio::test]
+    async fn all_addresses_include_ipv4_where_sockets_default_to_ipv6_only() {
+        let ipv6_only = TcpSocket::new_v6().inspect(|socket| SockRef::from(socket).set_only_v6(true).unwrap());
+        assert_accepts_ipv4(ipv6_only).await;
+    }
+
+    #[tokio::test]
+    async fn a_host_without_ipv6_listens_on_ipv4() {
+        assert_accepts_ipv4(Err(Errno::AFNOSUPPORT.into())).await;
+    }
 }

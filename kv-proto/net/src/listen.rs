@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 
 #[cfg(not(kv_sim))]
+use tokio::net::TcpSocket;
+#[cfg(not(kv_sim))]
 pub use tokio::net::{TcpListener, TcpStream};
 #[cfg(kv_sim)]
 pub use turmoil::net::{TcpListener, TcpStream};
@@ -32,18 +34,33 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     #[cfg(kv_sim)]
     let listener = TcpListener::bind(address).await;
     #[cfg(not(kv_sim))]
-    let listener = bind_with_backlog(address);
+    let listener = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+        .and_then(|socket| bind_with_backlog(socket, address));
     listener.map_err(|source| BindError { address, source })
 }
 
+/// Like [`bind`], with a socket on which the caller has set options.
+///
+/// # Errors
+/// As for [`bind`].
 #[cfg(not(kv_sim))]
-fn bind_with_backlog(address: SocketAddr) -> std::io::Result<TcpListener> {
-    use tokio::net::TcpSocket;
+pub fn bind_socket(socket: TcpSocket, address: SocketAddr) -> Result<TcpListener, BindError> {
+    bind_with_backlog(socket, address).map_err(|source| BindError { address, source })
+}
 
+/// Returns a peer's address in its usual form. A dual-stack listener reports the IPv4 peer `127.0.0.1` as
+/// `::ffff:127.0.0.1`, which would not count as a loopback address.
+#[must_use]
+pub fn canonical(mut peer: SocketAddr) -> SocketAddr {
+    peer.set_ip(peer.ip().to_canonical());
+    peer
+}
+
+#[cfg(not(kv_sim))]
+fn bind_with_backlog(socket: TcpSocket, address: SocketAddr) -> std::io::Result<TcpListener> {
     /// A connection that finds the backlog full retries only after a second. Linux caps this at `net.core.somaxconn`.
     const BACKLOG: u32 = 65_535;
 
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)

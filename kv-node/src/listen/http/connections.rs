@@ -16,6 +16,7 @@ use std::time::Duration;
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
 use futures::future::BoxFuture;
+use kv_net::listen::canonical;
 use kv_net::tls::acceptor::Acceptor;
 use kv_proto::limits::TIMEOUT_MS_MAX;
 use parking_lot::Mutex;
@@ -105,7 +106,7 @@ impl axum::serve::Listener for LimitedListener {
         let stream =
             HandshakeState::Handshaking(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
         let state = Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, permit: None }));
-        (TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
+        (TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, canonical(address))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
