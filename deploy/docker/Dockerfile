@@ -38,11 +38,13 @@ RUN apt-get update \
 COPY --from=build /out/ /usr/local/bin/
 
 ENV KV_DATA_DIR=/var/lib/kv/node
-ENV KV_LISTEN=0.0.0.0:7001
-ENV KV_HTTP_LISTEN=0.0.0.0:7101
+# IPv6 and IPv4, or IPv4 alone on a host without IPv6.
+ENV KV_LISTEN=[::]:7001
+ENV KV_HTTP_LISTEN=[::]:7101
 
 USER 10001:10001
 VOLUME /var/lib/kv
 EXPOSE 7001 7101
-HEALTHCHECK --interval=5s --start-period=2m CMD ["curl", "--fail", "--silent", "http://127.0.0.1:7101/readyz"]
+# Docker passes its client's proxy settings to every container.
+HEALTHCHECK --interval=5s --start-period=2m CMD ["curl", "--fail", "--silent", "--noproxy", "*", "http://127.0.0.1:7101/readyz"]
 ENTRYPOINT ["kv-node"]

@@ -16,7 +16,7 @@ x-node: &node
     KV_JOIN: kv-1:7001,kv-2:7001,kv-3:7001
     KV_MEMORY_BUDGET: 512MiB
     KV_OPEN_TO_THE_NETWORK: "true"
-    KV_REDIS_LISTEN: 0.0.0.0:6379
+    KV_REDIS_LISTEN: "[::]:6379"
 
 # The published ports are those of scripts/cluster, where kvctl connects by default.
 services:

@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (4a50b7141b64f4b7).
+# Generated from deploy/helm/kv by scripts/manifests (bcf02aa8c37b7a9c).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -42,7 +42,9 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: kv
-  labels: { app.kubernetes.io/name: kv }
+  labels:
+    app.kubernetes.io/name: kv
+    kv/update-guard: default
 spec:
   serviceName: kv-nodes
   replicas: 3
@@ -65,9 +67,9 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
-      # Longer than shutdown_timeout, so that leader transfers can finish.
-      terminationGracePeriodSeconds: 30
-      serviceAccountName: default
+      # Longer than the preStop hook and shutdown_timeout together, so that leader transfers can finish.
+      terminationGracePeriodSeconds: 35
+      serviceAccountName: "default"
       automountServiceAccountToken: false
       affinity:
         # Two replicas on one machine fail together.
@@ -108,7 +110,7 @@ spec:
           args:
             - --advertise=$(POD).$(DOMAIN):7001
             - --http-advertise=$(POD).$(DOMAIN):7101
-            - --redis-listen=0.0.0.0:6379
+            - --redis-listen=[::]:6379
             - --bootstrap
             - --join=kv-0.$(DOMAIN):7001,kv-1.$(DOMAIN):7001,kv-2.$(DOMAIN):7001
             - --memory-budget=1GiB
@@ -128,20 +130,70 @@ spec:
             initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
+          lifecycle:
+            # Delays SIGTERM, which closes the ports, until the Service has stopped sending connections to this pod.
+            preStop:
+              exec: { command: [sleep, "5"] }
+          # The memory is the budget, plus 25%, plus headroom for a scheduled backup.
+          # A CPU limit would make a throttled leader miss its heartbeats.
           resources:
-            # No CPU limit: a throttled leader misses its heartbeats.
-            requests: { cpu: "1", memory: 1536Mi }
-            # The memory budget, plus 25%, plus headroom for a scheduled backup.
-            limits: { memory: 1536Mi }
+            limits:
+              memory: 1536Mi
+            requests:
+              cpu: "1"
+              memory: 1536Mi
           volumeMounts:
             - { name: data, mountPath: /var/lib/kv }
             - { name: secret, mountPath: /etc/kv, readOnly: true }
       volumes:
         - name: secret
-          secret: { secretName: kv, defaultMode: 0440 }
+          secret: { secretName: "kv", defaultMode: 0440 }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: { storage: 20Gi }
+---
+# Refuses an update that would stop a second pod. Kubernetes' own updates ignore the disruption budget.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: kv-update-guard.default.kv
+  labels: { app.kubernetes.io/name: kv }
+spec:
+  matchConstraints:
+    # Selects by label, because these objects may be applied to another namespace than they were rendered for.
+    objectSelector:
+      matchLabels: { kv/update-guard: "default" }
+    resourceRules:
+      - { apiGroups: [apps], apiVersions: [v1], resources: [statefulsets], resourceNames: [kv], operations: [UPDATE] }
+  matchConditions:
+    - name: replaces-pods
+      expression: >-
+        object.spec.updateStrategy.type == 'RollingUpdate' &&
+        (object.spec.template != oldObject.spec.template || object.spec.updateStrategy != oldObject.spec.updateStrategy)
+  variables:
+    - { name: ready, expression: "oldObject.status.?readyReplicas.orValue(0)" }
+    # An update has stopped at the last pod, which is also the first that the next update replaces.
+    - name: repairsLastPod
+      expression: >-
+        object.spec.updateStrategy == oldObject.spec.updateStrategy &&
+        oldObject.status.?currentRevision != oldObject.status.?updateRevision &&
+        oldObject.spec.updateStrategy.?rollingUpdate.?partition.orValue(0) == 0 &&
+        oldObject.status.?currentReplicas.orValue(0) == oldObject.spec.replicas - 1 &&
+        variables.ready == oldObject.spec.replicas - 1
+  validations:
+    - expression: variables.ready == 0 || variables.ready >= oldObject.spec.replicas || variables.repairsLastPod
+      message: >-
+        a pod is not ready, and an update would stop another one, which can leave shards without a quorum: wait until
+        all pods are ready, or update the pods by hand (docs/kubernetes.md#updates)
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: kv-update-guard.default.kv
+  labels: { app.kubernetes.io/name: kv }
+spec:
+  policyName: kv-update-guard.default.kv
+  validationActions: [Deny]

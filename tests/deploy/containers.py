@@ -172,7 +172,11 @@ def with_own_ports(text: str) -> str:
 def with_own_addresses(text: str, host: str) -> str:
     """Replaces the addresses in a container's settings with those of the process at `host` and its peers."""
     text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
-    return re.sub(r"0\.0\.0\.0|127\.0\.0\.1", host, with_own_ports(text))
+    return re.sub(r"\[::\]|127\.0\.0\.1", host, with_own_ports(text))
+
+
+def image_variables() -> dict[str, str]:
+    return dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))
 
 
 def contained(node: Node, with_own_paths: Callable[[str], str] | None = None) -> Node:
@@ -184,8 +188,7 @@ def contained(node: Node, with_own_paths: Callable[[str], str] | None = None) ->
             return with_own_paths(text)
         return text.replace("/var/lib/kv", str(node.folder / node.host)).replace("/etc/kv", str(node.folder))
 
-    image = dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))
-    node.env = {name: here(value) for name, value in (image | node.env).items()}
+    node.env = {name: here(value) for name, value in (image_variables() | node.env).items()}
     node.arguments, node.probes = list(map(here, node.arguments)), list(map(here, node.probes))
     (node.folder / node.host).mkdir()
     return node
@@ -226,10 +229,10 @@ def node_of(folder: Path, manifest: Json) -> Node:
     return Node(host, folder, arguments, env, probes, manifest["spec"]["terminationGracePeriodSeconds"])
 
 
-def pod(folder: Path, ordinal: int) -> Node:
-    """A pod of the plain manifest."""
+def pod(folder: Path, ordinal: int, spec: Json | None = None) -> Node:
+    """A pod of the StatefulSet with this spec, by default the plain manifest's."""
     metadata = {"name": f"kv-{ordinal}", "namespace": "test", "labels": {ZONE_LABEL: f"zone-{ordinal}"}}
-    return contained(node_of(folder, stateful_set()["template"] | {"metadata": metadata}))
+    return contained(node_of(folder, (spec or stateful_set())["template"] | {"metadata": metadata}))
 
 
 def pods(folder: Path) -> list[Node]:

@@ -29,7 +29,7 @@ from containers import (
 
 sys.path.append(str(ROOT / "tests/identity"))
 
-from record_tokens import SECRET, api_server
+from record_tokens import SECRET, api_server, running
 
 CRDS = Path(os.environ.get("KUBERNETES_CRDS", "/nonexistent"))
 CLONE_NEWNET = 0x4000_0000
@@ -83,6 +83,14 @@ class ControlPlane:
 
     def secret(self, name: str) -> dict[str, str]:
         return {key: base64.b64decode(text).decode() for key, text in self.get("secret", name).get("data", {}).items()}
+
+    @contextmanager
+    def controllers(self) -> Iterator[None]:
+        """Runs the controllers that create and replace a StatefulSet's pods."""
+        flags = ["--controllers=statefulset,serviceaccount", "--leader-elect=false", "--secure-port=0"]
+        command = ["kube-controller-manager", f"--kubeconfig={self.kubeconfig}", *flags]
+        with running(command, self.directory / "controllers.log"):
+            yield
 
     def schedule(self, workload: Json, name: str, machine: int) -> Json:
         """Creates a pod of a StatefulSet or Job, and binds it to a machine as the scheduler does."""

@@ -2,24 +2,30 @@
 
 import copy
 import json
+import re
 import shutil
 import tempfile
+import tomllib
 import unittest
 from pathlib import Path
 
 import yaml
 
-from containers import DEPLOY, ROOT, Json, run
+from containers import BINARIES, DEPLOY, ROOT, Json, kvctl, pod, run, until
 from tiers import long_tier
 
 CHART = DEPLOY / "helm/kv"
 ALL_VALUES = f"--values={Path(__file__).with_name('values.yaml')}"
 
 
-def render(*options: str, release: str = "kv") -> dict[str, Json]:
-    """The objects by KIND/NAME."""
-    objects = yaml.safe_load_all(run("helm", "template", release, CHART, "--namespace=test", *options))
-    return {f"{one['kind']}/{one['metadata']['name']}": one for one in objects}
+def render(*options: str, release: str = "kv", values: str = "") -> dict[str, Json]:
+    """The objects by KIND/NAME. `values` is the text of a values file."""
+    text = run("helm", "template", release, CHART, "--namespace=test", "--values=-", *options, stdin=values)
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text)}
+
+
+def pod_spec(values: str, *options: str) -> Json:
+    return dict(render(*options, values=values)["StatefulSet/kv"]["spec"]["template"]["spec"])
 
 
 @long_tier("needs Helm")
@@ -31,7 +37,7 @@ class Chart(unittest.TestCase):
         run("helm", "lint", "--strict", CHART)
         run("helm", "lint", "--strict", CHART, ALL_VALUES)
         manifest = yaml.safe_load_all((DEPLOY / "kubernetes/kv.yaml").read_text())
-        self.assertCountEqual(render("--set=serviceAccount.create=false").values(), manifest)
+        self.assertCountEqual(render("--namespace=default", "--set=serviceAccount.create=false").values(), manifest)
 
     def test_the_values_of_released_charts_still_render(self) -> None:
         releases = sorted(ROOT.glob("tests/compat/releases/*/chart"))
@@ -53,10 +59,94 @@ class Chart(unittest.TestCase):
             "fullnameOverride=Kv": "set fullnameOverride",
             "settings.slowRequest=1s": "write slow_request",
             "settings.memory_budget=2GiB": "set memory.budget",
+            "settings.conections_max=1": "settings.conections_max is not a node setting",
+            "settings.compression=fast": "settings.compression must be one of auto, eager, off",
+            "settings.slow_request=50": "settings.slow_request must be a duration",
+            "settings.log_cache=lots": "settings.log_cache must be a size",
+            "settings.requests_max=-1": "settings.requests_max must be a whole number",
+            "apply.settings.zone=a": "apply.settings.zone is not a setting that changes while nodes run",
+            "apply.keyspaces.orders.retension=1h": "apply.keyspaces.orders.retension is not a field.* retention",
+            "apply.users.ann=admin": "apply.users.ann must be a map",
+            "backup.schedule.keep=long": "backup.schedule.keep must be a duration",
+            "resources.limits.memory=1Gi": "resources.limits.memory must be at least 1280Mi",
+            "resources.limit.memory=2Gi": "limit.* not allowed",
+            "ingress.enabled=true": "ingress.host is required",
             "memory.budget=64Mi,tls.certManager.enabled=true": "at least 128Mi\n.*issuerRef.name is required",
         }.items():
             with self.subTest(values), self.assertRaisesRegex(AssertionError, f"(?s)Error: .*{error}"):
                 render(f"--set={values}")
+
+    def test_text_that_helm_has_read_as_a_boolean_or_a_number_is_refused(self) -> None:
+        for values, path in {
+            "settings: {zone: no}": "settings.zone",
+            "settings: {redis_sentinel_names: [main, 1.10]}": "settings.redis_sentinel_names",
+            "apply: {settings: {log: off}}": "apply.settings.log",
+            "apply: {keyspaces: {orders: {split_keys: [007]}}}": "apply.keyspaces.orders.split_keys",
+            "apply: {users: {ann: {tenant: 0x10}}}": "apply.users.ann.tenant",
+            "apply: {tenants: {no: {}}}": "apply.tenants.false",
+        }.items():
+            with self.subTest(values), self.assertRaisesRegex(AssertionError, f"- {path} .* in quotes"):
+                render(values=values)
+
+    def test_off_quoted_text_and_other_spellings_keep_their_meaning(self) -> None:
+        settings = 'settings: {compression: off, zone: "no", log: [warn, kv_raft=info], merge_after: 0, config: /a}'
+        flags = {"--compression=off", "--zone=no", "--log=warn,kv_raft=info", "--merge-after=0", "--config=/a"}
+        self.assertLessEqual(flags, set(pod_spec(settings)["containers"][0]["args"]))
+        self.assertIn("--zone=1", pod_spec("", "--set=settings.zone=1")["containers"][0]["args"])
+        fields = '{audit: off, split: off, split_keys: ["007"], max-age: 1d, kind: Range, replicas: 3}'
+        scripts = render(values=f"apply: {{keyspaces: {{orders: {fields}, plain: }}}}")["ConfigMap/kv-scripts"]
+        orders = yaml.safe_load(fields) | {"audit": "off", "split": "off"}
+        self.assertEqual(json.loads(scripts["data"]["apply.json"]), {"keyspaces": {"orders": orders, "plain": None}})
+
+    def test_every_default_of_the_node_is_accepted(self) -> None:
+        defaults = tomllib.loads(run(BINARIES / "kv-node", "config", "--data-dir=/unused", env={}))
+        with self.assertRaises(AssertionError) as refusal:
+            render(values=json.dumps({"settings": defaults}))
+        errors = re.findall(r"^- (.*)", str(refusal.exception), re.MULTILINE)
+        self.assertTrue(errors)
+        self.assertEqual([error for error in errors if "is managed by the chart" not in error], [])
+
+    def test_quantities_and_explicit_resources(self) -> None:
+        for values, (requests, limits, flag) in {
+            "{cpu: 500m, memory: {budget: 1.5Gi}}": ("500m 2176Mi", {"memory": "2176Mi"}, "--memory-budget=1536MiB"),
+            "{cpu: 4500m, memory: {headroom: 1G}}": ("4500m 2233Mi", {"memory": "2233Mi"}, "--worker-threads=2"),
+            "resources: {requests: {cpu: 8, memory: 4G}}": ("8 4G", {"memory": "4G"}, "--worker-threads=4"),
+            "resources: {limits: {cpu: 500m, memory: 1.3Gi}}": (
+                "500m 1.3Gi",
+                {"cpu": "500m", "memory": "1.3Gi"},
+                "--memory-budget=1GiB",
+            ),
+        }.items():
+            with self.subTest(values):
+                (container,) = pod_spec(values)["containers"]
+                self.assertEqual("{cpu} {memory}".format(**container["resources"]["requests"]), requests)
+                self.assertEqual(container["resources"]["limits"], limits)
+                self.assertIn(flag, container["args"])
+
+    def test_the_service_the_ingress_and_the_pods_take_their_values(self) -> None:
+        objects = render(ALL_VALUES)
+        service, ingress, nodes = (objects[f"{kind}/kv"] for kind in ("Service", "Ingress", "StatefulSet"))
+        self.assertEqual(service["spec"]["type"], "LoadBalancer")
+        for one in (service, ingress, nodes):
+            self.assertEqual(one["metadata"]["annotations"]["team"], "storage")
+        self.assertEqual(ingress["spec"]["tls"], [{"hosts": ["kv.example"], "secretName": "console"}])
+        spec = nodes["spec"]["template"]["spec"]
+        self.assertEqual(spec["affinity"].keys(), {"nodeAffinity", "podAntiAffinity"})
+        containers = spec["initContainers"] + spec["containers"]
+        containers += objects["Job/kv-setup"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual([one["imagePullPolicy"] for one in containers], 3 * ["Always"])
+        self.assertEqual(pod_spec("affinity: {podAntiAffinity: {}}")["affinity"], {"podAntiAffinity": {}})
+
+    def test_a_single_replica_becomes_ready_and_serves(self) -> None:
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+        node = pod(folder, 0, render("--set=replicas=1")["StatefulSet/kv"]["spec"])
+        self.addCleanup(node.kill)
+        node.start()
+        node.await_probes()
+        # The setup Job waits for this.
+        until(lambda: kvctl([node], "health"))
+        kvctl([node], "put", "greeting", "hello")
 
     def test_resources_follow_the_budget_and_scaling_restarts_no_pod(self) -> None:
         def template(values: str) -> Json:

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import threading
 import unittest
@@ -45,6 +46,11 @@ STS_RESPONSE = b"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentity
 <AccessKeyId>test-id</AccessKeyId><SecretAccessKey>test-secret</SecretAccessKey><SessionToken>session</SessionToken>
 <Expiration>2100-01-01T00:00:00Z</Expiration>
 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
+# Without a kubelet, `kubectl exec` reads the pod's directory, and the test acts whenever the procedure sleeps.
+ROTATION_SHELL = """
+kubectl() { if [[ "$1" == exec ]]; then cat "${2#pod/}/secret/secret"; else command kubectl "$@"; fi; }
+sleep() { echo sleeping; read -r; }
+"""
 
 
 def issue_certificate(plane: ControlPlane) -> str:
@@ -115,6 +121,29 @@ def token_service(plane: ControlPlane) -> HTTPServer:
     return HTTPServer((f"{NET}.91", spare_port()), Handler)
 
 
+def refresh_one_secret(plane: ControlPlane, nodes: list[Node]) -> None:
+    """Updates the file of the first pod that has an outdated secret, as its kubelet does, and lets the node read it."""
+    secret = plane.secret("kv")["secret"]
+    files = [(node, Path(node.env["KV_CLUSTER_SECRET_FILE"])) for node in nodes]
+    outdated = [(node, file) for node, file in files if file.read_text() != secret]
+    if not outdated:
+        return
+    node, file = outdated[0]
+    file.with_suffix(".new").write_text(secret)
+    file.with_suffix(".new").replace(file)
+
+    def reloads() -> int:
+        return (node.folder / f"{node.host}.log").read_text().count("key files were reloaded")
+
+    def check_reloaded() -> None:
+        assert reloads() > before
+
+    before = reloads()
+    assert node.process
+    node.process.send_signal(signal.SIGHUP)
+    until(check_reloaded)
+
+
 def run_setup_job(plane: ControlPlane, name: str) -> dict[str, str]:
     """Runs the release's hook. Returns the credentials for Prometheus."""
     job = yaml.safe_load(plane.call("helm", "get", "hooks", "kv"))
@@ -148,6 +177,43 @@ class Kubernetes(unittest.TestCase):
             plane.call("helm", "upgrade", "kv", CHART, "--set=image.tag=next")
         plane.call("helm", "upgrade", "kv", CHART, "--set=replicas=4")
         self.assertEqual(plane.get("statefulset", "kv")["spec"]["replicas"], 4)
+
+    def test_a_single_replica_does_not_grow(self) -> None:
+        plane = self.enterContext(control_plane())
+        plane.call("helm", "install", "kv", CHART, "--set=replicas=1")
+        with self.assertRaisesRegex(AssertionError, "replicas cannot grow from 1"):
+            plane.call("helm", "upgrade", "kv", CHART, "--set=replicas=3")
+        plane.call("helm", "upgrade", "kv", CHART, "--set=replicas=1,image.tag=next")
+
+    def test_the_manuals_rotation_replaces_the_secret_of_running_pods(self) -> None:
+        plane = self.enterContext(control_plane())
+        run(BINARIES / "kvctl", "cluster-secret", "--out", plane.directory / "secret")
+        original = (plane.directory / "secret").read_text()
+        plane.call("kubectl", "create", "secret", "generic", "kv", f"--from-file={plane.directory}/secret")
+        plane.call("helm", "install", "kv", CHART, "--set=settings.encrypt_at_rest=true")
+        nodes = self.enterContext(cluster_of(lambda path: [prepare_node(plane, path, number) for number in range(3)]))
+
+        section = (ROOT / "docs/kubernetes.md").read_text().partition("## Rotate the cluster secret")[2]
+        script = ROTATION_SHELL + "".join(re.findall(r"```sh\n(.*?)```", section.partition("\n## ")[0], re.DOTALL))
+        env = {"PATH": f"{BINARIES}:{os.environ['PATH']}", "HOME": ".", "KUBECONFIG": str(plane.kubeconfig)}
+        pipes = subprocess.PIPE
+        with subprocess.Popen(
+            ["bash", "-ec", script], cwd=plane.directory, env=env, stdin=pipes, stdout=pipes, text=True
+        ) as shell:
+            assert shell.stdin and shell.stdout
+            for line in shell.stdout:
+                if line == "sleeping\n":
+                    refresh_one_secret(plane, nodes)
+                    until(lambda: kvctl(nodes, "get", "greeting"))
+                    print(file=shell.stdin, flush=True)
+        self.assertEqual(shell.returncode, 0)
+
+        for node in nodes:
+            self.assertNotIn(original, Path(node.env["KV_CLUSTER_SECRET_FILE"]).read_text())
+            node.stop()
+        for node in nodes:
+            node.start()
+        until(lambda: self.assertEqual(kvctl(nodes, "get", "greeting").strip(), "hello"))
 
     @unittest.skipUnless(os.geteuid() == 0, "needs root for a network namespace")
     def test_the_whole_chart_serves_backs_up_and_is_scraped(self) -> None:

@@ -1,11 +1,20 @@
 # Values that turn on every optional part of the Helm chart.
-image: { pullSecrets: [registry] }
+image: { pullSecrets: [registry], pullPolicy: Always }
 clusterSecretName: cluster-secret
 cpu: 0.5
 memory: { budget: 512Mi }
 storage: { className: fast }
 zoneFrom: nodeLabel
 antiAffinity: preferred
+affinity:
+  nodeAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - { weight: 1, preference: { matchExpressions: [{ key: storage, operator: Exists }] } }
+resources: { requests: { ephemeral-storage: 1Gi } }
+admissionPolicy: true
+annotations: { team: storage }
+service: { type: LoadBalancer, annotations: { team: storage }, loadBalancerSourceRanges: [192.0.2.0/24] }
+ingress: { enabled: true, host: kv.example, className: nginx, tlsSecretName: console, annotations: { team: storage } }
 redis: { clusterEnabled: true }
 tls:
   extraNames: [kv.example]

@@ -8,22 +8,30 @@ image:
   repository: registry.example/kv
   # Default: the chart's appVersion.
   tag: ""
+  # Always, IfNotPresent or Never. Default: Kubernetes' choice for the tag.
+  pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
 
-# At least 3. Drain and remove a node before you lower it.
+# At least 3, or 1 for development. Drain and remove a node before you lower it.
 replicas: 3
+
+# A ValidatingAdmissionPolicy that refuses an update while a pod is down: true, false or auto. Creating it needs
+# cluster-wide permissions. auto adds it only under `helm template`, because `helm upgrade` checks the pods itself.
+admissionPolicy: auto
 
 # An existing Secret with the output of `kvctl cluster-secret` under the key `secret`. Default: the StatefulSet's name.
 clusterSecretName: ""
 
-# The CPU request in cores. Half of them get worker threads.
+# The CPU request in cores, such as 2 or 500m. Half of them get worker threads.
 cpu: 1
 memory:
-  # In Mi or Gi. The container's request and limit are the budget, plus 25%, plus the headroom.
+  # Such as 512Mi or 1.5Gi. The container's request and limit are the budget, plus 25%, plus the headroom.
   budget: 1Gi
   # For a scheduled backup and for large Redis commands.
   headroom: 256Mi
+# Requests and limits of the nodes' container. Each replaces the one that follows from cpu and memory.
+resources: {}
 
 # Kubernetes does not allow changing these after the installation.
 storage:
@@ -35,6 +43,27 @@ storage:
 zoneFrom: podLabel
 # Whether the pods must run on different machines: required or preferred.
 antiAffinity: required
+# More affinity rules for the pods of the nodes. A podAntiAffinity here replaces antiAffinity.
+affinity: {}
+
+# The clients' Service.
+service:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  annotations: {}
+  # The networks that a LoadBalancer admits. Default: all.
+  loadBalancerSourceRanges: []
+
+# An Ingress for the console and REST.
+ingress:
+  enabled: false
+  host: ""
+  # Default: the cluster's default IngressClass.
+  className: ""
+  # A Secret with the certificate for the host. Default: the controller's own certificate.
+  tlsSecretName: ""
+  # The controller must use HTTPS to the pods. The chart adds the annotation for ingress-nginx.
+  annotations: {}
 
 redis:
   # Port 6379, for ordinary and Sentinel clients.
@@ -95,6 +124,7 @@ serviceAccount:
   annotations: {}
 
 # Node settings, as in docs/configuration.md. A change restarts the pods.
+# Here and in apply, quote text that YAML 1.1 would take for a Boolean or a number, such as "no" and "007".
 settings:
   log_format: json
 
@@ -114,11 +144,16 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
 
+# For the StatefulSet.
+annotations: {}
+
 # For the pods of the nodes.
 podAnnotations: {}
 podLabels: {}
 priorityClassName: ""
-# Longer than shutdown_timeout, so that leader transfers can finish.
+# How long a stopping pod keeps serving, so that the Service and load balancers drop it first.
+shutdownDelaySeconds: 5
+# The time to stop after that delay. Longer than shutdown_timeout, so that leader transfers can finish.
 terminationGracePeriodSeconds: 30
 extraEnv: []
 extraVolumes: []

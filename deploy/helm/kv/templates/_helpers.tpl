@@ -1,3 +1,5 @@
+{{/* `helm upgrade --reuse-values` keeps an older chart's defaults, so templates must not rely on newer values. */}}
+
 {{- define "kv.name" -}}
 {{ .Values.fullnameOverride | default (ternary .Release.Name (print .Release.Name "-kv") (contains "kv" .Release.Name)) }}
 {{- end }}
@@ -19,9 +21,9 @@
 {{ .Values.clusterSecretName | default (include "kv.name" .) }}
 {{- end }}
 
-{{/* Always three pods, so that scaling restarts none. */}}
+{{/* At most three pods, so that scaling beyond them restarts none. */}}
 {{- define "kv.seeds" -}}
-{{ range until 3 }}{{ if . }},{{ end }}{{ include "kv.name" $ }}-{{ . }}.$(DOMAIN):7001{{ end }}
+{{ range until (min 3 .Values.replicas | int) }}{{ if . }},{{ end }}{{ include "kv.name" $ }}-{{ . }}.$(DOMAIN):7001{{ end }}
 {{- end }}
 
 {{/* The open ports by name, as YAML. */}}
@@ -43,14 +45,9 @@ http: 7101
 {{- concat $names .root.Values.tls.extraNames | join "," }}
 {{- end }}
 
-{{/* Converts a quantity in Mi or Gi to a number of MiB. */}}
-{{- define "kv.mebibytes" -}}
-{{ mul (regexFind "[0-9]+" .) (ternary 1024 1 (hasSuffix "Gi" .)) }}
-{{- end }}
-
 {{/* The document for `kvctl apply`; empty if there is nothing to apply. */}}
 {{- define "kv.apply" -}}
-{{- $document := deepCopy .Values.apply }}
+{{- $document := (include "kv.checkedValues" . | fromJson).apply }}
 {{- if .Values.monitoring.enabled }}
 {{- $name := print (include "kv.name" .) "-metrics" }}
 {{- $_ := merge $document (dict "roles" (dict $name (dict "grants" (list "observe")))) }}
@@ -83,6 +80,9 @@ tolerations: {{- toYaml . | nindent 2 }}
 
 {{- define "kv.containerFields" -}}
 image: {{ include "kv.image" . }}
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true

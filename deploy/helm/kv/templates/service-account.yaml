@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "kv.serviceAccount" . }}
+  name: {{ include "kv.serviceAccount" . | quote }}
   labels: {{ include "kv.labels" . }}
   annotations: {{- toYaml .Values.serviceAccount.annotations | nindent 4 }}
 {{- end }}
@@ -24,5 +24,5 @@ metadata:
   labels: {{ include "kv.labels" . }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ quote $role }} }
 subjects:
-  - { kind: ServiceAccount, name: {{ include "kv.serviceAccount" . }}, namespace: {{ quote .Release.Namespace }} }
+  - { kind: ServiceAccount, name: {{ include "kv.serviceAccount" . | quote }}, namespace: {{ quote .Release.Namespace }} }
 {{- end }}

@@ -19,7 +19,17 @@ kind: Service
 metadata:
   name: {{ include "kv.name" . }}
   labels: {{ include "kv.labels" . }}
+  {{- with (.Values.service).annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
+  {{- /* The default is left out, so that an upgrade keeps a type that was set with kubectl. */}}
+  {{- if has (.Values.service).type (list "NodePort" "LoadBalancer") }}
+  type: {{ .Values.service.type }}
+  {{- end }}
+  {{- with (.Values.service).loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{- toYaml . | nindent 4 }}
+  {{- end }}
   selector: {{ include "kv.labels" . }}
   ports:
     {{- range $name, $port := include "kv.ports" . | fromYaml }}

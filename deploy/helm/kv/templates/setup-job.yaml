@@ -51,7 +51,7 @@ spec:
             {{- end }}
       volumes:
         - { name: scripts, configMap: { name: {{ $name }}-scripts } }
-        - { name: secret, secret: { secretName: {{ include "kv.clusterSecret" . }}, defaultMode: 0440 } }
+        - { name: secret, secret: { secretName: {{ include "kv.clusterSecret" . | quote }}, defaultMode: 0440 } }
         {{- if .Values.monitoring.enabled }}
         - { name: metrics, secret: { secretName: {{ $name }}-metrics, defaultMode: 0440 } }
         - { name: scratch, emptyDir: { medium: Memory } }

@@ -1,19 +1,29 @@
 {{- $name := include "kv.name" . }}
 {{- $labels := include "kv.labels" . }}
 {{- $ports := include "kv.ports" . | fromYaml }}
-{{- $budget := include "kv.mebibytes" .Values.memory.budget }}
-{{- $memory := add $budget (div $budget 4) (include "kv.mebibytes" .Values.memory.headroom) }}
+{{- $resources := include "kv.resources" . | fromYaml }}
+{{- $settings := (include "kv.checkedValues" . | fromJson).settings }}
+{{- $affinity := .Values.affinity | default dict }}
+{{- $delay := ternary .Values.shutdownDelaySeconds 5 (hasKey .Values "shutdownDelaySeconds") | int }}
 {{- $readsNode := eq .Values.zoneFrom "nodeLabel" -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  {{- if include "kv.hasAdmissionPolicy" . }}
+  labels: {{- set (fromYaml $labels) "kv/update-guard" .Release.Namespace | toYaml | nindent 4 }}
+  {{- else }}
   labels: {{ $labels }}
+  {{- end }}
+  {{- with .Values.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
   # The first node waits for the others, which OrderedReady would never start. Updates still go one pod at a time.
   podManagementPolicy: Parallel
+  {{- /* No updateStrategy, so that an upgrade keeps the OnDelete that docs/kubernetes.md sets for a repair. */}}
   selector:
     matchLabels: {{ $labels }}
   template:
@@ -24,14 +34,18 @@ spec:
       {{- end }}
     spec:
       {{- include "kv.podFields" . | nindent 6 }}
-      # Longer than shutdown_timeout, so that leader transfers can finish.
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      serviceAccountName: {{ include "kv.serviceAccount" . }}
+      # Longer than the preStop hook and shutdown_timeout together, so that leader transfers can finish.
+      terminationGracePeriodSeconds: {{ add (.Values.terminationGracePeriodSeconds | default 30) $delay }}
+      serviceAccountName: {{ include "kv.serviceAccount" . | quote }}
       automountServiceAccountToken: {{ $readsNode }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
       affinity:
+        {{- with $affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey $affinity "podAntiAffinity") }}
         # Two replicas on one machine fail together.
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -47,6 +61,7 @@ spec:
                 labelSelector:
                   matchLabels: {{ $labels }}
           {{- end }}
+        {{- end }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -105,17 +120,19 @@ spec:
             - --advertise=$(POD).$(DOMAIN):7001
             - --http-advertise=$(POD).$(DOMAIN):7101
             {{- range $protocol, $port := omit $ports "grpc" "http" }}
-            - --{{ $protocol }}-listen=0.0.0.0:{{ $port }}
+            - --{{ $protocol }}-listen=[::]:{{ $port }}
             {{- end }}
             - --bootstrap
             - --join={{ include "kv.seeds" . }}
+            {{- if regexMatch "^[0-9]+[MG]i$" .Values.memory.budget }}
             - --memory-budget={{ .Values.memory.budget }}B
-            {{- if not (hasKey .Values.settings "worker_threads") }}
-            - --worker-threads={{ max 1 (div (floor .Values.cpu) 2) }}
+            {{- else }}
+            - --memory-budget={{ include "kv.mebibytes" .Values.memory.budget }}MiB
             {{- end }}
-            {{- range $key, $value := .Values.settings }}
-            {{- /* Helm reads numbers as floats, and only toJson prints large ones without an exponent. */}}
-            {{- $text := ternary (toJson $value) (join "," $value) (kindIs "float64" $value) }}
+            {{- if not (hasKey $settings "worker_threads") }}
+            - --worker-threads={{ max 1 (div (include "kv.quantity" $resources.requests.cpu | floor) 2) }}
+            {{- end }}
+            {{- range $key, $text := $settings }}
             - {{ printf "--%s=%s" (replace "_" "-" $key) $text | quote }}
             {{- end }}
           ports:
@@ -132,11 +149,15 @@ spec:
             initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
-          resources:
-            # No CPU limit: a throttled leader misses its heartbeats.
-            requests: { cpu: {{ quote .Values.cpu }}, memory: {{ $memory }}Mi }
-            # The memory budget, plus 25%, plus headroom for a scheduled backup.
-            limits: { memory: {{ $memory }}Mi }
+          {{- if $delay }}
+          lifecycle:
+            # Delays SIGTERM, which closes the ports, until the Service has stopped sending connections to this pod.
+            preStop:
+              exec: { command: [sleep, "{{ $delay }}"] }
+          {{- end }}
+          # The memory is the budget, plus 25%, plus headroom for a scheduled backup.
+          # A CPU limit would make a throttled leader miss its heartbeats.
+          resources: {{- toYaml $resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/kv }
             - { name: secret, mountPath: /etc/kv, readOnly: true }
@@ -154,7 +175,7 @@ spec:
             {{- end }}
       volumes:
         - name: secret
-          secret: { secretName: {{ include "kv.clusterSecret" . }}, defaultMode: 0440 }
+          secret: { secretName: {{ include "kv.clusterSecret" . | quote }}, defaultMode: 0440 }
         {{- if $readsNode }}
         - { name: scripts, configMap: { name: {{ $name }}-scripts } }
         - { name: zone, emptyDir: {} }

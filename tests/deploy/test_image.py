@@ -1,0 +1,76 @@
+"""The image's settings and health check suit the hosts that it may run on. No test builds the image."""
+
+import json
+import os
+import re
+import shutil
+import tempfile
+import threading
+import tomllib
+import unittest
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+from containers import BINARIES, DEPLOY, ROOT, Node, get, image_variables, run, stateful_set, until
+from control_plane import private_network
+from ports import spare_port
+from tiers import long_tier
+
+
+class Ready(BaseHTTPRequestHandler):
+    """Stands in for a ready node."""
+
+    def do_GET(self) -> None:
+        self.send_response_only(200)
+        self.end_headers()
+
+
+class Image(unittest.TestCase):
+    """See the module."""
+
+    @unittest.skipUnless(shutil.which("curl"), "needs curl")
+    def test_the_health_check_ignores_proxies(self) -> None:
+        server = self.enterContext(HTTPServer(("127.0.0.1", spare_port()), Ready))
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
+        (check,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
+        proxies = dict.fromkeys(("http_proxy", "ALL_PROXY"), f"http://127.0.0.1:{spare_port()}")
+        run(*json.loads(check.replace(":7101", f":{server.server_port}")), env=proxies | {"PATH": os.environ["PATH"]})
+
+    def test_every_build_for_arm64_allows_pages_of_64_kib(self) -> None:
+        variables = tomllib.loads((ROOT / ".cargo/config.toml").read_text())["env"]
+        self.assertEqual(1 << int(variables["AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE"]), 64 << 10)
+
+    def test_a_pod_serves_for_a_while_before_sigterm_and_still_has_time_to_stop(self) -> None:
+        spec = stateful_set()["template"]["spec"]
+        program, delay = spec["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+        defaults = tomllib.loads(run(BINARIES / "kv-node", "config", "--data-dir=/unused", env={}))
+        spare_seconds = spec["terminationGracePeriodSeconds"] - int(defaults["shutdown_timeout"].removesuffix("s"))
+        self.assertEqual(program, "sleep")
+        self.assertIn(int(delay), range(1, spare_seconds))
+
+    @long_tier("needs a network namespace")
+    @unittest.skipUnless(os.geteuid() == 0 and shutil.which("ip"), "needs root and ip for a network namespace")
+    def test_it_serves_each_address_family_that_the_host_has(self) -> None:
+        for option, hosts in {"bindv6only": ["127.0.0.1", "[::1]"], "conf/all/disable_ipv6": ["127.0.0.1"]}.items():
+            with self.subTest(option), private_network(), tempfile.TemporaryDirectory(prefix="kv-test-") as name:
+                Path("/proc/sys/net/ipv6", option).write_text("1")
+                self.check_serves(Path(name), hosts)
+
+    def check_serves(self, folder: Path, hosts: list[str]) -> None:
+        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+        env = image_variables() | {"KV_DATA_DIR": f"{folder}/data", "KV_CLUSTER_SECRET_FILE": f"{folder}/secret"}
+        flags = ["--bootstrap", "--advertise=localhost:7001", "--http-advertise=localhost:7101"]
+        node = Node("node", folder, flags, env, ["http://127.0.0.1:7101/readyz"], 30)
+        node.start()
+        try:
+            node.await_probes()
+            for host in hosts:
+                # Only a caller on a loopback address needs no key.
+                self.assertIn("kv_ready", get(f"http://{host}:7101/metrics"))
+                kvctl = (BINARIES / "kvctl", f"--endpoints={host}:7001")
+                run(*kvctl, "put", "greeting", "hello", env=env)
+            # The node also reaches its own port.
+            until(lambda: self.assertIn('"answers":true', run(*kvctl, "-o", "json", "node", "list", env=env)))
+        finally:
+            node.kill()

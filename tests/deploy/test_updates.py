@@ -1,0 +1,145 @@
+"""No update stops a pod while another is down. The real StatefulSet controller runs; the tests report readiness."""
+
+import json
+import shutil
+import unittest
+from collections.abc import Callable
+from pathlib import Path
+
+from containers import DEPLOY, ROOT, Json, run, until
+from control_plane import CRDS, control_plane
+from test_chart import CHART
+from tiers import long_tier
+
+PROGRAMS = ("helm", "kubectl", "kube-apiserver", "kube-controller-manager", "etcd", "openssl")
+MANIFEST = DEPLOY / "kubernetes/kv.yaml"
+# The first release with a chart.
+RELEASE = "07e7b54f"
+REFUSAL = "is not ready, and an update would"
+
+
+@long_tier("starts a Kubernetes API server")
+@unittest.skipUnless(all(map(shutil.which, PROGRAMS)), f"needs {', '.join(PROGRAMS)}")
+@unittest.skipUnless(any(CRDS.glob("*.yaml")), "needs the definitions of the custom resources in KUBERNETES_CRDS")
+class Updates(unittest.TestCase):
+    """See the module."""
+
+    def setUp(self) -> None:
+        self.plane = self.enterContext(control_plane())
+        self.enterContext(self.plane.controllers())
+
+    def await_tags(self, *tags: str) -> None:
+        """Waits until the controller has seen the StatefulSet's last change, and the pods have these image tags."""
+
+        def check() -> None:
+            nodes = self.plane.get("statefulset", "kv")
+            self.assertEqual(nodes["status"].get("observedGeneration"), nodes["metadata"]["generation"])
+            pods = json.loads(self.plane.call("kubectl", "get", "pods", "--output=json"))["items"]
+            self.assertEqual(tuple(pod["spec"]["containers"][0]["image"].split(":")[1] for pod in pods), tags)
+
+        until(check)
+
+    def report(self, *readiness: bool) -> None:
+        """Sets the readiness of each pod, and waits until the StatefulSet counts it."""
+        for ordinal, is_ready in enumerate(readiness):
+            self.report_pod(ordinal, is_ready=is_ready)
+        self.await_ready(sum(readiness))
+
+    def report_pod(self, ordinal: int, *, is_ready: bool) -> None:
+        status = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}}
+        self.plane.call("kubectl", "patch", "pod", f"kv-{ordinal}", "--subresource=status", "-p", json.dumps(status))
+
+    def await_ready(self, count: int) -> None:
+        until(lambda: self.assertEqual(self.plane.get("statefulset", "kv")["status"].get("readyReplicas", 0), count))
+
+    def set_strategy(self, strategy: Json | None) -> None:
+        self.plane.call("kubectl", "patch", "statefulset/kv", "-p", json.dumps({"spec": {"updateStrategy": strategy}}))
+
+    def check_guard(self, update: Callable[[str], None]) -> None:
+        """`update` sets the image tag. All pods have the tag 0.1.0 and have never been ready."""
+        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        for readiness in ((False, True, True), (True, False, True), (False, False, True)):
+            self.report(*readiness)
+            with self.assertRaisesRegex(AssertionError, REFUSAL):
+                update("refused")
+
+        # An update whose first pod never becomes ready can be corrected.
+        self.report(True, True, True)
+        update("broken")
+        self.await_tags("0.1.0", "0.1.0", "broken")
+        self.await_ready(2)
+        update("next")
+        self.await_tags("0.1.0", "0.1.0", "next")
+        self.report_pod(2, is_ready=True)
+        self.await_tags("0.1.0", "next", "next")
+        self.await_ready(2)
+        with self.assertRaisesRegex(AssertionError, REFUSAL):
+            update("refused")
+        self.report_pod(1, is_ready=True)
+        self.await_tags("next", "next", "next")
+
+        # A pod that needs the update to become ready gets it alone.
+        self.report(False, True, True)
+        self.set_strategy({"type": "OnDelete", "rollingUpdate": None})
+        update("repair")
+        self.plane.call("kubectl", "delete", "pod", "kv-0")
+        self.await_tags("repair", "next", "next")
+
+        # After the loss of all pods, all start at once, and an update has no ready pod to stop.
+        self.plane.call("kubectl", "delete", "pods", "--all")
+        self.await_tags("repair", "repair", "repair")
+        self.await_ready(0)
+        self.set_strategy(None)
+        update("last")
+        until(lambda: self.assertIn(":last", self.plane.get("pod", "kv-2")["spec"]["containers"][0]["image"]))
+
+    def test_helm_refuses_it_for_the_released_chart_without_cluster_wide_permissions(self) -> None:
+        def helm(*arguments: str | Path) -> None:
+            self.plane.call("helm", "--kube-as-user=deployer", *arguments)
+
+        archive = self.plane.directory / "released.tgz"
+        run("git", "-C", ROOT, "archive", "--prefix=kv/", f"--output={archive}", f"{RELEASE}:deploy/helm/kv")
+        self.plane.call(
+            "kubectl", "create", "rolebinding", "deployer", "--clusterrole=cluster-admin", "--user=deployer"
+        )
+        helm("install", "kv", archive)
+        self.check_guard(lambda tag: helm("upgrade", "kv", CHART, "--reuse-values", f"--set=image.tag={tag}"))
+
+    def test_the_api_server_refuses_it_for_the_plain_manifest(self) -> None:
+        def apply(tag: str) -> None:
+            copy = self.plane.directory / "kv.yaml"
+            copy.write_text(MANIFEST.read_text().replace("kv:0.1.0", f"kv:{tag}"))
+            self.plane.call("kubectl", "apply", "--filename", copy)
+
+        def check_in_force() -> None:
+            with self.assertRaisesRegex(AssertionError, REFUSAL):
+                self.plane.call("kubectl", "set", "image", "statefulset/kv", "kv-node=other", "--dry-run=server")
+
+        apply("0.1.0")
+        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        self.report(False, True, True)
+        until(check_in_force)
+        # A change that replaces no pod passes.
+        apply("0.1.0")
+        self.plane.call("kubectl", "scale", "statefulset/kv", "--replicas=4", "--dry-run=server")
+        self.check_guard(apply)
+
+        # The return from OnDelete would also replace pods.
+        self.set_strategy({"type": "OnDelete", "rollingUpdate": None})
+        self.report(False, True, True)
+        with self.assertRaisesRegex(AssertionError, REFUSAL):
+            self.set_strategy(None)
+
+    def test_helm_scales_down_past_a_removed_node_and_the_policy_also_guards_a_rollback(self) -> None:
+        self.plane.call("helm", "install", "kv", CHART, "--set=replicas=4,admissionPolicy=true")
+        self.await_tags(*4 * ["0.1.0"])
+        self.report(True, True, True, False)
+        self.plane.call("helm", "upgrade", "kv", CHART, "--set=admissionPolicy=true")
+        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        self.plane.call("helm", "upgrade", "kv", CHART, "--set=admissionPolicy=true,image.tag=next")
+        self.await_tags("0.1.0", "0.1.0", "next")
+        self.report_pod(2, is_ready=True)
+        self.await_tags("0.1.0", "next", "next")
+        self.await_ready(2)
+        with self.assertRaisesRegex(AssertionError, REFUSAL):
+            self.plane.call("helm", "rollback", "kv", "2")
