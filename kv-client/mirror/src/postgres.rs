@@ -121,6 +121,9 @@ impl Mirror {
             sleep(LOCK_POLL_INTERVAL).await;
         }
         let mut checkpoint = table.checkpoint(&source).await?;
+        if checkpoint.is_none() && table.has_rows_of_predecessor(&source).await? {
+            self.refuse_empty_keyspace().await?;
+        }
         self.check_all_shards().await?;
         loop {
             match self.replicate(&mut table, &source, checkpoint.take(), &report, &rejected).await {
@@ -137,6 +140,19 @@ impl Mirror {
                 ended => return ended,
             }
         }
+    }
+
+    /// Keeps a keyspace that was just created again from emptying the table, which may be the last copy of its data.
+    async fn refuse_empty_keyspace(&self) -> Result<()> {
+        let first: Vec<_> = self.keyspace.scan().keys_only().limit(1).stream().try_collect().await?;
+        if !first.is_empty() {
+            return Ok(());
+        }
+        let name = self.keyspace.name();
+        Err(TableError::refused(
+            format!("keyspace {name} was created again and is empty, and the table has the rows of the deleted one"),
+            "import the table or write the new keys first; to discard the rows, run TRUNCATE on the table",
+        ))
     }
 
     /// Fails unless every shard accepts writes. Unreachable nodes may still have changes that the reachable ones lack.

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kv_backup::bookmark::{UNDO_PREFIX, is_bookmark};
+use kv_backup::redis_values::user_keys;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole};
 use kv_client::{Client, Timestamp};
+use kv_proto::redis_rows::database;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
-use crate::pair::{STANDBY_ROLES, keyspaces, set_link};
+use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
 use crate::state::{KEY, Phase, State};
 use crate::writer::{FencedWriter, read};
 
@@ -93,6 +95,36 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
         return Err(MirrorError::refused(why, "kvctl replicate status shows the linked keyspaces"));
     }
     Ok(found)
+}
+
+/// Checks that replicating `source` does not delete the standby's copy of an earlier keyspace of that name. After a
+/// deletion on the primary, it may be the last copy.
+///
+/// # Errors
+/// If the standby has such keys and `options` would delete them unasked, or a cluster does not respond.
+pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOptions) -> Result<()> {
+    let name = &source.name;
+    if options.overwrites || (options.merges && database(name).is_none()) {
+        return Ok(());
+    }
+    let id = pair.source.id().await?;
+    let here = keyspaces(&pair.target.client).await?;
+    if !here.iter().any(|keyspace| keyspace.name == *name && is_linked(keyspace, &STANDBY_ROLES, &id)) {
+        return Ok(());
+    }
+    let copy = pair.target.client.keyspace(name);
+    if read(&copy).await?.is_none_or(|(state, ..)| state.source == source.keyspace_id) {
+        return Ok(());
+    }
+    let keys = user_keys(&copy).keys_only().limit(2).stream();
+    let keys: Vec<_> = keys.try_collect().await.doing(|| format!("check whether keyspace {name} is empty"))?;
+    if keys.iter().all(|entry| entry.key == KEY) {
+        return Ok(());
+    }
+    Err(MirrorError::refused(
+        format!("keyspace {name} was created again on the primary, and the standby has the keys of the deleted one"),
+        "export them if they are needed; kvctl replicate run --overwrite replaces them with the new keyspace",
+    ))
 }
 
 /// Makes a standby writable without contacting its primary, and returns its last replication state. Also makes a former

@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::{Follower, Replication};
-use crate::pair::{Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
-use crate::standby::{make_writable, with_retries};
+use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
+use crate::standby::{check_recreated, make_writable, with_retries};
 use crate::state::{Phase, State};
 use crate::writer::read;
 
@@ -118,6 +118,8 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
             Some(link) => {
                 let state = read(&target.keyspace(name)).await?.map(|(state, ..)| state);
                 refuse_partial(name, state.as_ref())?;
+                let options = LinkOptions { merges: link.role() == LinkRole::Merges, overwrites: false };
+                check_recreated(pair, keyspace, options).await?;
                 following.push((keyspace, link));
             }
             None if is_done(keyspace, linked) => {}

@@ -211,6 +211,15 @@ impl Table {
         Ok(self.checkpoint.as_deref().filter(|_| is_same).and_then(Checkpoint::from_bytes))
     }
 
+    /// Returns whether the table has rows of a deleted keyspace, whose name `source` has now.
+    pub(crate) async fn has_rows_of_predecessor(&self, source: &Source) -> Result<bool> {
+        let Self { name, mirrors, .. } = self;
+        let query =
+            format!("SELECT FROM {mirrors} WHERE mirror = $1 AND keyspace_id <> $2 AND EXISTS (SELECT FROM {name})");
+        let id = i64::from(source.id.0);
+        Ok(self.session.client.query_typed_opt(&query, &[(&self.oid, Type::OID), (&id, Type::INT8)]).await?.is_some())
+    }
+
     /// Deletes all rows. Readers do not see this until the next checkpoint is saved.
     pub(crate) async fn clear(&mut self) -> Result<()> {
         self.begin().await?;

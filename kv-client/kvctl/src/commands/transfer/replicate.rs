@@ -10,15 +10,16 @@ mod view;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{TryFutureExt as _, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, FollowerEvent};
 use kv_mirror::pair::{LinkOptions, NO_MERGED_DATABASE, Pair, PrimaryKeyspaces, Site};
-use kv_mirror::standby::{PromoteOptions, Standby, promote_with, standbys, tidy_up};
+use kv_mirror::standby::{PromoteOptions, Standby, check_recreated, promote_with, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
 use kv_proto::timestamp;
@@ -166,6 +167,9 @@ impl Context {
         let pair = self.pair(&args.source)?;
         let only = self.chosen(&args.keyspaces.only)?;
         let terms = LinkOptions { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
+        if !terms.merges && !terms.overwrites && std::io::stdin().is_terminal() {
+            self.confirm_end_of_local_writes(&only).await?;
+        }
         let bar = Progress::endless(&self.output);
         let statuses = KeyspaceStatuses::default();
         let last_error = LastError::default();
@@ -207,6 +211,18 @@ impl Context {
         }
     }
 
+    /// Prompts if standby keyspaces accept local writes, which a run without `--conflicts overwrite` discards.
+    async fn confirm_end_of_local_writes(&self, only: &[String]) -> Result<(), Failure> {
+        let mut found = standbys(&self.client, &[]).await.map_err(failed)?;
+        found.retain(|one| one.link.role() == LinkRole::Merges && (only.is_empty() || only.contains(&one.name)));
+        if found.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<_> = found.iter().map(|standby| values::show(standby.name.as_bytes())).collect();
+        let danger = format!("without --conflicts overwrite, the local writes to {} are deleted", names.join(", "));
+        self.confirm_that(&format!("Warning: {danger}. Type yes to continue:"), &danger, "nothing was changed").await
+    }
+
     /// Starts replicating the keyspaces that are not in `known`. Fails if none can start and the error is permanent.
     ///
     /// A refused token is fatal only if no keyspace is replicating (`is_idle`). Otherwise their requests show whether
@@ -245,7 +261,7 @@ impl Context {
             if known.contains(&id) {
                 continue;
             }
-            match pair.follow(&keyspace, terms).await {
+            match check_recreated(pair, &keyspace, terms).and_then(|()| pair.follow(&keyspace, terms)).await {
                 Ok(follower) => {
                     if terms.merges && kv_proto::redis_rows::database(&keyspace.name).is_some() {
                         self.output
