@@ -1,7 +1,7 @@
 //! `kvctl del --prefix`, `--start`, `--end` and `--all`: deletes a range of keys after confirmation.
 //!
-//! Invariants: an empty argument, as from an unset shell variable, never widens the range; an error or an interruption
-//! says how many keys were already deleted.
+//! Invariants: an empty argument, as from an unset shell variable, never widens the range or selects the keyspace
+//! `default`; an error or an interruption says how many keys were already deleted.
 //!
 //! Not here: deleting single keys (`put_get_del`).
 
@@ -96,6 +96,9 @@ impl Context {
             }
             key => Ok(key.unwrap_or_default()),
         };
+        if self.global.keyspace.is_empty() {
+            return Err(Failure::usage("--keyspace is empty").advise("name the keyspace, as in -k default"));
+        }
         if !args.all && args.prefix.is_none() && args.start.is_none() && args.end.is_none() {
             return Err(Failure::usage("name the keys with --prefix, --start, --end or --all"));
         }

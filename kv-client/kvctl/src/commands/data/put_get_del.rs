@@ -1,6 +1,7 @@
 //! `kvctl put`, `get` and `del`: write, read and delete single keys.
 //!
-//! Invariants: values go to pipes and files byte for byte; on a terminal, anything but plain text is escaped.
+//! Invariants: values go to pipes and files byte for byte; on a terminal, anything but plain text is escaped; an
+//! ordinary value never replaces a file of secrets or keys.
 //!
 //! Not here: conditional writes (`cas`), bulk reads and writes (`scan`, `batch`, `delete_range`).
 
@@ -12,7 +13,7 @@ use kv_client::{Entry, TimeToLive};
 use kv_proto::redis_rows::database;
 use kv_view::human;
 use serde_json::{Map, Value, json};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::commands::data::delete_range::RangeArgs;
 use crate::context::Context;
@@ -21,6 +22,12 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::lifetime::{self, Lifetime};
 use crate::io::output::{Format, Grid, Text};
 use crate::io::values::{self, Encoding, ValueSource};
+
+/// How a line of a cluster secret file begins, and how an export of tenant keys or backup keys begins.
+const KEY_FILE_PREFIXES: [&str; 2] = ["kvsecret-", "kvtenant"];
+
+/// How much of a file is searched for [`KEY_FILE_PREFIXES`].
+const KEY_FILE_HEAD_BYTES: u64 = 4096;
 
 /// Arguments of `put`.
 #[derive(Clone, Debug, clap::Args)]
@@ -68,6 +75,20 @@ async fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = tokio::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).await?;
     file.write_all(bytes).await?;
     file.flush().await
+}
+
+fn holds_keys(content: &[u8]) -> bool {
+    let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_start);
+    lines.any(|line| KEY_FILE_PREFIXES.iter().any(|prefix| line.starts_with(prefix.as_bytes())))
+}
+
+/// Returns whether a file holds cluster secrets or exported keys. Pipes and devices are not read.
+async fn is_key_file(path: &Path) -> std::io::Result<bool> {
+    let mut head = Vec::new();
+    if tokio::fs::metadata(path).await?.is_file() {
+        tokio::fs::File::open(path).await?.take(KEY_FILE_HEAD_BYTES).read_to_end(&mut head).await?;
+    }
+    Ok(holds_keys(&head))
 }
 
 impl Context {
@@ -120,6 +141,10 @@ impl Context {
     }
 
     async fn save(&self, file: &Path, entry: &Entry, ttl: TimeToLive) -> Result<(), Failure> {
+        if is_key_file(file).await.unwrap_or(false) && !holds_keys(&entry.value) {
+            let why = format!("{} holds a cluster secret or exported keys, and was not replaced", file.display());
+            return Err(Failure::usage(why).advise("choose another file, or delete this one first"));
+        }
         write_private(file, &entry.value).await.map_err(|error| Failure::local("write", file, &error))?;
         let mut json = timed_json(entry, ttl, false);
         json.insert("file".into(), file.display().to_string().into());

@@ -48,9 +48,9 @@ const OPTIONS: [&str; 8] = ["-o", "-n", "--output", "--database", "--endpoints",
     override_usage = "kvctl redis [OPTIONS] <COMMAND> [ARGUMENT]...\n       kvctl redis [OPTIONS] <show KEY | keys [PATTERN] | check URL>"
 )]
 pub(crate) struct RedisArgs {
-    /// The database, 0 to 15
-    #[arg(long, short = 'n', global = true, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..i64::from(DATABASES)))]
-    database: u32,
+    /// The database, 0 to 15. Default: 0
+    #[arg(long, short = 'n', global = true, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..i64::from(DATABASES)))]
+    database: Option<u32>,
     /// Also send arguments that look like kvctl options
     #[arg(long)]
     as_is: bool,
@@ -74,12 +74,36 @@ enum RedisSubcommand {
 impl Context {
     /// Runs `redis`.
     pub(crate) async fn redis(&self, args: &RedisArgs) -> Result<Exit, Failure> {
-        match &args.subcommand {
-            Some(RedisSubcommand::Show(show)) => self.show_typed(args.database, show).await,
-            Some(RedisSubcommand::Keys(keys)) => self.list_typed(args.database, keys).await,
-            Some(RedisSubcommand::Check(check)) => self.check_redis(check).await,
-            None => self.run_redis(&self.client.redis(args.database), args).await,
+        let number = args.database.unwrap_or(0);
+        if args.database.is_none() && !matches!(args.subcommand, Some(RedisSubcommand::Check(_))) {
+            self.check_implied_database(&args.words)?;
         }
+        match &args.subcommand {
+            Some(RedisSubcommand::Show(show)) => self.show_typed(number, show).await,
+            Some(RedisSubcommand::Keys(keys)) => self.list_typed(number, keys).await,
+            Some(RedisSubcommand::Check(check)) => self.check_redis(check).await,
+            None => self.run_redis(&self.client.redis(number), args).await,
+        }
+    }
+
+    /// Checks a command without `-n`, which uses database 0 whatever keyspace is selected. If the user may mean that
+    /// keyspace, `FLUSHDB` is refused and other commands get a warning.
+    fn check_implied_database(&self, words: &[OsString]) -> Result<(), Failure> {
+        let keyspace = &self.global.keyspace;
+        let meant = database(keyspace);
+        let is_named = self.global.has_keyspace_option || meant.is_some();
+        if !is_named || meant == Some(0) {
+            return Ok(());
+        }
+        let shown = values::show(keyspace.as_bytes());
+        if words.first().is_some_and(|name| name.eq_ignore_ascii_case("FLUSHDB")) {
+            let why = format!("FLUSHDB would delete the keys of database 0, not those of keyspace {shown}");
+            return Err(Failure::usage(why).advise("select the database with -n NUMBER"));
+        }
+        if let Some(meant) = meant {
+            self.output.alert(&format!("warning: this uses database 0; for keyspace {shown}, pass -n {meant}"));
+        }
+        Ok(())
     }
 
     async fn run_redis(&self, redis: &Redis, args: &RedisArgs) -> Result<Exit, Failure> {
