@@ -25,6 +25,7 @@ mod coordination;
 mod crowds;
 mod data_calls;
 mod dead_nodes;
+mod destructive_actions;
 mod disk_full;
 mod distance;
 mod doctor;
