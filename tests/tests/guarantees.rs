@@ -1,4 +1,5 @@
-//! docs/guarantees.md names, for every promise, tests that exist, and the gate runs at least one of them.
+//! docs/guarantees.md and docs/destructive-actions.md name, for every row, tests that exist, and the gate runs at least
+//! one of them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -84,13 +85,23 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-#[test]
-fn every_promise_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
-    let page = fs::read_to_string(workspace().join("docs/guarantees.md"))?;
+/// Checks the tests of every table row of a page, which has more than `rows_min` rows.
+fn check_page(path: &str, rows_min: usize) -> Result<()> {
+    let page = fs::read_to_string(workspace().join(path))?;
     let tests = Tests::of_workspace()?;
     let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| ") && !line.contains("| test |")).collect();
-    ensure!(rows.len() > 40, "only {} promises were found on the page", rows.len());
+    ensure!(rows.len() > rows_min, "only {} rows were found in {path}", rows.len());
     rows.into_iter().try_for_each(|row| tests.check(row))
+}
+
+#[test]
+fn every_promise_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
+    check_page("docs/guarantees.md", 40)
+}
+
+#[test]
+fn every_destructive_action_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
+    check_page("docs/destructive-actions.md", 30)
 }
 
 #[test]
