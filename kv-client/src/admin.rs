@@ -193,6 +193,10 @@ calls! { latest: Latest with latest => {
     Changes create_backup_schedule(CreateBackupScheduleRequest) -> CreateBackupScheduleResponse;
     /// Deletes a backup schedule.
     Changes delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse;
+    /// Requests one backup of a schedule now. Returns before the backup starts.
+    Changes run_backup_schedule(RunBackupScheduleRequest) -> RunBackupScheduleResponse;
+    /// Returns the state of a requested backup.
+    Reads get_backup_run(GetBackupRunRequest) -> GetBackupRunResponse;
 } }
 
 calls! { access: Latest with access => {

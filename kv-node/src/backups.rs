@@ -36,6 +36,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             return;
         }
         if !is_responsible(&shared) {
+            shared.backup_runs.abandon_waiting();
             continue;
         }
         let leadership = cancel.child_token();

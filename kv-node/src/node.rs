@@ -25,6 +25,7 @@ pub mod status;
 mod resources;
 pub mod tenants;
 pub mod shared;
+pub mod backup_runs;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The JSON document for a backup schedule, and when its next backup is due.
+//! The JSON documents for a backup schedule and a requested backup, and when a schedule's next backup is due.
 
-use kv_proto::pb::admin::v1::BackupSchedule;
+use kv_proto::pb::admin::v1::{BackupRun, BackupRunState, BackupSchedule};
 
 use crate::document::document;
 
@@ -21,6 +21,16 @@ pub fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
     let every_ms = schedule.every_seconds.saturating_mul(1000).max(1);
     let after = |passed: u64| (done_ms - passed % every_ms).saturating_add(every_ms);
     done_ms.checked_sub(schedule.first_ms).map_or(schedule.first_ms, after)
+}
+
+fn run_state_name(state: BackupRunState) -> &'static str {
+    match state {
+        BackupRunState::Unspecified => "unknown",
+        BackupRunState::Waiting => "waiting",
+        BackupRunState::Running => "running",
+        BackupRunState::Done => "done",
+        BackupRunState::Failed => "failed",
+    }
 }
 
 document! {
@@ -44,5 +54,20 @@ document! {
         failure: String = state.failure.clone(),
         archived_ms: u64 = state.archived_ms,
         archive_failure: String = state.archive_failure.clone(),
+    }
+
+    /// A backup that was requested outside its schedule's regular times.
+    BackupRunView(run: &BackupRun) {
+        run_id: u64 = run.run_id,
+        schedule: String = run.schedule.clone(),
+        target: String = run.target.clone(),
+        node_id: u64 = run.node_id,
+        /// waiting, running, done or failed.
+        state: &'static str = run_state_name(run.state()),
+        /// The ID of the backup, once it is done.
+        backup: String = run.backup_id.clone(),
+        /// The ID of the backup on which an incremental backup builds.
+        base: String = run.base_backup_id.clone(),
+        failure: String = run.failure.clone(),
     }
 }

@@ -52,7 +52,14 @@ pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> BackupDue {
     if !state.failure.is_empty() && state.tried_ms >= scheduled_ms && again > now_ms {
         return BackupDue::Later(Duration::from_millis(again - now_ms));
     }
-    let has_full = |scheduled_ms| state.full_ms > 0 && state.full_ms >= scheduled_ms;
+    due_now(schedule, now_ms)
+}
+
+/// Returns the kind of a backup that starts now, whether it is scheduled or requested.
+#[must_use]
+pub fn due_now(schedule: &BackupSchedule, now_ms: u64) -> BackupDue {
+    let full_ms = schedule.state.as_ref().map_or(0, |state| state.full_ms);
+    let has_full = |scheduled_ms| full_ms > 0 && full_ms >= scheduled_ms;
     let is_incremental = schedule.full_every_seconds > 0
         && last(schedule.first_ms, schedule.full_every_seconds, now_ms).is_some_and(has_full);
     if is_incremental { BackupDue::Incremental } else { BackupDue::Full }
@@ -100,6 +107,16 @@ mod tests {
         assert_eq!(latest_state(&states, 5000), Some(state(2000, 1000)));
         assert_eq!(latest_state(&states[2..], 5000), None);
         assert_eq!(latest_state(&states, 899_000), Some(state(900_000, 0)));
+    }
+
+    #[test]
+    fn a_requested_backup_does_not_shift_the_regular_times() {
+        let later = |seconds| BackupDue::Later(Duration::from_secs(seconds));
+        assert_eq!(at(995, [990, 990, 0]), later(5));
+        assert_eq!(at(1000, [990, 990, 0]), BackupDue::Full);
+        assert_eq!(at(1095, [1090, 1001, 0]), later(5));
+        assert_eq!(at(1100, [1090, 1001, 0]), BackupDue::Incremental);
+        assert_eq!(at(1090, [1001, 1001, 1010]), later(10), "a requested backup that failed is not retried");
     }
 
     #[test]

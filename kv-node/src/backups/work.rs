@@ -1,4 +1,4 @@
-//! The backup worker: takes scheduled backups when they are due, and archives changes for point-in-time recovery.
+//! The backup worker: takes scheduled backups when they are due or requested, and archives changes for point-in-time recovery.
 //!
 //! Invariants: the next worker restarts an interrupted backup; a failing schedule does not block the others.
 //!
@@ -34,7 +34,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::due::{BackupDue, due, latest_state};
+use super::due::{BackupDue, due, due_now, latest_state};
 use super::target_check;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
@@ -168,7 +168,12 @@ impl Worker {
             };
             // If both were tried at the same time, the later one in this order counts.
             schedule.state = latest_state(std::iter::once(&own).chain(&schedule.state), now_ms);
-            match due(&schedule, archived.gap_ms.get(), now_ms) {
+            let next = if self.shared.backup_runs.is_requested(schedule.schedule_id) {
+                due_now(&schedule, now_ms)
+            } else {
+                due(&schedule, archived.gap_ms.get(), now_ms)
+            };
+            match next {
                 BackupDue::Later(wait) => sleep(wait.min(POLL_INTERVAL)).await,
                 BackupDue::Full => own = self.back_up(schedule, false).await,
                 BackupDue::Incremental => own = self.back_up(schedule, true).await,
@@ -182,6 +187,7 @@ impl Worker {
         let available = contained(wait_for_store(&schedule.target)).await;
         // Backups run one at a time, because no budget of the node accounts for their memory.
         let _guard = self.backup_lock.lock().await;
+        let running = self.shared.backup_runs.start(schedule.schedule_id);
         let begun_ms = now_ms();
         tracing::info!(schedule = schedule.name, is_incremental, "a backup started");
         let made = match available {
@@ -209,6 +215,10 @@ impl Worker {
             }
         };
         self.note(&schedule, edit).await;
+        match &made {
+            Ok(manifest) => running.succeed(&manifest.id, manifest.base.as_deref()),
+            Err(error) => running.fail(error.to_string()),
+        }
         let mut state = schedule.state.unwrap_or_default();
         edit(&mut state);
         state

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
 
+use super::backup_runs::BackupRuns;
 use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, Leaders};
@@ -116,6 +117,8 @@ pub struct NodeShared {
     pub observation: SharedObservation,
     /// Shards that this node's watchers follow.
     pub followed: Mutex<Vec<u64>>,
+    /// The backups that users requested while this node led the catalog shard.
+    pub backup_runs: BackupRuns,
 }
 
 /// Counts a connection towards its tenant's limit until dropped.

@@ -280,6 +280,7 @@ impl Node {
             readiness: Arc::clone(&readiness),
             observation: SharedObservation::default(),
             followed: parking_lot::Mutex::default(),
+            backup_runs: super::backup_runs::BackupRuns::default(),
         });
         let node = Self {
             transport,

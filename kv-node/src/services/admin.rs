@@ -30,16 +30,16 @@ use kv_proto::pb::admin::v1::{
     ChangeVotersResponse, CheckShardRequest, CheckShardResponse, CreateBackupScheduleRequest,
     CreateBackupScheduleResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DeleteBackupScheduleRequest,
     DeleteBackupScheduleResponse, DeleteKeyspaceRequest, DeleteKeyspaceResponse, DrainNodeRequest, DrainNodeResponse,
-    FinishUpgradeRequest, FinishUpgradeResponse, FullTenant, GetBalanceRequest, GetBalanceResponse, GetCatalogRequest,
-    GetCatalogResponse, GetNodeStatusRequest, GetNodeStatusResponse, Keyspace, KeyspaceListing, KeyspaceState,
-    ListActionsRequest, ListActionsResponse, ListBackupSchedulesRequest, ListBackupSchedulesResponse,
-    ListKeyspacesRequest, ListKeyspacesResponse, ListLoadsRequest, ListLoadsResponse, ListNodesRequest,
-    ListNodesResponse, ListShardsRequest, ListShardsResponse, MergeShardsRequest, MergeShardsResponse,
-    MoveReplicaRequest, MoveReplicaResponse, NodeStatus, PromoteLearnerRequest, PromoteLearnerResponse,
-    RemoveNodeRequest, RemoveNodeResponse, RemoveReplicaRequest, RemoveReplicaResponse, SetBalanceRequest,
-    SetBalanceResponse, SplitShardRequest, SplitShardResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndrainNodeRequest, UndrainNodeResponse, UpdateKeyspaceRequest, UpdateKeyspaceResponse, UpdateNodeRequest,
-    UpdateNodeResponse,
+    FinishUpgradeRequest, FinishUpgradeResponse, FullTenant, GetBackupRunRequest, GetBackupRunResponse,
+    GetBalanceRequest, GetBalanceResponse, GetCatalogRequest, GetCatalogResponse, GetNodeStatusRequest,
+    GetNodeStatusResponse, Keyspace, KeyspaceListing, KeyspaceState, ListActionsRequest, ListActionsResponse,
+    ListBackupSchedulesRequest, ListBackupSchedulesResponse, ListKeyspacesRequest, ListKeyspacesResponse,
+    ListLoadsRequest, ListLoadsResponse, ListNodesRequest, ListNodesResponse, ListShardsRequest, ListShardsResponse,
+    MergeShardsRequest, MergeShardsResponse, MoveReplicaRequest, MoveReplicaResponse, NodeStatus,
+    PromoteLearnerRequest, PromoteLearnerResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveReplicaRequest,
+    RemoveReplicaResponse, RunBackupScheduleRequest, RunBackupScheduleResponse, SetBalanceRequest, SetBalanceResponse,
+    SplitShardRequest, SplitShardResponse, TransferLeaderRequest, TransferLeaderResponse, UndrainNodeRequest,
+    UndrainNodeResponse, UpdateKeyspaceRequest, UpdateKeyspaceResponse, UpdateNodeRequest, UpdateNodeResponse,
 };
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{CheckStep, ReplicaStepRequest, TransferLeaderStep};
@@ -409,6 +409,20 @@ impl AdminService for AdminApi {
         request: Request<DeleteBackupScheduleRequest>,
     ) -> Result<Response<DeleteBackupScheduleResponse>, Status> {
         self.unschedule(request).await
+    }
+
+    async fn run_backup_schedule(
+        &self,
+        request: Request<RunBackupScheduleRequest>,
+    ) -> Result<Response<RunBackupScheduleResponse>, Status> {
+        self.request_backup(request).await
+    }
+
+    async fn get_backup_run(
+        &self,
+        request: Request<GetBackupRunRequest>,
+    ) -> Result<Response<GetBackupRunResponse>, Status> {
+        self.backup_run(request).await
     }
 
     async fn list_actions(

@@ -144,6 +144,12 @@ admin! {
     delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse = |_fake, input| {
         Err(ServiceError::NotFound { what: "schedule".into(), name: input.name })
     };
+    run_backup_schedule(RunBackupScheduleRequest) -> RunBackupScheduleResponse = |_fake, input| {
+        Err(ServiceError::NotFound { what: "schedule".into(), name: input.name })
+    };
+    get_backup_run(GetBackupRunRequest) -> GetBackupRunResponse = |_fake, input| {
+        Err(ServiceError::NotFound { what: "schedule".into(), name: input.name })
+    };
     list_actions(ListActionsRequest) -> ListActionsResponse = |fake, _input| {
         let mut state = fake.state.lock().unwrap();
         let actions = Some(state.action.clone()).filter(|action| action.action_id > 0).into_iter().collect();

@@ -92,10 +92,14 @@ fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
     found.map(|(field, _, description)| Violation { field: field.into(), description }).collect()
 }
 
+/// Returns the schedule with this name.
+pub fn find<'r>(records: &'r Records, name: &str) -> Result<&'r BackupSchedule, ServiceError> {
+    records.backup_schedules.values().find(|schedule| schedule.name == name).ok_or_else(|| missing("schedule", name))
+}
+
 /// Deletes a backup schedule.
 pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
-    let known = records.backup_schedules.values().find(|schedule| schedule.name == name);
-    let known = known.ok_or_else(|| missing("schedule", name))?;
+    let known = find(records, name)?;
     let mut change = Change::default();
     change.delete(RecordKey::BackupSchedule(known.schedule_id));
     Ok(change)

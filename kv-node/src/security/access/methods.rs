@@ -108,6 +108,8 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             // A schedule copies all keys to a target of the caller's choice.
             ("CreateBackupSchedule", Cluster(Manage)),
             ("DeleteBackupSchedule", Cluster(Manage)),
+            ("RunBackupSchedule", Cluster(Manage)),
+            ("GetBackupRun", Cluster(Manage)),
         ],
     ),
     (

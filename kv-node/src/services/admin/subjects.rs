@@ -10,8 +10,8 @@ use kv_proto::pb::admin::v1::{
     AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
     DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest,
     MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, RotateStorageKeysRequest,
-    SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
-    UpdateSettingsRequest,
+    RunBackupScheduleRequest, SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest,
+    UpdateNodeRequest, UpdateSettingsRequest,
 };
 
 /// A request that changes the cluster.
@@ -75,6 +75,7 @@ subjects! {
     SetBalanceRequest "SetBalance": paused;
     CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
     DeleteBackupScheduleRequest "DeleteBackupSchedule": name;
+    RunBackupScheduleRequest "RunBackupSchedule": name;
     UpdateSettingsRequest "UpdateSettings": set reset;
     RotateStorageKeysRequest "RotateStorageKeys": ;
     FinishUpgradeRequest "FinishUpgrade": ;

@@ -40,7 +40,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             }
         })
         .right("Archived", |one| ago(one.archived_ms))
-        .buttons(may, |one| button("Delete", "schedule/delete", &one.name));
+        .buttons(may, |one| html! { (button("Run now", "schedule/run", &one.name)) (button("Delete", "schedule/delete", &one.name)) });
     let target =
         all.first().map_or_else(|| "TARGET".to_owned(), |one| format!("'{}'", one.target.replace('\'', r"'\''")));
     let restore = html! { div.padded {
@@ -62,6 +62,11 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
             .required("Target: s3://BUCKET/PREFIX, or a directory under backup_folder", "target")
             .choice("Every", "every_seconds", [(DAY, "day"), (3600, "hour"), (7 * DAY, "week")])
             .choice("Keep", "keep_seconds", [(0, "all backups"), (7 * DAY, "a week"), (30 * DAY, "30 days")]),
+        "run" => Form::new(
+            format!("Run schedule {name} now"),
+            format!("POST /v1/backup-schedules/{}/runs", url::encode(name)),
+            "The cluster will take one extra backup, and this page will show its result. The regular times stay the same.",
+        ),
         "delete" => Form::new(
             format!("Delete schedule {name}"),
             format!("DELETE /v1/backup-schedules/{}", url::encode(name)),

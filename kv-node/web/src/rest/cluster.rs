@@ -11,7 +11,7 @@ use kv_view::access::mode_name;
 use kv_view::capacity::{CapacityView, LoadFactor};
 use kv_view::doctor::DiagnosisView;
 use kv_view::loads::BalanceView;
-use kv_view::schedules::ScheduleView;
+use kv_view::schedules::{BackupRunView, ScheduleView};
 use kv_view::settings::{SettingChangeView, SettingView};
 
 use super::route::{Kind, Named, NoInput, RestResult, Route, inputs, outputs, route};
@@ -44,6 +44,19 @@ pub(super) fn routes() -> Vec<Route> {
             "Delete a backup schedule, keeping its backups",
         )
         .is(Kind::Previewed),
+        route(
+            "POST /v1/backup-schedules/{name}/runs",
+            run_schedule,
+            "RunBackupSchedule",
+            "Request a backup of a schedule now",
+        )
+        .is(Kind::Previewed),
+        route(
+            "GET /v1/backup-schedules/{name}/runs/{id}",
+            get_backup_run,
+            "GetBackupRun",
+            "Show the state of a requested backup",
+        ),
         route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level (irreversible)")
             .is(Kind::Previewed),
     ];
@@ -64,6 +77,7 @@ inputs! {
         /// Plan for this many times the present requests, data and connections: 1 to 1000. Defaults to 2.
         times: Option<f64>,
     }
+    struct ScheduleRun { name: String, id: u64 }
     struct Pause { paused: bool }
     struct Schedule {
         name: String,
@@ -174,6 +188,14 @@ async fn create_schedule(call: Arc<Call>, input: Schedule) -> RestResult<Schedul
 async fn delete_schedule(call: Arc<Call>, Named { name }: Named) -> RestResult<DeletedSchedule> {
     call.change(pb::DeleteBackupScheduleRequest { name: name.clone() }).await?;
     Ok(DeletedSchedule { deleted: name })
+}
+
+async fn run_schedule(call: Arc<Call>, Named { name }: Named) -> RestResult<BackupRunView> {
+    Ok(BackupRunView::of(&call.change(pb::RunBackupScheduleRequest { name }).await?.run.unwrap_or_default()))
+}
+
+async fn get_backup_run(call: Arc<Call>, ScheduleRun { name, id }: ScheduleRun) -> RestResult<BackupRunView> {
+    Ok(BackupRunView::of(&call.ask(pb::GetBackupRunRequest { name, run_id: id }).await?.run.unwrap_or_default()))
 }
 
 async fn finish_upgrade(call: Arc<Call>, _: NoInput) -> RestResult<Levels> {

@@ -2,6 +2,8 @@
 //!
 //! Not here: taking them (kv-node's `backups`); warning about overdue backups (`doctor`).
 
+mod run;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -31,6 +33,11 @@ pub(crate) enum ScheduleCommand {
     /// List schedules and their last backups
     #[command(visible_alias = "ls")]
     List,
+    /// Have the cluster take one backup of a schedule now, and wait for the result
+    Run {
+        /// Schedule name, from `backup schedule list`
+        name: String,
+    },
     /// Delete a schedule but keep its backups
     #[command(visible_alias = "rm")]
     Delete {
@@ -121,8 +128,9 @@ impl Context {
                     };
                     format!(
                         "the first backup starts {first}, then one every {}; kvctl backup schedule list shows \
-                         the results",
-                        human::duration(Duration::from_secs(made.every_seconds))
+                         the results, and kvctl backup schedule run {} tries the schedule at once",
+                        human::duration(Duration::from_secs(made.every_seconds)),
+                        made.name
                     )
                 })?;
             }
@@ -137,6 +145,7 @@ impl Context {
                     table(&schedules, timestamp::now_ms()).render(style)
                 })?;
             }
+            ScheduleCommand::Run { name } => self.run_schedule(name).await?,
             ScheduleCommand::Delete { name } => {
                 let request = DeleteBackupScheduleRequest { name: name.clone() };
                 self.write("delete a schedule", self.admin().delete_backup_schedule(request)).await?;
