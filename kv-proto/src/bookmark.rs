@@ -13,6 +13,10 @@ pub const KEY: &[u8] = b"replicate:state";
 /// bookmark's slot. Their values also start with [`MAGIC`].
 pub const UNDO_PREFIX: &[u8] = b"\xffu{replicate:state}";
 
+/// The key that marks a keyspace while a restore into it is unfinished (kv-backup, `resume`). Nodes leave it out of
+/// scans and watches. It has the form of an undo row, so that earlier releases neither export nor replicate it.
+pub const RESTORE_MARKER_KEY: &[u8] = b"\xffu{replicate:state}restore";
+
 /// The prefix of the bookmark's value. It is not valid UTF-8, which distinguishes it from a user's text under the same
 /// key in an ordinary keyspace.
 pub const MAGIC: &[u8] = b"\xffkvstate1";

@@ -19,6 +19,8 @@
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod restore;
+mod destinations;
+pub mod resume;
 mod inventory;
 mod selection;
 pub mod baseline;

@@ -4,7 +4,8 @@
 //!
 //! Invariants: nothing is written until all files are verified; every key gets a later version than it had.
 //!
-//! Not here: choosing keyspaces and backups (`selection`), verifying files (`verify`), archived changes (`forward`).
+//! Not here: choosing keyspaces and backups (`selection`), checking the cluster's keyspaces (`destinations`), continuing
+//! after an interruption (`resume`), verifying files (`verify`), archived changes (`forward`).
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +15,17 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Keyspace, Outcome, ServiceError, Timestamp};
-use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
 
-use crate::encryption::{Decryptor, KeyspaceFiles, check_tenant};
+use crate::destinations::{Destination, Destinations, Work};
+use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
-use crate::keyspaces::tenants;
-use crate::listing::{baselines, chain, file};
+use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
 use crate::progress::Progress;
-use crate::redis_values::user_keys;
+use crate::resume::{Marker, Markers, Origin, Resumption, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;
@@ -54,6 +54,13 @@ pub struct Options {
     /// Restores these users' tenants and assigns the keyspaces to them. Call [`Users::restore`] afterwards for the
     /// users.
     pub users: Option<Users>,
+}
+
+impl Options {
+    /// Returns the name in the cluster of a keyspace in the backup.
+    fn destination<'a>(&'a self, from: &'a str) -> &'a str {
+        self.renamed.get(from).map_or(from, String::as_str)
+    }
 }
 
 /// A point in time to restore.
@@ -94,6 +101,8 @@ pub struct Report {
     /// By each keyspace's name in the backup, the time to show for it. [`Restored::at`] may lie in a millisecond that
     /// is only partly archived, and cannot be requested.
     pub restorable: BTreeMap<String, Timestamp>,
+    /// The keyspaces that an interrupted restore had begun or completed, by their names in the cluster.
+    pub resumed: Vec<String>,
 }
 
 /// The data from which a keyspace is restored: its last full backup, later incremental backups, and archived changes.
@@ -109,11 +118,19 @@ struct Source<'a> {
     files: KeyspaceFiles<'a>,
 }
 
+/// A keyspace to restore.
+struct Job<'a> {
+    source: Source<'a>,
+    state: SourceState,
+    destination: Destination,
+    work: Work,
+}
+
 /// Restores a backup.
 ///
 /// # Errors
 /// If the backup is damaged or does not fit the cluster, in which case nothing was written. Or if the cluster fails, in
-/// which case another restore with `overwrite` completes the partial one.
+/// which case the same call continues the restore.
 pub async fn restore(
     client: &Client,
     target: &Target,
@@ -135,6 +152,49 @@ pub async fn restore_with_report(
     options: &Options,
     progress: &Progress,
 ) -> Result<Report> {
+    let (report, markers) = restore_keyspaces(client, target, start, options, &Resumption::default(), progress).await?;
+    markers.finish().await?;
+    Ok(report)
+}
+
+/// Returns the backup and the point in time to restore: those of an interrupted restore with the same command, and
+/// otherwise the given ones. A newer backup therefore does not keep a restore of "the latest" from continuing.
+///
+/// # Errors
+/// If the cluster or the target fails.
+pub async fn starting_point(
+    client: &Client,
+    target: &Target,
+    found: Manifest,
+    options: &Options,
+    resumption: &Resumption,
+) -> Result<(Manifest, At)> {
+    let all = found.keyspaces.keys().filter(|_| options.keyspaces.is_empty());
+    let names = all.chain(&options.keyspaces).map(|from| options.destination(from)).collect();
+    let destinations = Destinations::read(client, &names, &mut Markers::new(client)).await?;
+    let Some(origin) = destinations.repeated(resumption) else { return Ok((found, options.at)) };
+    let at = origin.moment.map_or(options.at, |moment| At::Moment(Timestamp(moment)));
+    match find(target, BackupSelector { id: Some(&origin.backup_id), ..BackupSelector::default() }).await {
+        Ok(manifest) => Ok((manifest, at)),
+        // The backup was deleted. The restore is then refused, with the name of the unfinished keyspace.
+        Err(BackupError::Refused { .. }) => Ok((found, options.at)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Like [`restore_with_report`], but the restore can be resumed until the caller has done its own remaining steps and
+/// calls [`Markers::finish`].
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_keyspaces<'c>(
+    client: &'c Client,
+    target: &Target,
+    start: Manifest,
+    options: &Options,
+    resumption: &Resumption,
+    progress: &Progress,
+) -> Result<(Report, Markers<'c>)> {
     let until = match options.at {
         At::Backup => Some(start.timestamp()),
         At::Moment(until) => Some(until),
@@ -146,10 +206,30 @@ pub async fn restore_with_report(
     } else {
         inventory::read(target, &request).await?
     };
-    let Selection { keyspaces: selected, warnings } = inventory.select(&request)?;
+    let Selection { keyspaces: mut selected, warnings } = inventory.select(&request)?;
+    let mut markers = Markers::new(client);
+    let names = selected.keys().map(|from| options.destination(from)).collect();
+    let existing = Destinations::read(client, &names, &mut markers).await?;
+    let all: Vec<String> = selected.keys().cloned().collect();
+    if options.at == At::Latest && existing.repeated(resumption).is_some() {
+        // The archive has grown since the interruption, so each keyspace returns to the timestamp that it had then.
+        for from in &all {
+            let interrupted = existing.interrupted(options.destination(from));
+            let Some(interrupted) = interrupted.filter(|found| resumption.repeats(found.origin)) else { continue };
+            let until = Some(Timestamp(interrupted.state.at));
+            if let Ok(earlier) = inventory.select(&Request { only: std::slice::from_ref(from), until, ..request }) {
+                selected.extend(earlier.keyspaces);
+            }
+        }
+    }
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
-    let existing = check_names(client, &manifest, &chosen, options.overwrite).await?;
+    existing.check(client, &manifest, &chosen).await?;
+    let work = |from: &str, one: &Selected<'_>| {
+        existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite, resumption)
+    };
+    // Refuse before the files are verified, which may take long.
+    selected.iter().try_for_each(|(from, one)| work(from, one).map(drop))?;
     let tenant = |from: &str| manifest.keyspaces.get(from)?.sealed_for.as_deref();
     let decryptors: BTreeMap<String, Decryptor> =
         chosen.keys().map(|from| (from.clone(), Decryptor::new(client.admin().latest(), tenant(from)))).collect();
@@ -166,48 +246,88 @@ pub async fn restore_with_report(
             verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress).await?;
         }
     }
-    let mut sources = Vec::new();
-    for (from, Selected { backup, at, segments, .. }) in &selected {
+    let mut jobs = Vec::new();
+    for (from, one) in &selected {
+        let Selected { backup, at, segments, .. } = one;
         let files = |target| KeyspaceFiles { target, decryptor: decryptors.get(from) };
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
-        let to = chosen.get(from).unwrap_or(from);
+        let to = options.destination(from);
         let source = source(chain, (from, to), files(location(backup.is_baseline)))?;
         let archived = ArchivedChanges::check(files(target), segments.clone(), (source.at, *at)).await?;
-        sources.push(Source { at: *at, archived: Some((archived, files(target))), ..source });
+        let source = Source { at: *at, archived: Some((archived, files(target))), ..source };
+        let destination = existing.destination(to, &source.last.settings);
+        jobs.push(Job { source, state: source_state(from, one), destination, work: work(from, one)? });
     }
-    let at = sources.iter().map(|source| source.at).max().unwrap_or_default();
-    if let Some(any) = existing.any.as_deref() {
-        check_clock(&client.keyspace(any), at).await?;
+    if let Some(any) = existing.any() {
+        check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
     if !options.is_dry_run {
-        if let Some(users) = &options.users {
-            users.restore_tenants(client, options.overwrite).await?;
-        }
-        // Create all keyspaces before writing any key, since the cluster may refuse a name.
-        for source in sources.iter().filter(|source| existing.destination(source.to) == Destination::Absent) {
-            let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
-            let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
-            create(client, (source.to, tenant), &source.last.settings).await?;
-        }
+        create_missing(client, &jobs, options).await?;
+        let moment = if let At::Moment(moment) = options.at { Some(moment.0) } else { None };
+        let origin = Origin { command: resumption.command.clone(), backup_id: start.id.clone(), moment };
+        mark(&mut markers, &jobs, &origin, &existing).await?;
     }
-    progress.begin(
-        sources.iter().flat_map(|source| &source.levels).map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add),
-    );
-    let mut restored = Vec::new();
-    for source in &sources {
-        let keyspace = client.keyspace(source.to);
-        let written = if options.is_dry_run {
-            copy(source, &Writer::counting(&keyspace, progress).of_backed_up(source.from)).await?
-        } else {
-            write(client, source, existing.destination(source.to), progress).await?
-        };
-        restored.push(Restored { from: source.from.to_owned(), to: source.to.to_owned(), at: source.at, written });
-    }
+    let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
+    let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
+    let resumed = resumed.map(|job| job.source.to.to_owned()).collect();
     let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
     let is_recreated = |name: &&String| id(&start, name).is_some_and(|old| Some(old) != id(&manifest, name));
     let recreated = chosen.keys().filter(is_recreated).cloned().collect();
     let restorable = selected.iter().map(|(name, one)| (name.clone(), one.restorable)).collect();
-    Ok(Report { keyspaces: restored, warnings, recreated, restorable })
+    Ok((Report { keyspaces: restored, warnings, recreated, restorable, resumed }, markers))
+}
+
+fn source_state(from: &str, Selected { backup, at, .. }: &Selected<'_>) -> SourceState {
+    let keyspace_id = backup.keyspace_id(from).unwrap_or_default();
+    SourceState { cluster_id: backup.manifest.cluster_id.clone(), keyspace_id, at: at.0 }
+}
+
+/// Creates all tenants and keyspaces before any key is written, since the cluster may refuse a name.
+async fn create_missing(client: &Client, jobs: &[Job<'_>], options: &Options) -> Result<()> {
+    if let Some(users) = &options.users {
+        users.restore_tenants(client, options.overwrite).await?;
+    }
+    for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent) {
+        let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
+        let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
+        create(client, (source.to, tenant), &source.last.settings).await?;
+    }
+    Ok(())
+}
+
+async fn mark(markers: &mut Markers<'_>, jobs: &[Job<'_>], origin: &Origin, existing: &Destinations) -> Result<()> {
+    let marker = |job: &Job<'_>| Marker { origin: origin.clone(), state: job.state.clone(), finished: BTreeMap::new() };
+    let unfinished = jobs.iter().filter(|job| matches!(job.work, Work::Fill | Work::Resume));
+    let finished = jobs.iter().filter(|job| job.work == Work::Skip);
+    let finished = finished.filter_map(|job| Some((existing.keyspace_id(job.source.to)?, job.state.clone()))).collect();
+    let unfinished = unfinished.map(|job| (job.source.to.to_owned(), marker(job))).collect();
+    markers.mark(unfinished, finished).await
+}
+
+async fn write_all(
+    client: &Client,
+    jobs: &[Job<'_>],
+    is_dry_run: bool,
+    markers: &mut Markers<'_>,
+    progress: &Progress,
+) -> Result<Vec<Restored>> {
+    let levels = jobs.iter().flat_map(|job| &job.source.levels);
+    progress.begin(levels.map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add));
+    let mut restored = Vec::new();
+    for job in jobs {
+        let source = &job.source;
+        let written = if is_dry_run || job.work == Work::Skip {
+            copy(source, &Writer::counting(&client.keyspace(source.to), progress).of_backed_up(source.from)).await?
+        } else {
+            progress.write();
+            markers.enter(source.to).await?;
+            let written = write(client, job, progress).await?;
+            markers.leave(source.to).await?;
+            written
+        };
+        restored.push(Restored { from: source.from.to_owned(), to: source.to.to_owned(), at: source.at, written });
+    }
+    Ok(restored)
 }
 
 /// Returns the backup's manifest with each keyspace as it will be restored, and without those that were deleted.
@@ -231,13 +351,14 @@ fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: Keys
     Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files })
 }
 
-async fn write(client: &Client, source: &Source<'_>, destination: Destination, progress: &Progress) -> Result<Written> {
+async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Written> {
+    let Job { ref source, destination, work, .. } = *job;
     let keyspace = client.keyspace(source.to);
     if destination == Destination::Absent {
         check_clock(&keyspace, source.at).await?;
     }
     note_origin(client, source).await;
-    let writer = Writer::new(&keyspace, progress).of_backed_up(source.from);
+    let writer = Writer::new(&keyspace, progress).of_backed_up(source.from).keeping_existing(work == Work::Resume);
     if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }
@@ -306,8 +427,7 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
     }
     let names = manifest.keyspaces.keys();
     let names = names.filter(|name| options.keyspaces.is_empty() || options.keyspaces.contains(name));
-    let chosen: BTreeMap<_, _> =
-        names.map(|name| (name.clone(), options.renamed.get(name).unwrap_or(name).clone())).collect();
+    let chosen: BTreeMap<_, _> = names.map(|name| (name.clone(), options.destination(name).to_owned())).collect();
     let new: BTreeSet<_> = chosen.values().collect();
     if new.len() < chosen.len() {
         return Err(BackupError::refused(
@@ -316,90 +436,6 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
         ));
     }
     Ok(chosen)
-}
-
-/// The state of a destination keyspace before the restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Destination {
-    Absent,
-    /// It exists with default settings, which the backup's settings replace.
-    Unconfigured,
-    /// It exists with its own settings, which are kept.
-    Configured,
-}
-
-/// The keyspaces that exist before the restore.
-#[derive(Debug, Default)]
-struct ExistingKeyspaces {
-    /// The states of those that the restore writes to.
-    names: BTreeMap<String, Destination>,
-    /// Any ready keyspace, from which the cluster's time can be read.
-    any: Option<String>,
-}
-
-impl ExistingKeyspaces {
-    fn destination(&self, name: &str) -> Destination {
-        self.names.get(name).copied().unwrap_or(Destination::Absent)
-    }
-}
-
-/// Checks the destination keyspaces that exist. They must be of the same kind, and empty unless `overwrite` is set.
-async fn check_names(
-    client: &Client,
-    manifest: &Manifest,
-    chosen: &BTreeMap<String, String>,
-    overwrite: bool,
-) -> Result<ExistingKeyspaces> {
-    let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
-    let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces;
-    let listed: Vec<_> = listed.into_iter().filter_map(|listing| listing.keyspace).collect();
-    check_tenants(client, manifest, chosen, &listed).await?;
-    let mut existing = ExistingKeyspaces::default();
-    for keyspace in listed {
-        let name = keyspace.name.clone();
-        let settings = Settings::of(&keyspace);
-        if keyspace.keyspace_id != SYSTEM_KEYSPACE.0 && keyspace.state() == KeyspaceState::Ready {
-            existing.any.get_or_insert_with(|| name.clone());
-        }
-        let Some((from, _)) = chosen.iter().find(|(_, to)| **to == name) else { continue };
-        let elsewhere = format!("--rename {from}=NEW restores it under another name");
-        if manifest.keyspaces.get(from).is_some_and(|backup| backup.settings.is_range != settings.is_range) {
-            return Err(BackupError::refused(
-                format!("keyspace {name} is of a different kind (hash or range) than in the backup"),
-                elsewhere,
-            ));
-        }
-        if !overwrite {
-            let first = user_keys(&client.keyspace(&name)).keys_only().limit(1).stream().try_next().await;
-            if first.doing(|| format!("check whether keyspace {name} is empty"))?.is_some() {
-                let advice = format!("{elsewhere}, --overwrite replaces existing keys");
-                return Err(BackupError::refused(format!("keyspace {name} is not empty"), advice));
-            }
-        }
-        existing
-            .names
-            .insert(name, if settings.are_default() { Destination::Unconfigured } else { Destination::Configured });
-    }
-    Ok(existing)
-}
-
-/// Checks that each encrypted keyspace is restored into its own tenant.
-async fn check_tenants(
-    client: &Client,
-    manifest: &Manifest,
-    chosen: &BTreeMap<String, String>,
-    listed: &[kv_client::latest::admin::Keyspace],
-) -> Result<()> {
-    let encrypted = chosen.iter().filter_map(|(from, to)| {
-        let tenant = manifest.keyspaces.get(from)?.sealed_for.as_deref()?;
-        Some((from, tenant, listed.iter().find(|keyspace| keyspace.name == *to)))
-    });
-    let encrypted: Vec<_> = encrypted.collect();
-    if encrypted.is_empty() {
-        return Ok(());
-    }
-    let tenants = tenants(client).await?;
-    encrypted.into_iter().try_for_each(|(from, tenant, existing)| check_tenant(from, tenant, &tenants, existing))
 }
 
 /// Creates a keyspace and waits until its shards have leaders. An empty tenant name means none. Apply

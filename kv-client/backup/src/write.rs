@@ -5,9 +5,11 @@
 //!
 //! The rows of a large Redis value are not written individually: they replace their key together (`redis_values`).
 //!
+//! A resumed restore looks each key up, and writes only those that do not exist.
+//!
 //! Not here: choosing the files (`restore`, `forward`).
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -17,7 +19,7 @@ use kv_client::latest::bulk::{self, WriteGroup};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
-use kv_proto::redis_rows::database;
+use kv_proto::redis_rows::{PagedHead, ValueId, database, is_internal};
 use kv_proto::timestamp::now_ms;
 use parking_lot::Mutex;
 
@@ -63,6 +65,9 @@ pub(crate) struct Writer<'a> {
     /// Keys that newer files have decided, or that stay as they are.
     known: Mutex<HashSet<Bytes>>,
     only_counts: bool,
+    keeps_existing: bool,
+    /// The large Redis values whose keys exist, by their IDs in the backup. Their pages are not written.
+    existing_values: Mutex<BTreeSet<ValueId>>,
     /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its
     /// pages are.
     values: Option<tokio::sync::Mutex<ValueWriter>>,
@@ -70,7 +75,15 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(keyspace: &'a Keyspace, progress: &'a Progress) -> Self {
-        Self { keyspace, progress, known: Mutex::default(), only_counts: false, values: None }
+        Self {
+            keyspace,
+            progress,
+            known: Mutex::default(),
+            only_counts: false,
+            keeps_existing: false,
+            existing_values: Mutex::default(),
+            values: None,
+        }
     }
 
     /// Creates a writer for a dry run, which only counts.
@@ -84,6 +97,11 @@ impl<'a> Writer<'a> {
         let values = database(name).or(database(self.keyspace.name()));
         let values = values.map(|_| ValueWriter::new(self.keyspace.clone(), mode, Bytes::new()).into());
         Self { values, ..self }
+    }
+
+    /// Chooses whether keys that exist stay as they are. They count as written.
+    pub(crate) fn keeping_existing(self, keeps_existing: bool) -> Self {
+        Self { keeps_existing, ..self }
     }
 
     /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again,
@@ -130,6 +148,10 @@ impl<'a> Writer<'a> {
                 Lifetime::Deleted => {}
             }
         }
+        if self.keeps_existing {
+            puts = self.missing(puts).await?;
+            result.entries += self.drop_existing_values(&mut parts).await?;
+        }
         let groups = stream::iter(groups(puts)).map(|group| self.put(group));
         groups.buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
         result.entries += self.write_values(parts).await?;
@@ -143,6 +165,45 @@ impl<'a> Writer<'a> {
             self.progress.add_incomplete_key(self.keyspace.name(), value.key);
         }
         Ok(())
+    }
+
+    /// Returns the entries whose keys do not exist, and adds the others to the progress.
+    async fn missing(&self, entries: Vec<Entry>) -> Result<Vec<Entry>> {
+        let lookups = stream::iter(groups(entries)).map(|group| self.missing_in(group));
+        lookups.buffered(CONCURRENT_GROUPS).try_concat().await
+    }
+
+    async fn missing_in(&self, group: WriteGroup<Entry>) -> Result<Vec<Entry>> {
+        let keys: Vec<Bytes> = group.writes().iter().map(|entry| entry.key.clone()).collect();
+        let found = self.keyspace.batch_get(keys).timeout(WRITE_TIMEOUT).await;
+        let found = found.doing(|| format!("find the restored keys of keyspace {}", self.keyspace.name()))?;
+        let mut missing = Vec::new();
+        for (entry, found) in group.into_writes().into_iter().zip(found) {
+            if found.is_some() {
+                self.progress.add(1, entry.bytes() as u64);
+            } else {
+                missing.push(entry);
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Removes the rows of the Redis values whose keys exist, and returns the number of those keys. Pages that came
+    /// before their head are already staged, and are released when the restore ends.
+    async fn drop_existing_values(&self, rows: &mut Vec<Entry>) -> Result<u64> {
+        let heads: Vec<Entry> = rows.iter().filter(|row| !is_internal(&row.key)).cloned().collect();
+        let missing: HashSet<Bytes> = self.missing(heads.clone()).await?.into_iter().map(|head| head.key).collect();
+        let existing: Vec<&Entry> = heads.iter().filter(|head| !missing.contains(&head.key)).collect();
+        let mut ids = self.existing_values.lock();
+        ids.extend(existing.iter().filter_map(|head| Some(PagedHead::parse(&head.value)?.id)));
+        rows.retain(|row| {
+            if is_internal(&row.key) {
+                ValueId::of(&row.key).is_none_or(|id| !ids.contains(&id))
+            } else {
+                missing.contains(&row.key)
+            }
+        });
+        Ok(existing.len() as u64)
     }
 
     /// Returns the number of Redis values that these rows complete.

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
@@ -131,7 +132,8 @@ impl Watcher {
         before: Option<Versioned>,
         cipher: Option<&TenantCipher>,
     ) -> Result<Option<KeyChange>, ServiceError> {
-        let Some(key) = keys::decode(self.space.layout, &change.key) else { return Ok(None) };
+        let key = keys::decode(self.space.layout, &change.key).filter(|key| key != RESTORE_MARKER_KEY);
+        let Some(key) = key else { return Ok(None) };
         let place = change.position.0;
         let previous = before.map(|before| self.entry(key.clone(), before, cipher)).transpose()?;
         let (entry, deleted) = match change.version {

@@ -12,6 +12,7 @@
 //! Not here: reading the ranges (`page`).
 
 use bytes::{BufMut, Bytes, BytesMut};
+use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::errors::ServiceError;
 use kv_proto::glob::Glob;
 use kv_proto::ids::KeyspaceId;
@@ -86,9 +87,14 @@ impl Bounds {
         }
     }
 
-    /// Returns whether an encoded key matches the scan's pattern, if it has one.
+    /// Returns whether the scan lists an encoded key: it matches the pattern, if any, and is not a restore's marker.
     #[must_use]
     pub fn takes(&self, encoded: &Bytes) -> bool {
+        if encoded.ends_with(RESTORE_MARKER_KEY)
+            && keys::decode(self.layout, encoded).is_some_and(|key| key == RESTORE_MARKER_KEY)
+        {
+            return false;
+        }
         let Some(glob) = &self.glob else { return true };
         keys::decode(self.layout, encoded).is_some_and(|key| glob.matches(&key))
     }

@@ -5,9 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kv_backup::error::BackupError;
 use kv_backup::listing::{BackupSelector, find};
 use kv_backup::progress::Progress;
-use kv_backup::restore::{self, At, Report, restore_with_report};
+use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
+use kv_backup::resume::Resumption;
 use kv_backup::users::{RestoredUsers, Users};
 use kv_proto::timestamp::Timestamp;
 use serde_json::json;
@@ -18,7 +20,7 @@ use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 
-const OVERWRITE_HINT: &str = "some keys may already be restored: rerun the command with --overwrite to finish";
+const RESUME_HINT: &str = "the restore is unfinished: run the same command again to continue it";
 
 /// Arguments of `backup restore`.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,8 +31,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     /// Point in time to restore from the archive: 2026-03-01T14:05:00Z, 10m (ago), or latest
-    #[arg(long, value_name = "TIME", value_parser = parse_restore_time, default_value = "backup", hide_default_value = true)]
-    at: At,
+    #[arg(long, value_name = "TIME", value_parser = RestoreTime::parse, default_value = "backup", hide_default_value = true)]
+    at: RestoreTime,
     /// Restore only these keyspaces, by their names in the backup
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
@@ -43,12 +45,50 @@ pub(crate) struct RestoreArgs {
     /// Overwrite existing keys; keys that are not in the backup are kept
     #[arg(long)]
     overwrite: bool,
+    /// Neither continue nor protect an interrupted restore: treat its keyspaces like any others
+    #[arg(long)]
+    ignore_unfinished: bool,
     /// Check all files and names, and write nothing
     #[arg(long)]
     dry_run: bool,
     /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
+}
+
+impl RestoreArgs {
+    /// Returns the command with the arguments that choose what is restored, and where.
+    fn command(&self, keyspaces: &[String]) -> String {
+        let mut words = vec!["kvctl backup restore".to_owned(), quoted(&self.target.target)];
+        words.extend(self.backup.iter().map(|id| format!("--backup {}", quoted(id))));
+        if self.at.point != At::Backup {
+            words.push(format!("--at {}", quoted(&self.at.text)));
+        }
+        if !keyspaces.is_empty() {
+            words.push(format!("--only {}", keyspaces.join(",")));
+        }
+        words.extend(self.rename.iter().map(|(old, new)| format!("--rename {old}={new}")));
+        words.join(" ")
+    }
+}
+
+/// Quotes a word for a shell, if it needs that.
+fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/:._-+".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// The value of `--at`, with its text: `10m` means another time in each run of the same command.
+#[derive(Clone, Debug)]
+struct RestoreTime {
+    point: At,
+    text: String,
+}
+
+impl RestoreTime {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(Self { point: parse_restore_time(text)?, text: text.to_owned() })
+    }
 }
 
 /// Parses `--at`. The result includes every commit within the given millisecond, or second if there is no fraction.
@@ -107,36 +147,50 @@ impl Context {
         let target = self.open_target(&args.target, false)?;
         let progress = Progress::new(args.rate);
         let keyspaces = self.chosen(&args.only)?;
-        let before = if let At::Moment(at) = args.at { Some(at) } else { None };
+        let before = if let At::Moment(at) = args.at.point { Some(at) } else { None };
         let wanted =
             BackupSelector { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
-        let manifest = find(&target, wanted).await.map_err(failed)?;
-        let id = manifest.id.clone();
-        let users = if args.users { Some(Users::read(&target, &manifest).await.map_err(failed)?) } else { None };
-        let options = restore::Options {
+        let found = find(&target, wanted).await.map_err(failed)?;
+        let resumption = Resumption { command: args.command(&keyspaces), ignores_unfinished: args.ignore_unfinished };
+        let mut options = restore::Options {
             keyspaces,
             renamed: args.rename.iter().cloned().collect::<BTreeMap<_, _>>(),
-            at: args.at,
+            at: args.at.point,
             overwrite: args.overwrite,
             is_dry_run: args.dry_run,
-            users,
+            users: None,
         };
-        self.if_stopped(Failure::interrupted("interrupted").advise(OVERWRITE_HINT));
-        let done = restore_with_report(&self.client, &target, manifest, &options, &progress);
-        let report = self.with_progress(&progress, "restored", done).await.map_err(|error| {
+        let (manifest, at) =
+            starting_point(&self.client, &target, found, &options, &resumption).await.map_err(failed)?;
+        let id = manifest.id.clone();
+        options.at = at;
+        if args.users {
+            options.users = Some(Users::read(&target, &manifest).await.map_err(failed)?);
+        }
+        if !args.dry_run {
+            self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
+        }
+        let done = restore_keyspaces(&self.client, &target, manifest, &options, &resumption, &progress);
+        let (report, markers) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
+            let is_refusal = matches!(error, BackupError::Refused { .. });
             let failure = failed(error);
-            if progress.has_written() && !failure.is_access_denied() { failure.advise(OVERWRITE_HINT) } else { failure }
+            if progress.has_written() && !is_refusal && !failure.is_access_denied() {
+                failure.advise(RESUME_HINT)
+            } else {
+                failure
+            }
         })?;
-        let Report { keyspaces: restored, warnings, recreated, .. } = &report;
+        let Report { keyspaces: restored, warnings, recreated, resumed, .. } = &report;
         let returned = match options.users.filter(|_| !args.dry_run) {
             Some(users) => {
                 let original = restored.iter().filter(|one| !recreated.contains(&one.from));
                 let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
                 let returned = users.restore(&self.client, &names, args.overwrite).await;
-                returned.map_err(|error| failed(error).or_advise(OVERWRITE_HINT))?
+                returned.map_err(|error| failed(error).or_advise(RESUME_HINT))?
             }
             None => RestoredUsers::default(),
         };
+        markers.finish().await.map_err(|error| failed(error).or_advise(RESUME_HINT))?;
         let json = json!({
             "backup": id,
             "dry_run": args.dry_run,
@@ -145,11 +199,16 @@ impl Context {
             "roles": returned.roles,
             "kept": returned.kept,
             "warnings": warnings,
+            "resumed": resumed,
         });
         self.output.show(json, |style| {
             let would = if args.dry_run { "would be restored" } else { "is restored" };
             format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(style), statement(&returned))
         })?;
+        if !resumed.is_empty() {
+            let verb = if args.dry_run { "would continue" } else { "continued" };
+            self.output.note(&format!("this {verb} an interrupted restore of {}", resumed.join(", ")));
+        }
         for warning in warnings {
             self.output.note(&format!("warning: {warning}"));
         }

@@ -1,0 +1,256 @@
+//! Inspects the keyspaces that a restore writes to, and decides for each whether to fill, continue or refuse it.
+//!
+//! Invariants: without `overwrite`, a restore writes only to empty keyspaces and to its own unfinished work.
+//!
+//! Not here: the markers of unfinished restores (`resume`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::TryStreamExt as _;
+use kv_client::Client;
+use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
+use kv_proto::bookmark::RESTORE_MARKER_KEY;
+use kv_proto::ids::SYSTEM_KEYSPACE;
+
+use crate::encryption::check_tenant;
+use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::keyspaces::tenants;
+use crate::manifest::{Manifest, Settings};
+use crate::redis_values::user_keys;
+use crate::resume::{Marker, Markers, Origin, Resumption, SourceState};
+
+/// The state of a destination keyspace's settings before the restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Destination {
+    Absent,
+    /// It exists with default settings, or as a restore creates it. The backup's settings replace them.
+    Unconfigured,
+    /// It exists with its own settings, which are kept.
+    Configured,
+}
+
+/// What a restore does with a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Work {
+    /// Marks it as unfinished and writes all keys.
+    Fill,
+    /// Marks it as unfinished and writes the keys that an interrupted attempt did not.
+    Resume,
+    /// Writes all keys among its existing ones. It needs no marker, because repeating that is always allowed.
+    Overwrite,
+    /// Writes nothing, because an interrupted attempt completed it.
+    Skip,
+}
+
+/// What an interrupted restore did to a keyspace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Interrupted<'a> {
+    pub(crate) origin: &'a Origin,
+    pub(crate) state: &'a SourceState,
+    is_complete: bool,
+}
+
+#[derive(Debug)]
+struct Existing {
+    keyspace_id: u32,
+    settings: Settings,
+    is_empty: bool,
+    marker: Option<Marker>,
+}
+
+/// The keyspaces that exist before the restore.
+#[derive(Debug)]
+pub(crate) struct Destinations {
+    listed: Vec<Keyspace>,
+    /// Those that the restore writes to, by name.
+    existing: BTreeMap<String, Existing>,
+}
+
+impl Destinations {
+    /// Inspects the keyspaces with these names.
+    pub(crate) async fn read(client: &Client, names: &BTreeSet<&str>, markers: &mut Markers<'_>) -> Result<Self> {
+        let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
+        let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces;
+        let listed: Vec<_> = listed.into_iter().filter_map(|listing| listing.keyspace).collect();
+        let mut existing = BTreeMap::new();
+        for keyspace in listed.iter().filter(|keyspace| names.contains(keyspace.name.as_str())) {
+            let name = &keyspace.name;
+            // Nodes of earlier releases list the marker.
+            let first = user_keys(&client.keyspace(name)).keys_only().limit(2).stream().try_collect::<Vec<_>>().await;
+            let first = first.doing(|| format!("check whether keyspace {name} is empty"))?;
+            let found = Existing {
+                keyspace_id: keyspace.keyspace_id,
+                settings: Settings::of(keyspace),
+                is_empty: first.iter().all(|entry| entry.key == RESTORE_MARKER_KEY),
+                marker: markers.read(name).await?,
+            };
+            existing.insert(name.clone(), found);
+        }
+        Ok(Self { listed, existing })
+    }
+
+    /// Returns any ready keyspace, from which the cluster's time can be read.
+    pub(crate) fn any(&self) -> Option<&str> {
+        let is_usable = |one: &&Keyspace| one.keyspace_id != SYSTEM_KEYSPACE.0 && one.state() == KeyspaceState::Ready;
+        self.listed.iter().find(is_usable).map(|keyspace| keyspace.name.as_str())
+    }
+
+    pub(crate) fn keyspace_id(&self, name: &str) -> Option<u32> {
+        self.existing.get(name).map(|existing| existing.keyspace_id)
+    }
+
+    pub(crate) fn destination(&self, name: &str, backed_up: &Settings) -> Destination {
+        let Some(Existing { settings, .. }) = self.existing.get(name) else { return Destination::Absent };
+        // A restore sets the audit level when it creates a keyspace, and the other settings at its end.
+        let audit = if settings.audit == backed_up.audit { 0 } else { settings.audit };
+        if (Settings { audit, ..settings.clone() }).are_default() {
+            Destination::Unconfigured
+        } else {
+            Destination::Configured
+        }
+    }
+
+    pub(crate) fn interrupted(&self, name: &str) -> Option<Interrupted<'_>> {
+        let existing = self.existing.get(name)?;
+        if let Some(Marker { origin, state, .. }) = &existing.marker {
+            return Some(Interrupted { origin, state, is_complete: false });
+        }
+        self.existing.values().filter_map(|other| other.marker.as_ref()).find_map(
+            |Marker { origin, finished, .. }| {
+                Some(Interrupted { origin, state: finished.get(&existing.keyspace_id)?, is_complete: true })
+            },
+        )
+    }
+
+    /// Returns how the same command began earlier, if it was interrupted after it had written keys. By then it had
+    /// marked all its keyspaces.
+    pub(crate) fn repeated(&self, resumption: &Resumption) -> Option<&Origin> {
+        let written = self.existing.iter().filter(|(_, existing)| !existing.is_empty);
+        let mut origins = written.filter_map(|(name, _)| Some(self.interrupted(name)?.origin));
+        origins.find(|origin| resumption.repeats(origin))
+    }
+
+    /// Decides what to do with the keyspace `to`, which is to receive `wanted`, the state of the keyspace `from`.
+    pub(crate) fn work(
+        &self,
+        (from, to): (&str, &str),
+        wanted: &SourceState,
+        overwrite: bool,
+        resumption: &Resumption,
+    ) -> Result<Work> {
+        if self.existing.get(to).is_none_or(|existing| existing.is_empty) {
+            return Ok(Work::Fill);
+        }
+        match self.interrupted(to).filter(|_| !resumption.ignores_unfinished) {
+            Some(Interrupted { state, is_complete: false, .. }) if state == wanted => {
+                Ok(if overwrite { Work::Fill } else { Work::Resume })
+            }
+            Some(Interrupted { origin, is_complete: false, .. }) => Err(unfinished(to, origin)),
+            Some(Interrupted { state, .. }) if state == wanted && !overwrite => Ok(Work::Skip),
+            Some(_) | None if overwrite => Ok(Work::Overwrite),
+            Some(_) | None => {
+                let advice = format!("{}, --overwrite replaces existing keys", elsewhere(from));
+                Err(BackupError::refused(format!("keyspace {to} is not empty"), advice))
+            }
+        }
+    }
+
+    /// Checks that the existing keyspaces have the tenant and the kind that the backup needs.
+    pub(crate) async fn check(
+        &self,
+        client: &Client,
+        manifest: &Manifest,
+        chosen: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        check_tenants(client, manifest, chosen, &self.listed).await?;
+        for (from, to) in chosen {
+            let both = manifest.keyspaces.get(from).zip(self.existing.get(to));
+            if both.is_some_and(|(backup, existing)| backup.settings.is_range != existing.settings.is_range) {
+                let why = format!("keyspace {to} is of a different kind (hash or range) than in the backup");
+                return Err(BackupError::refused(why, elsewhere(from)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn elsewhere(from: &str) -> String {
+    format!("--rename {from}=NEW restores it under another name")
+}
+
+fn unfinished(name: &str, Origin { command, backup_id, .. }: &Origin) -> BackupError {
+    let why =
+        format!("keyspace {name} holds an unfinished restore of another backup or point in time (backup {backup_id})");
+    let finish = if command.is_empty() { "repeat that restore".to_owned() } else { format!("run `{command}`") };
+    let advice = format!(
+        "{finish} to finish it, or delete the keyspace; --overwrite --ignore-unfinished keeps the keys of both restores"
+    );
+    BackupError::refused(why, advice)
+}
+
+/// Checks that each encrypted keyspace is restored into its own tenant.
+async fn check_tenants(
+    client: &Client,
+    manifest: &Manifest,
+    chosen: &BTreeMap<String, String>,
+    listed: &[Keyspace],
+) -> Result<()> {
+    let encrypted = chosen.iter().filter_map(|(from, to)| {
+        let tenant = manifest.keyspaces.get(from)?.sealed_for.as_deref()?;
+        Some((from, tenant, listed.iter().find(|keyspace| keyspace.name == *to)))
+    });
+    let encrypted: Vec<_> = encrypted.collect();
+    if encrypted.is_empty() {
+        return Ok(());
+    }
+    let tenants = tenants(client).await?;
+    encrypted.into_iter().try_for_each(|(from, tenant, existing)| check_tenant(from, tenant, &tenants, existing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(at: u64) -> SourceState {
+        SourceState { at, ..SourceState::default() }
+    }
+
+    /// A restore of timestamp 7 has completed "done", has written a part of "half", and has not begun "later".
+    fn destinations() -> Destinations {
+        let marker = |finished| Some(Marker { state: state(7), finished, ..Marker::default() });
+        let keyspace =
+            |keyspace_id, is_empty, marker| Existing { keyspace_id, settings: Settings::default(), is_empty, marker };
+        let existing = [
+            ("done", keyspace(2, false, None)),
+            ("half", keyspace(3, false, marker(BTreeMap::new()))),
+            ("later", keyspace(4, true, marker(BTreeMap::from([(2, state(7))])))),
+            ("live", keyspace(5, false, None)),
+        ];
+        Destinations { listed: Vec::new(), existing: existing.map(|(name, one)| (name.to_owned(), one)).into() }
+    }
+
+    #[test]
+    fn a_restore_continues_only_its_own_unfinished_work() {
+        use Work::{Fill, Overwrite, Resume, Skip};
+        let works = |at, overwrite, ignores_unfinished| {
+            let resumption = Resumption { ignores_unfinished, ..Resumption::default() };
+            ["done", "half", "later", "live", "absent"]
+                .map(|name| destinations().work((name, name), &state(at), overwrite, &resumption).ok())
+        };
+        assert_eq!(works(7, false, false), [Some(Skip), Some(Resume), Some(Fill), None, Some(Fill)]);
+        assert_eq!(works(7, true, false), [Overwrite, Fill, Fill, Overwrite, Fill].map(Some));
+        assert_eq!(works(8, false, false), [None, None, Some(Fill), None, Some(Fill)]);
+        assert_eq!(works(8, true, false), [Some(Overwrite), None, Some(Fill), Some(Overwrite), Some(Fill)]);
+        assert_eq!(works(7, false, true), [None, None, Some(Fill), None, Some(Fill)]);
+        assert_eq!(works(8, true, true), [Overwrite, Overwrite, Fill, Overwrite, Fill].map(Some));
+    }
+
+    #[test]
+    fn a_keyspace_that_a_restore_created_with_an_audit_level_still_gets_its_settings() {
+        let audited = Settings { audit: 2, ..Settings::default() };
+        let mut destinations = destinations();
+        destinations.existing.get_mut("half").unwrap().settings = audited.clone();
+        assert_eq!(destinations.destination("half", &audited), Destination::Unconfigured);
+        assert_eq!(destinations.destination("half", &Settings::default()), Destination::Configured);
+    }
+}
