@@ -68,6 +68,7 @@ pub struct ChangeFeed {
     keyspace: Keyspace,
     watch: WatchStream,
     barrier: Barrier,
+    is_keys_only: bool,
 }
 
 impl ChangeFeed {
@@ -77,7 +78,7 @@ impl ChangeFeed {
     /// If the cluster does not respond, or has compacted the position: see [`crate::Error::is_position_collected`].
     pub async fn open(keyspace: Keyspace, position: WatchPosition) -> Result<Self> {
         let watch = keyspace.watch().after(position).await?;
-        Ok(Self { keyspace, watch, barrier: Barrier::Unset })
+        Ok(Self { keyspace, watch, barrier: Barrier::Unset, is_keys_only: false })
     }
 
     /// Opens a feed without values, whose barrier is already set at the current time.
@@ -88,7 +89,20 @@ impl ChangeFeed {
         // The barrier comes first, so that the watch passes it while catching up.
         let timestamp = barrier_timestamp(&keyspace).await?;
         let watch = keyspace.watch().keys_only().after(position.clone()).await?;
-        Ok(Self { keyspace, watch, barrier: Barrier::Set(Resolved { timestamp, position }) })
+        Ok(Self { keyspace, watch, barrier: Barrier::Set(Resolved { timestamp, position }), is_keys_only: true })
+    }
+
+    /// Replaces the watch with a new one at the same position, and keeps the barrier.
+    ///
+    /// A node reports a new watch's progress at once, and after that only every few seconds. Reopening therefore
+    /// resolves a barrier sooner if the node's replica applied it after the watch had started.
+    ///
+    /// # Errors
+    /// As for [`ChangeFeed::open`].
+    pub async fn reopen(&mut self) -> Result<()> {
+        let watch = self.keyspace.watch().after(self.position());
+        self.watch = if self.is_keys_only { watch.keys_only() } else { watch }.await?;
+        Ok(())
     }
 
     /// Sets the barrier at the current time, replacing any earlier one. A barrier costs each shard a log entry.

@@ -18,7 +18,11 @@ use crate::listing::file;
 use crate::part::{Entry, PartWriter};
 
 /// How often the backup checks whether the feed has caught up.
-const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FEED_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The delay before the watch of an unresolved feed is reopened. It doubles each time, so that a long replay of the
+/// history is rarely disturbed.
+const REOPEN_DELAY_MIN: Duration = Duration::from_millis(30);
 
 /// The memory limit for the set of changed keys. Each key counts with [`KEY_OVERHEAD_BYTES`].
 const CHANGED_KEYS_BYTES_MAX: usize = 64 << 20;
@@ -78,7 +82,15 @@ impl KeyspaceCopier<'_> {
         let mut feed = ChangeFeed::keys_until_now(self.keyspace.clone(), since).await?;
         let mut keys = BTreeSet::new();
         let mut bytes = 0;
+        let mut reopen_delay = REOPEN_DELAY_MIN;
+        let mut opened = Instant::now();
         while feed.resolved().is_none() {
+            // A follower may apply the barrier after the watch has started, and would report that only seconds later.
+            if opened.elapsed() >= reopen_delay {
+                feed.reopen().await?;
+                reopen_delay = reopen_delay.saturating_mul(2);
+                opened = Instant::now();
+            }
             feed.poll(FEED_POLL_INTERVAL, |changes| {
                 for entry in changes.into_iter().filter_map(|change| change.entry) {
                     let length = entry.key.len();
