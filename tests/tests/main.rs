@@ -84,6 +84,7 @@ mod redis;
 mod redis_values;
 mod replicate;
 mod restart;
+mod resumed_restores;
 mod rights;
 mod rolling_upgrade;
 mod runbook;

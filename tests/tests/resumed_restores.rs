@@ -1,0 +1,210 @@
+//! An interrupted restore continues when the same command runs again, and never mixes two backups.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use kv_client::{Client, Entry};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{kvctl, wait};
+use kv_tier::HANG_TIMEOUT;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+/// A large keyspace takes several write requests. Its values compress well, so its files are verified quickly.
+const LARGE_KEYS: usize = 30;
+const VALUE_BYTES: usize = 100_000;
+
+/// Lets the first large write request through, and delays the second one for many seconds.
+const SLOW_RATE: &str = "30KiB";
+
+/// A cluster of one node, and a backup target.
+struct Site {
+    cluster: Cluster,
+    client: Client,
+    target: tempfile::TempDir,
+}
+
+impl Site {
+    async fn start(settings: Settings) -> Result<Self> {
+        let cluster = Cluster::start(settings.nodes(1).shards(1)).await?;
+        Ok(Self { client: cluster.client().await?, cluster, target: tempfile::tempdir()? })
+    }
+
+    /// Splits a command line. `@` stands for the target.
+    fn words(&self, line: &str) -> Vec<String> {
+        line.split(' ').map(|word| word.replace('@', &self.target.path().display().to_string())).collect()
+    }
+
+    /// Runs kvctl and returns its standard output, or its standard error if it is expected to fail.
+    async fn expect(&self, line: &str, code: i32) -> Result<String> {
+        let words = self.words(line);
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let ran = kvctl::expect(&self.cluster.endpoints(), &words, code).await?;
+        Ok(if code == 0 { ran.stdout } else { ran.stderr })
+    }
+
+    async fn json(&self, line: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.expect(&format!("-o json {line}"), 0).await?)?)
+    }
+
+    async fn fill(&self, keyspace: &str, keys: usize) -> Result<()> {
+        self.expect(&format!("keyspace create {keyspace} --shards 1 --retention 1h"), 0).await?;
+        let bytes = if keys == LARGE_KEYS { VALUE_BYTES } else { 1 };
+        for number in 0..keys {
+            self.client.keyspace(keyspace).put(format!("k{number:02}"), vec![b'x'; bytes]).await?;
+        }
+        Ok(())
+    }
+
+    async fn entries(&self, keyspace: &str) -> Result<Vec<Entry>> {
+        // A Redis database also has the pages of its lists.
+        let prefix = if keyspace.starts_with("redis") { "list" } else { "" };
+        Ok(self.client.keyspace(keyspace).scan().prefix(prefix).stream().try_collect().await?)
+    }
+
+    async fn content(&self, keyspace: &str) -> Result<BTreeMap<Bytes, Bytes>> {
+        Ok(self.entries(keyspace).await?.into_iter().map(|entry| (entry.key, entry.value)).collect())
+    }
+
+    /// Signals a slow restore once `keyspace` has two keys. Returns the command's standard error.
+    async fn interrupt(&self, line: &str, keyspace: &str, signal: Signal) -> Result<String> {
+        let mut command = kvctl::command(&self.cluster.endpoints(), &[])?;
+        if let Some(secured) = self.cluster.secured() {
+            command.arg("--cluster-secret").arg(secured.file);
+        }
+        let child = command.args(self.words(line)).args(["--rate", SLOW_RATE]).stderr(Stdio::piped()).spawn()?;
+        wait::until("the first restored keys", HANG_TIMEOUT, || async {
+            ensure!(self.entries(keyspace).await?.len() >= 2, "{keyspace} has too few keys");
+            Ok(())
+        })
+        .await?;
+        let pid = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("the restore has ended")?;
+        kill_process(pid, signal)?;
+        let output = child.wait_with_output().await?;
+        ensure!(!output.status.success(), "the restore finished before the signal");
+        Ok(String::from_utf8(output.stderr)?)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() -> Result<()> {
+    let site = Site::start(Settings::default().encrypted()).await?;
+    for (keyspace, keys) in [("a", 2), ("b", LARGE_KEYS), ("c", 2)] {
+        site.fill(keyspace, keys).await?;
+    }
+    let source = site.client.keyspace("b");
+    site.expect("backup create @", 0).await?;
+    source.delete("k28").await?;
+    source.put("k29", "changed").await?;
+    let own = site.json("backup create @ --incremental").await?["backup"].take();
+    ensure!(own["base"].is_string(), "{own}");
+    let mut expected = site.content("b").await?;
+    let restore = "backup restore @ --only a,b,c --rename a=a2 --rename b=b2 --rename c=c2";
+    site.interrupt(restore, "b2", Signal::KILL).await?;
+    let mut written = site.entries("b2").await?;
+    ensure!(written.len() < expected.len(), "nothing is left to restore");
+    ensure!(written.iter().all(|entry| expected.contains_key(&entry.key)), "a scan lists an internal row");
+
+    source.put("newer", "1").await?;
+    let newer = site.json("backup create @").await?["backup"]["id"].take();
+    for flags in ["", " --overwrite"] {
+        let other =
+            format!("backup restore @ --backup {} --only b --rename b=b2{flags}", newer.as_str().context("an ID")?);
+        let refusal = site.expect(&other, 1).await?;
+        ensure!(refusal.contains("unfinished restore") && refusal.contains("--rename c=c2"), "{refusal}");
+    }
+
+    // Applications already use the keyspaces: their writes stay, and the complete keyspace is left alone.
+    let changed = written.pop().context("a key")?.key;
+    site.client.keyspace("b2").put(changed.clone(), "by an application").await?;
+    expected.insert(changed, "by an application".into());
+    site.client.keyspace("a2").delete("k00").await?;
+    let mut watch = site.client.keyspace("c2").watch().await?;
+    let report = site.json(restore).await?;
+    ensure!(report["backup"] == own["id"] && report["resumed"] == json!(["a2", "b2"]), "{report}");
+    ensure!(report["keyspaces"][1]["entries"] == expected.len(), "{report}");
+    ensure!(site.content("b2").await? == expected, "b2 differs from its backup");
+    let now = site.entries("b2").await?;
+    ensure!(written.iter().all(|entry| now.contains(entry)), "a restored key was written again");
+    ensure!(site.entries("a2").await?.len() == 1 && site.content("c2").await? == site.content("c").await?);
+    site.client.keyspace("c2").put("kend", "1").await?;
+    loop {
+        let event = timeout(HANG_TIMEOUT, watch.next()).await?.context("the watch has ended")??;
+        let keys: Vec<_> = event.changes.iter().filter_map(|change| Some(&change.entry.as_ref()?.key)).collect();
+        ensure!(keys.iter().all(|key| key.starts_with(b"k")), "a watch delivers an internal row: {keys:?}");
+        if keys.iter().any(|key| *key == "kend") {
+            break;
+        }
+    }
+    let settings = site.expect("keyspace list", 0).await?;
+    ensure!(settings.matches("1h 0m").count() == 6, "the retention was not restored: {settings}");
+    let refusal = site.expect(restore, 1).await?;
+    ensure!(refusal.contains("is not empty"), "{refusal}");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_point_in_time_restore_keeps_its_time_while_the_archive_grows() -> Result<()> {
+    let site = Site::start(Settings::default()).await?;
+    site.fill("b", LARGE_KEYS).await?;
+    let words = site.words("backup archive @ --interval 200ms");
+    let mut archiver = kvctl::start(&site.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let has_begun = || async { site.target.path().join("archive").exists().then_some(()).context("no archive") };
+    wait::until("the archive to begin", HANG_TIMEOUT, has_begun).await?;
+    site.expect("backup create @", 0).await?;
+    let archive_key = async |key: &'static str| {
+        site.client.keyspace("b").put(key, "1").await?;
+        let keys = site.entries("b").await?.len();
+        wait::until("the archive to have the key", HANG_TIMEOUT, || async {
+            let report = site.json("backup restore @ --only b --rename b=dry --at latest --dry-run").await?;
+            ensure!(report["keyspaces"][0]["entries"] == keys, "{report}");
+            Ok(())
+        })
+        .await
+    };
+    archive_key("archived").await?;
+    let expected = site.content("b").await?;
+    let restore = "backup restore @ --only b --rename b=b2 --at latest";
+    let message = site.interrupt(restore, "b2", Signal::INT).await?;
+    ensure!(message.contains("run the same command again"), "{message}");
+    archive_key("later").await?;
+    site.expect("backup create @", 0).await?;
+    ensure!(site.json(restore).await?["resumed"] == json!(["b2"]));
+    ensure!(site.content("b2").await? == expected, "b2 is not the state at the first attempt");
+    archiver.kill().await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_restore_writes_the_missing_redis_values_whole() -> Result<()> {
+    const LISTS: usize = 12;
+    let site = Site::start(Settings::default()).await?;
+    let redis =
+        async |database, line: String| site.client.redis(database).timeout(HANG_TIMEOUT).execute(line.split(' ')).await;
+    let elements: String = (0..50).map(|number| format!(" {number:05000}")).collect();
+    for list in 0..LISTS {
+        redis(0, format!("RPUSH list{list}{elements}")).await?;
+    }
+    site.expect("backup create @", 0).await?;
+    let restore = "backup restore @ --only redis0 --rename redis0=redis1";
+    site.interrupt(restore, "redis1", Signal::KILL).await?;
+    let mut written = site.entries("redis1").await?;
+    ensure!(written.len() < LISTS, "nothing is left to restore");
+    // The restore records no position, so it also brings back a key that it had already written.
+    let deleted = written.pop().context("a key")?.key;
+    redis(1, format!("DEL {}", std::str::from_utf8(&deleted)?)).await?;
+    let report = site.json(restore).await?;
+    ensure!(report["keyspaces"][0]["entries"] == LISTS, "{report}");
+    for list in 0..LISTS {
+        let read = format!("LRANGE list{list} 0 -1");
+        ensure!(redis(1, read.clone()).await? == redis(0, read).await?, "list{list} differs");
+    }
+    let now = site.entries("redis1").await?;
+    ensure!(written.iter().all(|entry| now.contains(entry)), "a restored value was written again");
+    site.cluster.finish().await
+}
