@@ -364,7 +364,7 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     }
     let written = copy(source, &writer).await?;
     if destination != Destination::Configured {
-        let settled = client.admin().latest().update_keyspace(source.last.settings.complete(source.to)).await;
+        let settled = client.admin().latest().copying().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;
     }
     Ok(written)
@@ -444,7 +444,7 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
 /// # Errors
 /// If the cluster refuses the keyspace, or its shards are not ready in time.
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
-    let admin = client.admin().latest();
+    let admin = client.admin().latest().copying();
     let request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) };
     let until = Instant::now() + READY_TIMEOUT;
     let mut may_exist = false;
