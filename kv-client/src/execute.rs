@@ -210,8 +210,13 @@ impl Scope {
                         sleep_until((Instant::now() + pause).min(operation.deadline.at)).await;
                     }
                     if step == RetryStep::Refresh {
-                        // If the refresh fails, keep using the cached routes.
-                        let _ = self.routes.refresh(self.attempt_deadline(operation.deadline)).await;
+                        // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
+                        if let Err(failure) = self.routes.refresh(self.attempt_deadline(operation.deadline)).await
+                            && matches!(error.service(), Some(ServiceError::ShardNotFound { .. }))
+                            && matches!(failure.service(), Some(ServiceError::KeyspaceNotFound { .. }))
+                        {
+                            return Err(Error::from_call(failure, state.outcome, state.number));
+                        }
                     }
                     if operation.deadline.remaining().is_zero() {
                         return Err(state.out_of_time(operation.deadline, error));
