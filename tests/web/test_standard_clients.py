@@ -105,6 +105,21 @@ class StandardClients(unittest.TestCase):
             channel.unary_unary("/kv.v1.KvService/Put", bytes, bytes)(request, timeout=HANG_SECONDS - 1)
         self.assertEqual(ok(self.node, f"GET {KEYS}/gzip")["value"], "v" * 120)
 
+    def test_a_long_deadline_and_an_unreadable_response_encoding_do_not_fail_a_call(self) -> None:
+        value = b"v" * 5000
+        ok(self.node, f"PUT {KEYS}/long", value)
+        # grpcio rounds 60 s up, and cannot read zstd.
+        calls = [(60, ""), (86_400, ""), (HANG_SECONDS, "zstd"), (HANG_SECONDS, "gzip")]
+        # Every node, so that some of the calls are forwarded.
+        for node in self.nodes:
+            with grpc.insecure_channel(f"{node.host}:{GRPC_PORT}", [("grpc.enable_http_proxy", 0)]) as channel:
+                get = channel.unary_unary("/kv.v1.KvService/Get", bytes, bytes)
+                for timeout, encoding in calls:
+                    with self.subTest(node=node.host, timeout=timeout, encoding=encoding):
+                        metadata = (("kv-response-encoding", encoding),) if encoding else ()
+                        # A GetRequest with the key `long`.
+                        self.assertIn(value, get(b"\x12\x04long", timeout=timeout, metadata=metadata))
+
     def test_rest_compresses_only_large_data_for_a_client_that_accepts_gzip(self) -> None:
         accepts = {"Accept-Encoding": "br, gzip"}
         document = json.dumps([{"id": number, "status": "paid"} for number in range(10_000)]).encode()

@@ -30,7 +30,7 @@ use tonic::metadata::MetadataValue;
 use crate::admission::DecompressionBudget;
 use crate::errors::overloaded;
 
-const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
+pub(super) const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const ACCEPTED: &str = "gzip,zstd,identity";
 
 /// Expansion that is not charged, so that an exhausted budget never refuses small requests.

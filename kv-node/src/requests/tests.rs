@@ -226,7 +226,9 @@ fn the_shorter_deadline_counts() {
     assert_eq!(super::check(&put_with(good_header()), OURS, given(3600)), Ok(Duration::from_secs(1)));
     assert_eq!(super::check(&put_with(good_header()), OURS, given(0)), Ok(Duration::ZERO));
     let request = Request::Get(GetRequest { key: "k".into(), ..Default::default() });
-    assert!(super::check(&request, OURS, given(61)).unwrap_err().to_string().contains("grpc-timeout: is 61s"));
+    for seconds in [60, 61, 99_999_999 * 3600] {
+        assert_eq!(super::check(&request, OURS, given(seconds)), Ok(Duration::from_millis(59_950)));
+    }
     assert!(super::check(&request, OURS, GrpcTimeout::Malformed).is_err());
 }
 

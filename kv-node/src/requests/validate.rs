@@ -87,6 +87,9 @@ pub fn session_tag(header: &RequestHeader) -> Option<SessionTag> {
 }
 
 /// Returns the shorter of `timeout_ms` and `grpc-timeout`, or `None` if both are absent.
+///
+/// A `grpc-timeout` above the limit is shortened instead of refused, because the caller does not control it: libraries
+/// round it up, and propagate the deadline of an enclosing call.
 fn timeout(header: &RequestHeader, grpc: GrpcTimeout, violations: &mut Violations) -> Option<Duration> {
     let most = Duration::from_millis(TIMEOUT_MS_MAX.into());
     let asked = (header.timeout_ms != 0).then(|| Duration::from_millis(header.timeout_ms.into()));
@@ -100,12 +103,7 @@ fn timeout(header: &RequestHeader, grpc: GrpcTimeout, violations: &mut Violation
             Some(most)
         }
         (Some(asked), GrpcTimeout::Given(given)) => Some(asked.min(due(given))),
-        (None, GrpcTimeout::Given(given)) => {
-            if given > most {
-                violations.add("grpc-timeout", format!("is {given:?}; at most {most:?}"));
-            }
-            Some(due(given))
-        }
+        (None, GrpcTimeout::Given(given)) => Some(due(given.min(most))),
     }
 }
 
