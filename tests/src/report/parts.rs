@@ -84,6 +84,9 @@ pub(super) struct Part {
     /// A remark on the conditions of the run.
     #[serde(default)]
     pub(super) scope: String,
+    /// Other work ran on the same CPUs, which the summary says of the soak.
+    #[serde(default)]
+    pub(super) shared_cpus: bool,
     /// The features that the tested build did not have yet.
     #[serde(default)]
     pub(super) predates: String,

@@ -74,8 +74,9 @@ fn figures(part: &Part) -> Option<String> {
         "simulation" => Some(format!("{}, {}", counted(runs.count(), "simulated run"), with_faults(&runs, "fault"))),
         "soak" => {
             let soak = runs.of_kind("soak");
+            let conditions = if part.shared_cpus { " on shared CPUs" } else { "" };
             Some(format!(
-                "{} of load, {}",
+                "{} of load{conditions}, {}",
                 counted(soak.total("seconds") / 60, "minute"),
                 with_faults(&soak, "node kill")
             ))

@@ -120,6 +120,13 @@ No long run is recorded for storms with TLS, Redis Cluster or a standby, for neg
 }
 
 #[test]
+fn the_summary_says_that_a_soak_shared_its_cpus() {
+    let mut parts = parts_of(&[("soak", "passed", &[r#"{"kind":"soak","seconds":120,"faults":{"kill":1}}"#])]);
+    parts[0].shared_cpus = true;
+    assert_shows(&summary(&parts), "- 2 minutes of load on shared CPUs, with 1 node kill.");
+}
+
+#[test]
 fn the_summary_names_what_has_not_run_and_leaves_goals_to_the_page() {
     let parts = parts_of(&[("disks", "passed", &[CUTS]), ("soak", "passed", &[r#"{"kind":"soak","seconds":60}"#])]);
     let summary = summary(&parts);
