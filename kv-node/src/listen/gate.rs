@@ -15,7 +15,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use kv_net::tls::authority::Holder;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::access::v1::SecurityMode;
+use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
+use kv_proto::rpc::Rpc as _;
 use tonic::Status;
 
 use crate::connections::limits::Peer;
@@ -28,7 +29,8 @@ use crate::security::access::permission_guard::PermissionGuard;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
-/// Passes an authorized request on with its caller attached. Audits and rejects any other request.
+/// Passes an authorized request on with its caller attached. Rejects any other request, and audits it unless it is a
+/// login check.
 pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
     match authorize(&shared, &request) {
         Ok((caller, guard)) => {
@@ -38,6 +40,7 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
             }
             next.run(request).await
         }
+        Err(error) if is_login_check(&request) => Status::from(error).into_http(),
         Err(error) => {
             let who = caller(&shared, request.extensions().get(), &request).unwrap_or_default();
             shared.audit.refused(Event {
@@ -53,6 +56,18 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
             Status::from(error).into_http()
         }
     }
+}
+
+/// Whether a request has no credentials and only asks who the caller is, as each page of the console does before the
+/// browser can send its token. Refusing it is no security event: no credential was wrong, and no action was attempted.
+fn is_login_check(request: &Request) -> bool {
+    #[cfg(not(kv_sim))]
+    if request.extensions().get::<kv_web::ActionAttempt>().is_some() {
+        return false;
+    }
+    request.uri().path() == GetCallerRequest::PATH
+        && !request.headers().contains_key(AUTHORIZATION)
+        && request.extensions().get::<Peer>().and_then(proven).is_none()
 }
 
 /// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is

@@ -69,6 +69,11 @@ pub trait Node: Send + Sync {
     fn answers_to(&self, host: &str) -> bool;
 }
 
+/// An extension of a `GetCaller` request that authenticates the caller of an action. The node audits its refusal even
+/// if it has no credentials.
+#[derive(Clone, Copy, Debug)]
+pub struct ActionAttempt;
+
 /// The state that all HTTP requests share.
 pub(crate) struct Shared {
     pub(crate) node: Arc<dyn Node>,

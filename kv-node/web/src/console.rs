@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - Loading a page never changes the cluster.
+//! - Opening a page without a login, or without the permission for it, records no refusal in the audit log.
 //! - A button is shown only to users with permission for its action.
 //! - Pages that refresh stay small, however large the cluster is.
 //! - Colour is never the only signal: a word or a shape carries the same meaning.
@@ -64,7 +65,9 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
         "/console/icon.svg" => file("image/svg+xml", include_str!("../assets/icon.svg")),
         "/console/bundle.json" => bundle::download(call).await?,
         "/console/count.json" => {
-            axum::Json(keys::count(&PageContext::without_summary(call).await).await?).into_response()
+            let context = PageContext::without_summary(call).await;
+            context.caller()?;
+            axum::Json(keys::count(&context).await?).into_response()
         }
         path => {
             let name = path.trim_start_matches("/console/");
@@ -115,6 +118,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
 }
 
 async fn form(name: &str, context: &PageContext) -> PageResult {
+    context.caller()?;
     let form = match name.split_once('/').unwrap_or_default() {
         ("shard", verb) => shards::form(verb, context)?,
         ("node", verb) => nodes::form(verb, context)?,

@@ -16,6 +16,6 @@ mod budget;
 mod problem;
 mod url;
 
-pub use call::Node;
+pub use call::{ActionAttempt, Node};
 pub use problem::Problem;
 pub use web::Web;

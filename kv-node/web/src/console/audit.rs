@@ -65,13 +65,11 @@ fn unreached(nodes: &[u64]) -> Markup {
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
-    if !context.may(Verb::Manage) {
-        return Err(context.denial("manage"));
-    }
+    context.require(Verb::Manage)?;
     let content = if context.bytes("verify").is_some() { verification(context).await? } else { lines(context).await? };
     Ok(html! {
         form.bar role="search" {
-            input type="search" name="q" value=(context.text("q")) aria-label="Text" placeholder="User, action, subject, address or outcome";
+            input type="search" name="q" value=(context.text("q")) aria-label="Text" placeholder="User, action, subject, address or outcome; \"exact word\"";
             input type="search" name="key" value=(context.text("key")) aria-label="Key" placeholder="Exact key, in an audited keyspace";
             button.primary { "Find" }
         }

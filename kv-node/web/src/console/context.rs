@@ -41,16 +41,30 @@ impl PageContext {
     }
 
     pub(super) fn summary(&self) -> Result<&Summary, Problem> {
-        self.summary.as_ref().ok_or_else(|| self.denial("observe"))?.as_deref().map_err(Clone::clone)
+        self.summary.as_ref().ok_or_else(|| self.denial(Verb::Observe))?.as_deref().map_err(Clone::clone)
     }
 
     /// Returns the error for a page that needs a permission which the user lacks.
-    pub(super) fn denial(&self, permission: &str) -> Problem {
+    pub(super) fn denial(&self, verb: Verb) -> Problem {
+        let permission = verb.as_str_name().trim_start_matches("VERB_").to_lowercase();
         let what = format!("view this page: the {permission} permission is required");
         match self.caller() {
             Ok(caller) => ServiceError::PermissionDenied { who: format!("user {:?}", caller.name), what }.into(),
             Err(problem) => problem,
         }
+    }
+
+    /// Fails unless the user has a cluster-wide grant for `verb`. A page checks this before it calls the node, which
+    /// would record a denial in the audit log.
+    pub(super) fn require(&self, verb: Verb) -> Result<(), Problem> {
+        if self.may(verb) { Ok(()) } else { Err(self.denial(verb)) }
+    }
+
+    /// Returns the user's grants that allow `verb` in the selected keyspace.
+    pub(super) fn grants_here(&self, verb: Verb) -> impl Iterator<Item = &Grant> {
+        let mut granted = self.caller.iter().flat_map(|caller| &caller.keyspaces);
+        let selected = granted.find(|keyspace| keyspace.name == self.keyspace());
+        self.grants(verb, selected.map_or(0, |keyspace| keyspace.keyspace_id))
     }
 
     /// Returns the user's grants that allow `verb` in a keyspace. They only decide which buttons and links are shown.

@@ -6,6 +6,7 @@
 use kv_client::latest::stored::{self, StoredConsumer};
 use kv_client::{LockClaim, LockMode, Timestamp};
 use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ScanRequest};
 use kv_view::human;
 use maud::{Markup, html};
@@ -45,6 +46,12 @@ async fn page(context: &PageContext, prefix: &'static str, hint: &str, render: R
 }
 
 async fn content(context: &PageContext, prefix: &'static str, render: RenderEntries) -> PageResult {
+    // Opening the page must not add a denial to the audit log, so this repeats the node's rule for these listings.
+    let verb = if prefix == LEASE_PREFIX { Verb::Write } else { Verb::Read };
+    let reads_prefix = context.grants_here(Verb::Read).any(|grant| prefix.as_bytes().starts_with(&grant.prefix));
+    if !reads_prefix && context.grants_here(verb).next().is_none() {
+        return Err(context.denial(verb));
+    }
     // A limited role may list only the whole prefix, so the search is a pattern and not a longer prefix.
     let mut pattern = Vec::from(prefix);
     pattern.extend(context.text("q").bytes().flat_map(|byte| [b'\\', byte]).chain([b'*']));

@@ -23,6 +23,7 @@ fn table(name: &'static str, settings: Vec<SettingView>) -> Table<'static, Setti
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
+    context.require(Verb::Observe)?;
     let listed = context.call.ask(ListSettingsRequest {}).await?;
     let (live, mut others): (Vec<_>, _) = listed.settings.iter().map(SettingView::of).partition(|one| one.live);
     others.sort_by_key(|one| one.origin == "default");

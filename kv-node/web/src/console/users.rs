@@ -1,6 +1,6 @@
 //! The console's page for managing users, roles and tenants.
 
-use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode};
+use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode, Verb};
 use kv_view::access::{Names, QuotaView, TenantView, UserView, describe};
 use kv_view::human;
 use maud::{Markup, html};
@@ -24,6 +24,7 @@ fn quota(quota: &QuotaView, show: fn(u64) -> String) -> Markup {
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
+    context.require(Verb::Manage)?;
     let call = &context.call;
     let users = call.ask(ListUsersRequest {}).await?;
     let roles = call.ask(ListRolesRequest {}).await?;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::fields::duration;
 use super::route::{Kind, RestResult, Route};
 use crate::budget::SMALL_BYTES;
-use crate::call::Call;
+use crate::call::{ActionAttempt, Call};
 use crate::problem::{Reason, invalid};
 use crate::url;
 
@@ -74,7 +74,7 @@ fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
     Ok(())
 }
 
-async fn read(call: &Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
+async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
     let too_large = || {
         Reason::TooLarge.with(format!(
             "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch"
@@ -94,6 +94,7 @@ async fn read(call: &Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemap
             Some(held) => held.merge(call.shared.bodies.take(chunk.len())?),
             None if bytes.len() > SMALL_BYTES => {
                 // Authenticate first, so that anonymous clients cannot use up the budget.
+                call.head.extensions.insert(ActionAttempt);
                 call.ask(GetCallerRequest {}).await?;
                 held = Some(call.shared.bodies.take(bytes.len())?);
             }
