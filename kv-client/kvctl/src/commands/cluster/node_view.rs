@@ -174,7 +174,7 @@ fn replica_table(replicas: &[ReplicaStatus]) -> Grid {
         ">FLUSHED?",
         ">PURGED?",
         ">SIZE",
-        "HIBERNATED",
+        "ASLEEP",
     ]);
     for replica in replicas {
         grid.row(vec![

@@ -156,7 +156,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
         ">PURGED?",
         ">LAG",
         ">SIZE",
-        "HIBERNATED?",
+        "ASLEEP?",
     ]);
     for replica in &shard.replicas {
         let status = status_of(listing, replica);

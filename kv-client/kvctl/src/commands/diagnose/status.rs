@@ -215,7 +215,9 @@ pub(crate) fn without_quorum(shards: &[ShardListing]) -> Vec<u64> {
 }
 
 fn ids<'a>(shards: impl Iterator<Item = &'a ShardListing>) -> Vec<u64> {
-    shards.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect()
+    let mut ids: Vec<u64> = shards.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
+    ids.sort_unstable();
+    ids
 }
 
 struct ClusterSummary {
@@ -235,13 +237,13 @@ impl ClusterSummary {
     fn render(&self, style: Style) -> String {
         let nodes = match self.unreachable.as_slice() {
             [] => (format!("{}, all reachable", self.nodes), Tone::Good),
-            unreachable => (format!("{}; unreachable: {}", self.nodes, human::list(unreachable)), Tone::Bad),
+            unreachable => (format!("{}; unreachable: {}", self.nodes, human::nodes(unreachable)), Tone::Bad),
         };
         let mut shards = (format!("{}, all with a leader", self.shards), Tone::Good);
         let problems = [("without a leader", &self.leaderless), ("without a quorum", &self.no_quorum)];
         let problems = problems.iter().filter(|(_, shards)| !shards.is_empty());
         let problems: Vec<String> =
-            problems.map(|(what, shards)| format!("; {what}: {}", human::list(shards))).collect();
+            problems.map(|(what, shards)| format!("; {what}: {}", human::shards(shards))).collect();
         if !problems.is_empty() {
             shards = (format!("{}{}", self.shards, problems.concat()), Tone::Bad);
         }
@@ -270,7 +272,7 @@ impl ClusterSummary {
 
 /// Builds the brief node table of the summary.
 fn node_table(costs: &[ResourceUsage]) -> Grid {
-    let mut grid = Grid::new(&[">NODE", ">REPLICAS", ">HIBERNATED", ">LEADERS", ">MEMORY"]);
+    let mut grid = Grid::new(&[">NODE", ">REPLICAS", ">ASLEEP", ">LEADERS", ">MEMORY"]);
     for cost in costs {
         let counts = [cost.replicas, cost.hibernated, cost.leaders].map(|count| Text::from(count.to_string()));
         let [replicas, hibernated, leaders] = counts;
@@ -287,7 +289,7 @@ fn cost_table(costs: &[ResourceUsage], all: &ResourceUsage) -> Grid {
     let mut grid = Grid::new(&[
         ">NODE",
         ">REPLICAS",
-        ">HIBERNATED",
+        ">ASLEEP",
         ">LEADERS",
         ">MEMORY",
         ">MEM/REPLICA",
@@ -334,7 +336,7 @@ mod tests {
         let mut summary = ClusterSummary {
             cluster_id: "c".into(),
             nodes: 3,
-            unreachable: vec![2, 3],
+            unreachable: vec![3],
             keyspaces: 2,
             shards: 7,
             leaderless: Vec::new(),
@@ -344,10 +346,11 @@ mod tests {
             memory_storage: None,
         };
         let text = summary.render(Style::default());
-        assert!(text.contains("Shards     7; without a quorum: 2 and 3\n"), "{text}");
+        assert!(text.contains("Shards     7; without a quorum: shards 2 and 3\n"), "{text}");
+        assert!(text.contains("Nodes      3; unreachable: node 3\n"), "{text}");
         summary.leaderless = vec![5];
         let text = summary.render(Style::default());
-        assert!(text.contains("Shards     7; without a leader: 5; without a quorum: 2 and 3\n"), "{text}");
+        assert!(text.contains("Shards     7; without a leader: shard 5; without a quorum: shards 2 and 3\n"), "{text}");
         (summary.leaderless, summary.no_quorum) = (Vec::new(), Vec::new());
         assert!(summary.render(Style::default()).contains("Shards     7, all with a leader\n"));
     }
@@ -376,10 +379,10 @@ mod tests {
     fn the_table_ends_with_the_whole_cluster() {
         let costs = [cost(1, 0.5), cost(2, 0.3)];
         let expected = "\
-NODE  REPLICAS  HIBERNATED  LEADERS     MEMORY  MEM/REPLICA  CPU TIME    CPU  CPU/REPLICA
-   1       100          90       33  100.0 MiB      1.0 MiB     500ms  5.0 %     500 µs/s
-   2       100          90       33  100.0 MiB      1.0 MiB     300ms  3.0 %     300 µs/s
- all       200         180       66  200.0 MiB      1.0 MiB     800ms  8.0 %     400 µs/s";
+NODE  REPLICAS  ASLEEP  LEADERS     MEMORY  MEM/REPLICA  CPU TIME    CPU  CPU/REPLICA
+   1       100      90       33  100.0 MiB      1.0 MiB     500ms  5.0 %     500 µs/s
+   2       100      90       33  100.0 MiB      1.0 MiB     300ms  3.0 %     300 µs/s
+ all       200     180       66  200.0 MiB      1.0 MiB     800ms  8.0 %     400 µs/s";
         assert_eq!(cost_table(&costs, &ResourceUsage::sum(&costs)).render(Style::default()), expected);
         let narrow = cost_table(&costs, &ResourceUsage::sum(&costs)).render(Style { width: Some(80), colour: false });
         assert_eq!(narrow.lines().count(), 4, "{narrow}");
