@@ -83,7 +83,7 @@ pub(crate) struct GlobalOptions {
     #[arg(skip)]
     pub(crate) names_endpoints: bool,
 
-    /// Request timeout, including retries
+    /// Request timeout, including retries; at most 1m
     #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
 
