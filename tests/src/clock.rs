@@ -39,6 +39,7 @@ int clock_gettime(clockid_t id, struct timespec *now) {
         now->tv_sec = time / 1000000000;
         now->tv_nsec = time % 1000000000;
     }
+    if (id == CLOCK_MONOTONIC && LEAP_DAYS && is_stepped()) now->tv_sec += LEAP_DAYS * 86400LL;
     return 0;
 }
 ";
@@ -55,17 +56,20 @@ pub enum Wrong {
     UntilStepped(i64),
     /// It runs at so many percent of its speed.
     Rate(u32),
+    /// The monotonic clock leaps ahead by so many days when [`step`] is called, which fires the pending timers.
+    LeapsWhenStepped(u32),
 }
 
 /// Compiles the library into a folder; for `LD_PRELOAD`. The compiler is there: it has built the storage engine.
 pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
-    let (shift, rate) = match wrong {
-        Wrong::By(milliseconds) | Wrong::UntilStepped(milliseconds) => (milliseconds, 100),
-        Wrong::Rate(percent) => (0, percent),
+    let (shift, rate, leap) = match wrong {
+        Wrong::By(milliseconds) | Wrong::UntilStepped(milliseconds) => (milliseconds, 100, 0),
+        Wrong::Rate(percent) => (0, percent, 0),
+        Wrong::LeapsWhenStepped(days) => (0, 100, days),
     };
-    let (source, library) = (folder.join("clock.c"), folder.join(format!("clock{shift}at{rate}.so")));
+    let (source, library) = (folder.join("clock.c"), folder.join(format!("clock{shift}at{rate}leap{leap}.so")));
     fs::write(&source, SOURCE)?;
-    let steps = matches!(wrong, Wrong::UntilStepped(_));
+    let steps = matches!(wrong, Wrong::UntilStepped(_) | Wrong::LeapsWhenStepped(_));
     if steps {
         fs::write(folder.join(WRONG_WHILE), "")?;
     }
@@ -76,6 +80,7 @@ pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
         "-O1",
         &format!("-DSHIFT_MILLISECONDS={shift}LL"),
         &format!("-DRATE_PERCENT={rate}"),
+        &format!("-DLEAP_DAYS={leap}"),
         &format!("-DSTEPS={}", u8::from(steps)),
         &format!("-DWRONG_WHILE=\"{}\"", folder.join(WRONG_WHILE).display()),
     ]);
@@ -84,7 +89,8 @@ pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
     Ok(library)
 }
 
-/// Steps the [`Wrong::UntilStepped`] clocks whose library is in this directory to the right time.
+/// Steps the [`Wrong::UntilStepped`] clocks whose library is in this directory to the right time, and lets
+/// the [`Wrong::LeapsWhenStepped`] clocks leap.
 pub fn step(directory: &Path) -> Result<()> {
     let file = directory.join(WRONG_WHILE);
     if file.exists() {

@@ -2,6 +2,8 @@
 
 mod after_timestamp;
 
+mod long_waits;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -171,7 +171,7 @@ impl Context {
         'deliveries: while left > 0 {
             let next = tokio::select! {
                 next = consumer.next() => next,
-                () = tokio::time::sleep(args.idle.unwrap_or(watch::FOREVER)) => break,
+                () = tokio::time::sleep(args.idle.unwrap_or_default()), if args.idle.is_some() => break,
                 signal = signals.next() => return Ok(signal),
             };
             let delivery = next.map_err(|error| {

@@ -102,8 +102,12 @@ impl Context {
             self.output.note(&format!("{} has held the lock since {}", holder.owner, written(holder.token.0)));
         }
         let owner = args.owner.clone().unwrap_or_else(job::own_name);
-        let lock = lock.owner(owner).ttl(args.lease).within(wait.unwrap_or(Duration::MAX / 4));
-        lock.await.map_err(|error| error.write("acquire the lock"))?.ok_or_else(|| {
+        let lock = lock.owner(owner).ttl(args.lease);
+        let acquired = match wait {
+            Some(wait) => lock.within(wait).await,
+            None => lock.await.map(Some),
+        };
+        acquired.map_err(|error| error.write("acquire the lock"))?.ok_or_else(|| {
             Failure::no("LOCK_HELD", "the lock is held by another client")
                 .advise("kvctl lock without a command shows the holder")
         })

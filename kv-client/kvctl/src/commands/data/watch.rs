@@ -30,9 +30,6 @@ mod snapshot_pin;
 /// The most listed keys that are printed with one write.
 const LISTED_KEYS_PER_WRITE: usize = 256;
 
-/// The idle timeout without `--idle`: one month.
-pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 86_400);
-
 /// Arguments of `watch`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct WatchArgs {
@@ -114,7 +111,7 @@ impl Context {
         let mut stopped = pin!(signals::requested(self.session));
         let mut left = args.limit.unwrap_or(u64::MAX);
         let mut exit = Exit::Ok;
-        let idle_timeout = args.idle.unwrap_or(FOREVER);
+        let idle_timeout = args.idle.unwrap_or_default();
         let mut idle = pin!(sleep(idle_timeout));
         while left > 0 {
             let renewal = sleep_until(pinned.as_ref().map_or_else(Instant::now, SnapshotPin::next_renewal));
@@ -131,7 +128,7 @@ impl Context {
                     }
                     continue;
                 }
-                () = &mut idle => break,
+                () = &mut idle, if args.idle.is_some() => break,
                 signal = &mut stopped => {
                     exit = signal;
                     break;

@@ -1,0 +1,52 @@
+//! Commands of kvctl that run until they are stopped keep running, however long nothing happens.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_tests::clock::{self, Wrong};
+use kv_tests::cluster::Cluster;
+use kv_tests::kvctl;
+use kv_tests::settings::Settings;
+use kv_tier::HANG_TIMEOUT;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader, Lines};
+use tokio::time::timeout;
+
+/// More than a year.
+const IDLE_DAYS: u32 = 400;
+
+async fn await_line(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>, part: &str) -> Result<()> {
+    loop {
+        let line = timeout(HANG_TIMEOUT, lines.next_line()).await??;
+        if line.with_context(|| format!("kvctl exited before it printed {part}"))?.contains(part) {
+            return Ok(());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_and_a_consumer_outlast_a_year_without_a_change() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    for command in [&["watch"][..], &["consumer", "read", "readers", "--parts", "1"]] {
+        let directory = tempfile::tempdir()?;
+        let arguments = [command, &["--prefix", "config/"]].concat();
+        let mut reader = kvctl::command(&endpoints, &arguments)?
+            .args(&arguments)
+            .env("LD_PRELOAD", clock::library(Wrong::LeapsWhenStepped(IDLE_DAYS), directory.path())?)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let mut notes = BufReader::new(reader.stderr.take().context("no standard error")?).lines();
+        let mut changes = BufReader::new(reader.stdout.take().context("no standard output")?).lines();
+        await_line(&mut notes, "press Ctrl-C").await?;
+
+        clock::step(directory.path())?;
+        // The first change wakes the process, which then notices that the time has passed.
+        for key in ["config/first", "config/second"] {
+            client.put(key, "1").await?;
+            await_line(&mut changes, key).await.with_context(|| format!("{command:?}"))?;
+        }
+        ensure!(reader.try_wait()?.is_none(), "{command:?} has exited");
+    }
+    cluster.finish().await
+}
