@@ -297,9 +297,22 @@ async fn ordinary_tables_are_read_by_their_columns(
     let squares = (1..=3000_u32).map(|n| (n.to_string().into_bytes(), (n * n).to_string().into_bytes()));
     ensure!(entries(client, "copy", "square/").await? == squares.collect::<Entries>());
 
-    postgres.rows("CREATE VIEW expiring AS SELECT 1 AS key, 2 AS value, now() AS expires_at").await?;
+    let expiring = "CREATE VIEW expiring AS SELECT 1 AS key, 2 AS value, 'x' AS note,
+        '2100-01-01 09:00:00.123+09'::timestamptz AS expires_at;
+        CREATE VIEW lasting AS SELECT 1 AS key, 2 AS value, interval '1 day 1 hour' AS ttl";
+    postgres.rows(expiring).await?;
     let ran = import(&["--table", "expiring", "--prefix", "expiring/"], 0).await?;
-    ensure!(ran.stderr.contains("expires_at is not imported"), "{ran:?}");
+    ensure!(ran.stderr.contains("ignored column: note"), "{ran:?}");
+    ensure!(expires_ms(endpoints, "copy", "expiring/").await? == Some(EXPIRES_MS));
+    let rows = ["--table", "expiring", "--prefix", "expiring/", "--key-column", "key"];
+    let ran = import(&rows, 0).await?;
+    ensure!(ran.stderr.contains("expires_at stays in the value"), "{ran:?}");
+    ensure!(expires_ms(endpoints, "copy", "expiring/").await?.is_none());
+    import(&[&rows[..], &["--expiry-column", "expires_at"]].concat(), 0).await?;
+    ensure!(expires_ms(endpoints, "copy", "expiring/").await? == Some(EXPIRES_MS));
+    import(&["--table", "lasting", "--prefix", "lasting/"], 0).await?;
+    let left = client.keyspace("copy").ttl("lasting/1").await?;
+    ensure!(matches!(left, Some(TimeToLive::Left(left)) if (86_400..=90_000).contains(&left.as_secs())), "{left:?}");
 
     // A failure after the first writes must not suggest --from-line, because the order of rows may change.
     postgres

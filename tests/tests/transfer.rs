@@ -10,6 +10,7 @@ use kv_client::{Client, TimeToLive};
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl::expect;
 use kv_tests::settings::Settings;
+use serde_json::{Value, json};
 
 /// More than are sent at a time.
 const ENTRIES: u32 = 5000;
@@ -71,5 +72,48 @@ async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_lin
     expect(&endpoints, &["-k", "wrong", "import", &added, "--if-absent"], 0).await?;
     let now = entries(&client, "wrong").await?;
     ensure!(now.get(&b"empty"[..]) == all.get(&b"empty"[..]) && now.contains_key(&b"new"[..]));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_of_writes_set_lifetimes_and_name_their_ignored_fields() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("a.jsonl").display().to_string();
+    for command in ["import", "batch", "txn"] {
+        let (by_ttl, by_time) = (format!("{command}/ttl"), format!("{command}/at"));
+        let first = json!({ "key": by_ttl, "value": 1, "ttl": "1h", "owner": "ann" });
+        let second = json!({ "key": by_time, "value": 2, "expires_at": "2100-01-01T00:00:00Z", "owner": "bob" });
+        fs::write(&file, format!("{first}\n{second}\n"))?;
+        let ran = expect(&endpoints, &[command, &file], 0).await?;
+        ensure!(ran.stderr.matches("ignored field: owner").count() == 1, "{ran:?}");
+        let left = client.ttl(by_ttl).await?;
+        ensure!(matches!(left, Some(TimeToLive::Left(left)) if left <= HOUR && left > HOUR / 2), "{left:?}");
+        let exported = expect(&endpoints, &["export", "-", "--format", "jsonl", "--prefix", &by_time], 0).await?;
+        ensure!(exported.stdout.contains("4102444800000"), "{exported:?}");
+    }
+    for command in [&["import"][..], &["import", "--dry-run"], &["batch"], &["txn"]] {
+        let ran = expect(&endpoints, &[command, &[file.as_str(), "-o", "json"]].concat(), 0).await?;
+        let result: Value = serde_json::from_str(&ran.stdout)?;
+        let warnings = result.get("warnings").and_then(Value::as_array).context("no warnings")?;
+        ensure!(matches!(warnings.as_slice(), [only] if only.to_string().contains("ignored field: owner")), "{ran:?}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_array_on_one_line_is_written_in_order_and_resumes_on_that_line() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("a.json").display().to_string();
+    // Exactly three groups of writes, so that none is pending when the syntax error is found.
+    let objects: Vec<String> = (0..3 * 4096).map(|n| format!(r#"{{"key":"{}","value":"{n}"}}"#, n % 8192)).collect();
+    fs::write(&file, format!("[{} x]", objects.join(",")))?;
+    let ran = expect(&endpoints, &["import", &file], 2).await?;
+    ensure!(ran.stderr.contains("--from-line 1"), "{ran:?}");
+    let written = entries(&client, "default").await?;
+    ensure!(written.len() == 8192 && written.get(&b"0"[..]).is_some_and(|value| value == b"8192"));
     cluster.finish().await
 }

@@ -10,6 +10,7 @@ use crate::commands::data::redis::import::changes::{self, ReplicatedCommand};
 use crate::commands::data::txn;
 pub use crate::commands::transfer::import::fuzzing::Import;
 use crate::io::batch_format::{self, Encodings};
+use crate::io::ignored::IgnoredNames;
 use crate::io::values::Encoding;
 use crate::io::{lifetime, words};
 
@@ -20,7 +21,7 @@ pub fn shell_words(line: &str) -> Option<Vec<String>> {
 
 /// Returns the key of a line of `kvctl batch`, and the value unless the line deletes the key.
 pub fn batch_write(line: &str) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
-    let operation = batch_format::parse(line, Encodings::default()).ok()??;
+    let operation = batch_format::parse(line, Encodings::default(), &mut IgnoredNames::default()).ok()??;
     let (key, value) = operation.row();
     Some((key.to_vec(), value.map(<[u8]>::to_vec)))
 }
@@ -28,7 +29,9 @@ pub fn batch_write(line: &str) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
 /// Returns whether `kvctl txn` accepts a line, with keys and values as text or else in hex and base64.
 pub fn is_transaction_step(line: &str) -> bool {
     let binary = Encodings { key: Encoding::Hex, value: Encoding::Base64 };
-    [Encodings::default(), binary].into_iter().any(|encodings| txn::read_step(line, encodings).is_ok())
+    [Encodings::default(), binary]
+        .into_iter()
+        .any(|encodings| txn::read_step(line, encodings, &mut IgnoredNames::default()).is_ok())
 }
 
 /// Returns whether the text is a TTL or an expiry time.

@@ -1,6 +1,9 @@
 //! Input and output shared by all commands: files, terminals, text formats, errors and exit codes.
 
 pub(crate) mod batch_format;
+pub(crate) mod expiry_fields;
+pub(crate) mod json_object;
+pub(crate) mod ignored;
 pub(crate) mod lifetime;
 pub(crate) mod duration;
 pub(crate) mod file_format;

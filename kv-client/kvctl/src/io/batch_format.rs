@@ -9,7 +9,7 @@
 //! put session:7 Ada --ttl 30m
 //! del user:2
 //! {"key": "user:3", "value": "Bob"}
-//! {"key": "session:8", "value": "Bob", "ttl_ms": 1800000}
+//! {"key": "session:8", "value": "Bob", "ttl": "30m"}
 //! {"op": "del", "key_base64": "/w=="}
 //! ```
 //!
@@ -21,9 +21,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use serde_json::{Map, Value};
+use kv_proto::timestamp;
 
-use crate::io::lifetime::{self, Expiry, parse_ttl};
+use crate::io::expiry_fields::{self, RowExpiry};
+use crate::io::file_format::{KEY, KEY_BASE64, VALUE, VALUE_BASE64};
+use crate::io::ignored::IgnoredNames;
+use crate::io::json_object::JsonObject;
+use crate::io::lifetime::{Expiry, parse_ttl};
 use crate::io::values::{self, Encoding};
 use crate::io::words;
 
@@ -31,6 +35,9 @@ const PUT: &str = "put takes a key, a value and optionally --ttl DURATION; quote
 
 /// The error for a delete in a file that may contain only entries.
 pub(crate) const DELETES: &str = "the line deletes a key: use kvctl batch for such files";
+
+/// The fields of a JSON line that state the operation, the key and the value.
+pub(crate) const ENTRY_FIELDS: [&str; 5] = ["op", KEY, KEY_BASE64, VALUE, VALUE_BASE64];
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,13 +123,13 @@ pub(crate) fn read_ttl(word: &[u8]) -> Result<Duration, String> {
     parse_ttl(&text).map_err(|why| format!("{}: {why}", values::shorten(&values::show(word), 20)))
 }
 
-/// Parses one line. Returns `None` for empty lines and comments.
-pub(crate) fn parse(line: &str, encodings: Encodings) -> Result<Option<Operation>, String> {
+/// Parses one line, and adds its unused JSON fields to `ignored`. Returns `None` for empty lines and comments.
+pub(crate) fn parse(line: &str, encodings: Encodings, ignored: &mut IgnoredNames) -> Result<Option<Operation>, String> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
-    let write = if line.starts_with('{') { parse_json(line) } else { parse_words(line, encodings) };
+    let write = if line.starts_with('{') { parse_json(line, ignored) } else { parse_words(line, encodings) };
     write.map(Some).map_err(|why| {
         let cause = if line.contains('\r') { "; the file mixes carriage returns with other line endings" } else { "" };
         why + cause
@@ -159,50 +166,41 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
     }
 }
 
-fn parse_json(line: &str) -> Result<Operation, String> {
-    let object = parse_object(line)?;
-    if object.get("op").and_then(Value::as_str) == Some("del") {
-        let key = usable_key(values::take_json(&object, "key")?.ok_or("key is missing")?)?;
-        let has_value = values::take_json(&object, "value")?.is_some();
-        return if has_value { Err("del takes only a key".to_owned()) } else { Ok(Operation::Delete { key }) };
+fn parse_json(line: &str, ignored: &mut IgnoredNames) -> Result<Operation, String> {
+    let object = JsonObject::of_line(line)?;
+    let others = object.names().filter(|name| !ENTRY_FIELDS.contains(name));
+    if object.text("op")?.as_deref() == Some("del") {
+        let key = take_key(&object)?;
+        if object.bytes(VALUE)?.is_some() {
+            return Err("del takes only a key".to_owned());
+        }
+        ignored.add(others);
+        return Ok(Operation::Delete { key });
     }
     let (key, value) = take_entry(&object)?;
-    Ok(Operation::Put { key, value, expiry: lifetime::take_json(&object)? })
+    let expiry = RowExpiry::of_object(&object, &expiry_fields::FIELDS)?.for_write(timestamp::now_ms())?;
+    ignored.add(others.filter(|name| expiry_fields::FIELDS.iter().all(|(known, _)| known != name)));
+    Ok(Operation::Put { key, value, expiry })
 }
 
-/// Parses a line as a JSON object.
-pub(crate) fn parse_object(line: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(line).map_err(|error| not_json(line, &error))
-}
-
-/// Extracts and validates the key and value of a JSON put.
-pub(crate) fn take_entry(object: &Map<String, Value>) -> Result<(Bytes, Bytes), String> {
-    let key = usable_key(values::take_json(object, "key")?.ok_or("key is missing")?)?;
-    match object.get("op").map_or(Some("put"), Value::as_str) {
-        Some("put") => {
-            let value = values::take_json(object, "value")?.ok_or("value is missing")?;
+/// Extracts and validates the key and value of a JSON put. A value that is not a string is stored as JSON.
+pub(crate) fn take_entry(object: &JsonObject<'_>) -> Result<(Bytes, Bytes), String> {
+    let key = take_key(object)?;
+    match object.text("op")?.as_deref() {
+        None | Some("put") => {
+            let value = object.bytes(VALUE)?.ok_or("value is missing")?;
             Ok((key, usable_value(value)?))
         }
         Some("del") => Err(DELETES.to_owned()),
-        Some(_) | None => Err("op must be put or del".to_owned()),
+        Some(_) => Err("op must be put or del".to_owned()),
     }
 }
 
-/// Describes a JSON error. Drops the parser's line number, which does not refer to the file.
-fn not_json(line: &str, error: &serde_json::Error) -> String {
-    if error.is_eof() {
-        return "the JSON does not end on its line: put each object on its own line; for scan output, use jq -c \
-         '.entries[]'"
-            .to_owned();
+fn take_key(object: &JsonObject<'_>) -> Result<Bytes, String> {
+    if object.get(KEY).is_some_and(|key| key.get().starts_with(['{', '[', 't', 'f'])) {
+        return Err("key must be a string or a number".to_owned());
     }
-    let why = error.to_string();
-    let why = why.split(" at line ").next().unwrap_or_default();
-    let column = error.column();
-    let there = line.get(column.saturating_sub(1)..).and_then(|rest| rest.chars().next());
-    // Name non-ASCII characters, because typographic quotes and non-breaking spaces look valid.
-    let disguised =
-        there.filter(|character| !character.is_ascii()).map(|character| format!(", which is {character:?}"));
-    format!("not JSON: {why} at column {column}{}", disguised.unwrap_or_default())
+    usable_key(object.bytes(KEY)?.ok_or("key is missing")?)
 }
 
 #[cfg(test)]
@@ -210,7 +208,7 @@ mod tests {
     use super::*;
 
     fn read(line: &str) -> Result<Option<Operation>, String> {
-        parse(line, Encodings::default())
+        parse(line, Encodings::default(), &mut IgnoredNames::default())
     }
 
     fn put(key: &'static [u8], value: &'static [u8]) -> Operation {
@@ -222,7 +220,12 @@ mod tests {
         let key = Bytes::from_static(b"a");
         let value = Bytes::from_static(b"b");
         let brief = Operation::Put { key, value, expiry: Some(Expiry::After(Duration::from_secs(90))) };
-        for line in ["put a b --ttl '1m 30s'", "put a b --ttl=90s", r#"{"key":"a","value":"b","ttl_ms":90000}"#] {
+        for line in [
+            "put a b --ttl '1m 30s'",
+            "put a b --ttl=90s",
+            r#"{"key":"a","value":"b","ttl_ms":90000}"#,
+            r#"{"key":"a","value":"b","ttl":"90s"}"#,
+        ] {
             assert_eq!(read(line), Ok(Some(brief.clone())), "{line}");
         }
         assert_eq!(read("put --ttl 10s"), Ok(Some(put(b"--ttl", b"10s"))));
@@ -240,6 +243,12 @@ mod tests {
     }
 
     #[test]
+    fn numbers_and_objects_are_stored_as_json() {
+        assert_eq!(read(r#"{"key": 7, "value": 1.50}"#), Ok(Some(put(b"7", b"1.50"))));
+        assert_eq!(read(r#"{"key": "a", "value": {"z": 1, "a": []}}"#), Ok(Some(put(b"a", br#"{"z":1,"a":[]}"#))));
+    }
+
+    #[test]
     fn blank_lines_and_comments_are_nothing() {
         assert_eq!(read("  "), Ok(None));
         assert_eq!(read("# put a b"), Ok(None));
@@ -253,8 +262,11 @@ mod tests {
     #[test]
     fn encodings_hold_for_words() {
         let encodings = Encodings { key: Encoding::Hex, value: Encoding::Base64 };
-        assert_eq!(parse("put 00ff /w==", encodings), Ok(Some(put(b"\x00\xff", b"\xff"))));
-        assert!(parse("put zz /w==", encodings).is_err());
+        assert_eq!(
+            parse("put 00ff /w==", encodings, &mut IgnoredNames::default()),
+            Ok(Some(put(b"\x00\xff", b"\xff")))
+        );
+        assert!(parse("put zz /w==", encodings, &mut IgnoredNames::default()).is_err());
     }
 
     #[test]
@@ -284,7 +296,7 @@ mod tests {
             ("get a", "must begin with put"),
             ("[{\"key\": \"a\", \"value\": \"b\"}]", "jq -c '.[]'"),
             ("put \"a b", "quote"),
-            ("{\"key\":1,\"value\":\"\"}", "must be a string"),
+            ("{\"key\":[1],\"value\":\"\"}", "must be a string"),
             ("{\"value\":\"x\"}", "key is missing"),
             ("{\"op\":\"del\",\"key\":\"a\",\"value\":\"b\"}", "only a key"),
             ("{\"key\":\"a\",\"value\":\"b\",\"ttl_ms\":0}", "ttl_ms is 0"),

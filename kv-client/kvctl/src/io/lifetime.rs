@@ -1,20 +1,14 @@
-//! Parses and formats TTLs and expiry times in arguments, JSON and table cells.
+//! Parses TTLs and expiry times in arguments, and formats them.
 //!
-//! Invariants: [`take_json`] reads the output of [`put_json`].
-//!
-//! Not here: the commands that change a key's TTL (`expiry`).
+//! Not here: the commands that change a key's TTL (`expiry`), the columns and fields of files (`expiry_fields`).
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use kv_client::{LeaseId, TimeToLive};
 use kv_proto::duration;
-use kv_proto::limits::{EXPIRES_MS_MAX, TTL_MS_MAX};
-use kv_proto::timestamp;
+use kv_proto::limits::TTL_MS_MAX;
 use kv_view::human;
 use serde_json::{Map, Value};
-
-use crate::io::file_format::EXPIRES_MS;
-use crate::io::values;
 
 /// Example durations for error messages.
 const EXAMPLES: &str = "as in 10s, 5m or 1h 30m";
@@ -103,68 +97,6 @@ pub(crate) fn put_json(object: &mut Map<String, Value>, ttl: TimeToLive) {
     }
 }
 
-/// Reads `ttl_ms`, or the `expires_ms` of an exported file. A null field counts as absent.
-pub(crate) fn take_json(object: &Map<String, Value>) -> Result<Option<Expiry>, String> {
-    let now = timestamp::now_ms();
-    let is_absolute = object.get(EXPIRES_MS).is_some_and(|given| !given.is_null());
-    let expiry = |end: u64| match end.saturating_sub(now) {
-        0 => Err(format!("{EXPIRES_MS} has passed: remove the line, or use kvctl import, which skips it")),
-        _ if end > EXPIRES_MS_MAX => Err(format!("{EXPIRES_MS} is after the year 9999: remove the field")),
-        _ if is_absolute => Ok(Expiry::At(UNIX_EPOCH + Duration::from_millis(end))),
-        left => Ok(Expiry::After(Duration::from_millis(left))),
-    };
-    take_expires_ms(object, now)?.map(expiry).transpose()
-}
-
-/// Returns an entry's expiry time in Unix milliseconds, which may be in the past. A TTL counts from `now_ms`.
-pub(crate) fn take_expires_ms(object: &Map<String, Value>, now_ms: u64) -> Result<Option<u64>, String> {
-    let given = |name: &str| object.get(name).filter(|given| !given.is_null());
-    match (given("ttl_ms"), given(EXPIRES_MS)) {
-        (None, None) => Ok(None),
-        (Some(ttl), None) => {
-            let ms = ttl.as_u64().filter(|ms| (1..=TTL_MS_MAX).contains(ms));
-            let ms = ms.ok_or_else(|| format!("ttl_ms is {ttl}; it must be a whole number from 1 to {TTL_MS_MAX}"))?;
-            Ok(Some(now_ms.saturating_add(ms)))
-        }
-        (None, Some(Value::String(text))) => parse_expires_ms(text),
-        (None, Some(end)) => parse_expires_ms(&end.to_string()),
-        (Some(_), Some(_)) => Err(format!("both ttl_ms and {EXPIRES_MS} are set")),
-    }
-}
-
-/// Parses an expiry time in Unix milliseconds; empty text means no expiry. Accepts the number formats of spreadsheets,
-/// such as a trailing `.0`.
-pub(crate) fn parse_expires_ms(text: &str) -> Result<Option<u64>, String> {
-    let text = text.trim();
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let plain = text.strip_suffix(".0").unwrap_or(text).parse().ok();
-    plain.or_else(|| exact_exponent_form(text)).or_else(|| grouped_digits(text)).map(Some).ok_or_else(|| {
-        let is_short = text.contains(['E', 'e']) && text.starts_with(|first: char| first.is_ascii_digit());
-        let hint = if is_short { "; a spreadsheet rounded it: format the column as text" } else { "" };
-        format!("{EXPIRES_MS} is {}, not a time in milliseconds since 1970{hint}", values::shorten(text, 30))
-    })
-}
-
-/// Reads a whole number such as `4.102444800000E+12`. None if the text lacks digits, because a spreadsheet has then
-/// rounded the number.
-fn exact_exponent_form(text: &str) -> Option<u64> {
-    let (mantissa, exponent) = text.split_once(['e', 'E'])?;
-    let (whole, fraction) = mantissa.split_once(['.', ','])?;
-    let (digits, rest) = fraction.split_at_checked(exponent.parse().ok()?)?;
-    rest.bytes().all(|digit| digit == b'0').then(|| format!("{whole}{digits}").parse().ok())?
-}
-
-/// Reads a number such as `4,102,444,800,000`. None if it has a single separator, which could be a decimal mark.
-fn grouped_digits(text: &str) -> Option<u64> {
-    let separator = text.chars().find(|character| ",.' \u{a0}\u{202f}".contains(*character))?;
-    let groups: Vec<&str> = text.split(separator).collect();
-    let (first, rest) = groups.split_first()?;
-    let is_grouped = (1..=3).contains(&first.len()) && rest.len() > 1 && rest.iter().all(|group| group.len() == 3);
-    is_grouped.then(|| groups.concat().parse().ok())?
-}
-
 /// Converts a duration to whole milliseconds, saturating on overflow.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -204,49 +136,6 @@ mod tests {
         ] {
             let error = parse_expiry_time(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
-        }
-    }
-
-    #[test]
-    fn a_moment_that_has_passed_is_no_time_to_live() {
-        let object = |end: u64| [(EXPIRES_MS.to_owned(), end.into())].into_iter().collect::<Map<String, Value>>();
-        let end = timestamp::now_ms() + 86_400_000;
-        assert_eq!(take_json(&object(end)), Ok(Some(Expiry::At(UNIX_EPOCH + Duration::from_millis(end)))));
-        assert!(take_json(&object(u64::MAX)).unwrap_err().contains("after the year 9999"));
-        assert!(take_json(&object(1)).unwrap_err().contains("has passed"));
-        assert_eq!(take_expires_ms(&object(1), 7), Ok(Some(1)));
-        assert_eq!([" 7.0", "7", ""].map(parse_expires_ms), [Ok(Some(7)), Ok(Some(7)), Ok(None)]);
-        assert!(parse_expires_ms("1.7E+12").unwrap_err().contains("a spreadsheet rounded it"));
-    }
-
-    #[test]
-    fn a_formatted_expiry_time_is_read_only_if_it_is_exact() {
-        for text in [
-            "4.102444800001E+12",
-            "4,102444800001E+12",
-            "4.102444800001000000e+12",
-            "4,102,444,800,001",
-            "4.102.444.800.001",
-            "4\u{a0}102\u{a0}444\u{a0}800\u{a0}001",
-        ] {
-            assert_eq!(parse_expires_ms(text), Ok(Some(4_102_444_800_001)), "{text}");
-        }
-        for text in ["4.10244E+12", "4.1024448000015E+12", "4.1E-1", "4,102", "4,102,44", "4,102.444,800", "-4,102,444"]
-        {
-            assert!(parse_expires_ms(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn json_brings_a_time_to_live_back() {
-        for ttl in [None, Some(Duration::from_millis(1)), Some(TTL_MAX)] {
-            let mut object = Map::new();
-            put_json(&mut object, ttl.map_or(TimeToLive::Forever, TimeToLive::Left));
-            assert_eq!(take_json(&object), Ok(ttl.map(Expiry::After)));
-        }
-        for wrong in [0.into(), (-1).into(), 1.5.into(), "10s".into(), (TTL_MS_MAX + 1).into()] {
-            let object: Map<String, Value> = [("ttl_ms".to_owned(), wrong)].into_iter().collect();
-            assert!(take_json(&object).unwrap_err().contains("whole number"), "{object:?}");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Converts keys and values between bytes and text: decodes arguments, escapes terminal output, and reads JSON
-//! losslessly.
+//! Converts keys and values between bytes and text: decodes arguments and escapes terminal output.
 //!
 //! Not here: the escaping rules (`kv_view::text`), tables (`output`), the batch line format (`batch_format`).
 
@@ -9,7 +8,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 pub(crate) use kv_view::text::{is_harmless_text, put_json, shorten, show};
-use serde_json::{Map, Value};
 
 use crate::io::exit::Failure;
 use crate::io::input::Input;
@@ -54,20 +52,6 @@ impl Encoding {
             Self::Hex => hex::encode(bytes),
             Self::Base64 => STANDARD.encode(bytes),
         }
-    }
-}
-
-/// Reads a field that [`put_json`] wrote, as text or base64. Returns `None` if neither form is present.
-pub(crate) fn take_json(object: &Map<String, Value>, name: &str) -> Result<Option<Bytes>, String> {
-    let encoded_name = format!("{name}_base64");
-    match (object.get(name), object.get(&encoded_name)) {
-        (None, None) => Ok(None),
-        (Some(Value::String(text)), None) => Ok(Some(Bytes::copy_from_slice(text.as_bytes()))),
-        (None, Some(Value::String(text))) => {
-            STANDARD.decode(text).map(|bytes| Some(bytes.into())).map_err(|error| format!("{encoded_name}: {error}"))
-        }
-        (Some(_), Some(_)) => Err(format!("both {name} and {encoded_name} are set")),
-        (Some(_), None) | (None, Some(_)) => Err(format!("{name} must be a string")),
     }
 }
 
@@ -141,23 +125,11 @@ mod tests {
             assert!(show(&bytes).chars().all(|character| !character.is_control()));
         }
         #[test]
-        fn json_brings_back_every_byte(bytes: Vec<u8>) {
-            let mut object = Map::new();
-            put_json(&mut object, "value", &bytes);
-            assert_eq!(take_json(&object, "value").unwrap().unwrap(), bytes);
-        }
-        #[test]
         fn hex_and_base64_bring_back_every_byte(bytes: Vec<u8>) {
             for encoding in [Encoding::Hex, Encoding::Base64] {
                 assert_eq!(encoding.decode("value", &encoding.show(&bytes)).unwrap(), bytes);
             }
         }
-    }
-
-    #[test]
-    fn a_field_that_is_given_twice_is_refused() {
-        let object = serde_json::json!({ "key": "a", "key_base64": "YQ==" });
-        assert!(take_json(object.as_object().unwrap(), "key").is_err());
     }
 
     #[test]

@@ -23,6 +23,10 @@ pub(super) const TARGET: Target = Target {
         },
         Parser { check: |input| import("--format=jsonl", input), seeds: json_seeds },
         Parser {
+            check: |input| import("--format=json-object", input),
+            seeds: || texts(&["{\n\"a\": 1.50,\n\"b\": {\"c\": [\"}\"]}\n}"]),
+        },
+        Parser {
             check: |input| import("--format=jsonl --key-column=id --from-line=2", input),
             seeds: || texts(&["\n{\"id\":1}"]),
         },
@@ -83,6 +87,7 @@ fn import(options: &str, input: &[u8]) -> Option<()> {
 fn csv_seeds() -> Seeds {
     let mut seeds = texts(&[
         "key,value,key_base64,expires_ms\r\na,\"b\n\"\"c\",,\"4,102,444,800,000\"\r\n'=1,2,PTE=,\r\n",
+        "key,value,ttl,expires_at\na,1,1 day 01:00:00,\nb,2,,2100-01-01 00:00:00.5+01\n",
         "sep=;\nTitle\n\nKey; Value\na; 1\nTotal; 1\n",
     ]);
     seeds.push(utf16("key\tvalue\na\t1\n"));

@@ -18,6 +18,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::io::batch_format::{Encodings, Operation, parse};
 use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::ignored::IgnoredNames;
 use crate::io::lifetime::Expiry;
 use crate::io::lines::Lines;
 use crate::io::progress::Progress;
@@ -41,7 +42,7 @@ Each line is one write, as words or as JSON:
   put KEY VALUE [--ttl 10s]
   del KEY
   {\"key\": \"a\", \"value\": \"b\"}        key_base64 and value_base64 for binary data
-  {\"key\": \"a\", \"value\": \"b\", \"ttl_ms\": 10000}
+  {\"key\": \"a\", \"value\": \"b\", \"ttl\": \"10s\"}    or ttl_ms, expires_at, expires_ms
   {\"op\": \"del\", \"key\": \"a\"}
 Quote words that contain spaces: '...' is literal, and \"...\" supports \\n, \\t and \\xNN for any
 byte. A VALUE that is a JSON object or array needs no quotes. Empty lines and lines that begin
@@ -79,14 +80,17 @@ impl Context {
         };
         let mut group = Group::default();
         let mut counts = BatchCounts::default();
+        let mut ignored = IgnoredNames::default();
+        let mut warnings = Vec::new();
         lines.skip_to(args.from_line).await?;
         loop {
             let next = lines.next().await;
             // Buffered writes that precede an invalid line have not been sent yet.
             let not_applied = group.writes().first().map_or(lines.number, |(line, _)| *line);
             let Some(line) = next.map_err(|failure| invalid_line(failure, &counts, not_applied))? else { break };
-            let operation =
-                parse(&line, encodings).map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
+            let operation = parse(&line, encodings, &mut ignored)
+                .map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
+            warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             let Some(operation) = operation else { continue };
             let (key, value) = operation.row();
             self.check_row_write(key, value).map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
@@ -105,11 +109,21 @@ impl Context {
             self.apply_group(&group, &mut counts).await?;
         }
         drop(progress);
-        let json =
-            json!({ "applied": counts.applied, "deleted": counts.deletes_that_found_a_key, "atomic": args.atomic });
+        let json = json!({
+            "applied": counts.applied,
+            "deleted": counts.deletes_that_found_a_key,
+            "atomic": args.atomic,
+            "warnings": warnings,
+        });
         let together = if args.atomic { " together" } else { "" };
         self.output.show(json, |_| format!("{} applied{together}", human::count(count(counts.applied), "write")))?;
         Ok(Exit::Ok)
+    }
+
+    /// Prints and returns a warning if the last line has ignored fields that no earlier line had.
+    pub(super) fn report_ignored_fields(&self, ignored: &mut IgnoredNames, lines: &Lines) -> Option<String> {
+        let warning = ignored.take_warning("field").map(|names| format!("{}: {names}", lines.location()));
+        warning.inspect(|warning| self.output.note(warning))
     }
 
     async fn apply_atomically(&self, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {

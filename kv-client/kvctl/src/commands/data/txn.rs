@@ -18,6 +18,7 @@ use crate::commands::data::put_get_del::entry_json;
 use crate::context::Context;
 use crate::io::batch_format::{Encodings, Operation, parse, read_ttl};
 use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::ignored::IgnoredNames;
 use crate::io::lifetime::Expiry;
 use crate::io::lines::Lines;
 use crate::io::output::Grid;
@@ -117,8 +118,11 @@ impl Context {
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
         let mut lines = Lines::open(&args.file).await?;
         let mut steps = Vec::new();
+        let mut ignored = IgnoredNames::default();
+        let mut warnings = Vec::new();
         while let Some(line) = lines.next().await? {
-            let step = read_step(&line, encodings).map_err(|why| lines.error(&why))?;
+            let step = read_step(&line, encodings, &mut ignored).map_err(|why| lines.error(&why))?;
+            warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             if let Some((key, value)) = step.as_ref().and_then(Step::written_row) {
                 self.check_row_write(key, value).map_err(|why| lines.error(&why))?;
             }
@@ -142,6 +146,7 @@ impl Context {
             "applied": writes,
             "version": version,
             "commands": done.iter().map(to_json).collect::<Vec<_>>(),
+            "warnings": warnings,
         });
         self.output.show(json, |style| {
             let mut grid = Grid::new(&[">LINE", "COMMAND", "RESULT"]);
@@ -260,11 +265,11 @@ async fn run(
     Ok(done)
 }
 
-/// Parses one line. Returns `None` for empty lines and comments.
-pub(crate) fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
+/// Parses one line, and adds its unused JSON fields to `ignored`. Returns `None` for empty lines and comments.
+pub(crate) fn read_step(line: &str, encodings: Encodings, ignored: &mut IgnoredNames) -> Result<Option<Step>, String> {
     let first = line.split_whitespace().next().unwrap_or_default();
     if matches!(first, "" | "put" | "del") || first.starts_with(['#', '{']) {
-        return Ok(parse(line, encodings)?.map(Step::Write));
+        return Ok(parse(line, encodings, ignored)?.map(Step::Write));
     }
     let words = words::split_bytes(line.trim())?;
     let key = |word: &[u8]| encodings.key(word);
@@ -326,7 +331,7 @@ mod tests {
 
     #[test]
     fn commands_are_read_like_the_lines_of_a_batch() {
-        let step = |line: &str| read_step(line, Encodings::default());
+        let step = |line: &str| read_step(line, Encodings::default(), &mut IgnoredNames::default());
         let bytes = Bytes::from_static;
         for (line, expected) in [
             ("is ann 'two words'", Step::Is(bytes(b"ann"), bytes(b"two words"))),

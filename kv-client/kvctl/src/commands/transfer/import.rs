@@ -16,15 +16,14 @@ use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::redis_rows::{collection_type, database};
 use kv_proto::timestamp;
 use kv_view::human;
-use serde_json::json;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::Collections;
-use self::columns::ColumnArgs;
-use self::load::{Loader, WriteCounts};
+use self::load::Loader;
 use self::record::{Chunk, Locator, Record, RecordError, Sink};
-use self::skipped::SkippedEntries;
+use self::report::{ERRORS_SHOWN_MAX, InputStats};
+use self::selection::ColumnArgs;
 use self::source::SourceFormat;
 use self::table::{CsvLayout, CsvOptions};
 use crate::commands::data::redis::import::TypedArgs;
@@ -34,29 +33,30 @@ use crate::io::batch_format::{Encodings, usable_key, usable_value};
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
 
-// The writers come first, then format detection, the readers, and their shared modules.
+// The writers come first, then the readers, and their shared modules.
 pub(crate) mod fuzzing;
+mod report;
 mod load;
 mod collections;
 
-mod source;
 mod json;
 mod table;
 mod sqlite;
 mod postgres;
 mod dump;
 
+mod source;
 mod header;
 mod columns;
+mod json_entry;
+mod json_stream;
+mod selection;
 mod text;
 mod skipped;
 mod record;
 
 #[cfg(test)]
 mod tests;
-
-/// Maximum number of errors that `--dry-run` prints; the rest are only counted.
-const ERRORS_SHOWN_MAX: usize = 10;
 
 /// The result of a reader: descriptions of the source's data that kv cannot represent.
 type ReadResult = Result<Vec<String>, Failure>;
@@ -124,6 +124,19 @@ impl ImportArgs {
         }
     }
 
+    /// Refuses the options that select columns if the file has none.
+    fn check_columns(&self, source: SourceFormat) -> Result<(), Failure> {
+        let (given, what) = match source {
+            SourceFormat::JsonObject => {
+                let key_column = self.chosen.key_column.as_ref().map(|_| "--key-column");
+                (key_column.or_else(|| self.chosen.expiry_option()), "--format json-object")
+            }
+            SourceFormat::Rdb | SourceFormat::Etcd => (self.chosen.expiry_option(), "a dump"),
+            SourceFormat::Jsonl | SourceFormat::Csv | SourceFormat::Tsv | SourceFormat::Sqlite => return Ok(()),
+        };
+        given.map_or(Ok(()), |option| Err(Failure::usage(format!("{option} does not apply to {what}"))))
+    }
+
     /// Refuses the options that would have no effect on an import into the Redis databases.
     fn check_typed(&self) -> Result<(), Failure> {
         let given = [
@@ -132,7 +145,8 @@ impl ImportArgs {
             ("--prefix", self.prefix.is_some()),
             ("--if-absent", self.if_absent),
         ];
-        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+        let given = given.into_iter().find_map(|(option, is_given)| is_given.then_some(option));
+        let Some(option) = given.or_else(|| self.chosen.expiry_option()) else { return Ok(()) };
         let advice = if self.dry_run { "`kvctl redis check URL` checks a server for compatibility" } else { "" };
         Err(Failure::usage(format!("{option} does not apply to an import into the Redis databases")).advise(advice))
     }
@@ -149,32 +163,18 @@ struct SourceInfo {
     can_resume: bool,
 }
 
-/// Statistics of the input read so far.
-#[derive(Debug, Default)]
-struct InputStats {
-    entries: u64,
-    /// The total size of keys and values.
-    bytes: u64,
-    expired: u64,
-    /// Whether the file has Redis collections although the keyspace is not a Redis database.
-    has_stray_collections: bool,
-    faults: u64,
-    first_faults: Vec<String>,
-    skipped: SkippedEntries,
-    warnings: Vec<String>,
-    /// Descriptions of the source's data that kv cannot represent.
-    left_out: Vec<String>,
-}
-
 /// Prepares each entry for writing.
 struct RecordTransform<'a> {
     prefix: &'a Bytes,
     now_ms: u64,
+    /// Whether `--no-expiry` is set.
+    drops_expiry: bool,
 }
 
 impl RecordTransform<'_> {
     /// Adds the prefix and validates the entry. Returns `None` if it has expired.
     fn apply(&self, mut record: Record) -> Result<Option<Record>, String> {
+        record.expires_ms = record.expires_ms.filter(|_| !self.drops_expiry);
         if record.expires_ms.is_some_and(|end| end <= self.now_ms) {
             return Ok(None);
         }
@@ -185,7 +185,7 @@ impl RecordTransform<'_> {
         record.value = usable_value(record.value)?;
         match record.expires_ms {
             Some(end) if end > EXPIRES_MS_MAX => {
-                Err("the entry expires after the year 9999: remove expires_ms".to_owned())
+                Err("the entry expires after the year 9999: remove its expiry time".to_owned())
             }
             Some(_) | None => Ok(Some(record)),
         }
@@ -199,6 +199,7 @@ impl Context {
             args.check_typed()?;
             return self.import_live(url, args.database, &args.databases).await;
         }
+        args.chosen.expiry_fields().map_err(Failure::usage)?;
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
         if let Some(url) = args.file.to_str().filter(|text| postgres::is_url(text)) {
             args.check_postgres()?;
@@ -214,6 +215,7 @@ impl Context {
             return self.import_typed(&args.file, args.database, &args.databases).await;
         }
         let source = SourceFormat::of(&args.file, args.file_format).await?;
+        args.check_columns(source)?;
         let origin = SourceInfo {
             locator: source.locator(&args.file),
             text_bytes: source::length(&args.file).filter(|_| source.is_text()),
@@ -251,7 +253,9 @@ impl Context {
         let mut stats = InputStats::default();
         loader.can_resume = can_resume;
         while let Some(chunk) = loader.drive_until(chunks.recv()).await? {
-            let transform = RecordTransform { prefix: &prefix, now_ms: timestamp::now_ms() };
+            let transform =
+                RecordTransform { prefix: &prefix, now_ms: timestamp::now_ms(), drops_expiry: args.chosen.no_expiry };
+            loader.shares_positions = chunk.shares_lines;
             chunk.warnings.iter().for_each(|warning| self.output.note(warning));
             stats.warnings.extend(chunk.warnings);
             for found in chunk.found {
@@ -267,6 +271,7 @@ impl Context {
                         return Ok(None);
                     };
                     stats.bytes += (record.key.len() + record.value.len()) as u64;
+                    stats.expiring += u64::from(record.expires_ms.is_some());
                     let Some(collections) = &mut collections else {
                         stats.has_stray_collections |= collection_type(&record.value).is_some();
                         return Ok(Some(record));
@@ -339,6 +344,9 @@ impl Context {
         if stats.left_out.iter().any(|what| what.starts_with("streams") || what.starts_with("keys of database")) {
             self.output.note("--typed imports a whole Redis dump with its types, for Redis clients");
         }
+        if stats.expiring > 0 {
+            self.output.note(&format!("the source sets an expiry time for {}", human::entries(stats.expiring)));
+        }
         if stats.has_stray_collections {
             self.output.note("the file holds Redis collections, which are usable only in a Redis database: import it with -k redis0, for example");
         }
@@ -350,73 +358,6 @@ impl Context {
             self.output.note("without --dry-run, entries that cannot be stored are skipped and the others are written");
         }
         if args.dry_run { self.show_validation(&stats) } else { self.show_import_result(&stats, loader.done) }
-    }
-
-    fn show_validation(&self, stats: &InputStats) -> Result<Exit, Failure> {
-        let json = json!({
-            "dry_run": true,
-            "entries": stats.entries,
-            "bytes": stats.bytes,
-            "expired": stats.expired,
-            "faults": stats.faults,
-            "first_faults": stats.first_faults,
-            "left_out": stats.left_out,
-            "warnings": stats.warnings,
-        });
-        self.output.show(json, |_| {
-            let mut lines = stats.first_faults.clone();
-            let more = stats.faults.saturating_sub(lines.len() as u64);
-            lines.extend((more > 0).then(|| format!("and {} more", human::grouped(more))));
-            lines.push(format!(
-                "{}{}",
-                stats.text(),
-                match stats.faults {
-                    0 => "; nothing was written".to_owned(),
-                    faults => format!("; {} invalid; nothing was written", human::grouped(faults)),
-                }
-            ));
-            lines.join("\n")
-        })?;
-        Ok(if stats.faults == 0 { Exit::Ok } else { Exit::Usage })
-    }
-
-    fn show_import_result(&self, stats: &InputStats, done: WriteCounts) -> Result<Exit, Failure> {
-        let WriteCounts { written, existed } = done;
-        let json = json!({
-            "entries": written,
-            "bytes": stats.bytes,
-            "expired": stats.expired,
-            "existed": existed,
-            "skipped": stats.skipped.count,
-            "first_skipped": stats.skipped.first,
-            "left_out": stats.left_out,
-            "warnings": stats.warnings,
-        });
-        self.output.show(json, |_| {
-            let existed = if existed == 0 { String::new() } else { format!("; {} existed", human::entries(existed)) };
-            format!("{} written{existed}{}{}", human::entries(written), stats.expired_text(), stats.skipped.summary())
-        })?;
-        Ok(stats.skipped.exit())
-    }
-}
-
-impl InputStats {
-    fn note(&mut self, fault: &Failure) {
-        self.faults += 1;
-        if self.first_faults.len() < ERRORS_SHOWN_MAX {
-            self.first_faults.push(fault.to_string());
-        }
-    }
-
-    fn text(&self) -> String {
-        format!("{} of {}{}", human::entries(self.entries), human::size(self.bytes), self.expired_text())
-    }
-
-    fn expired_text(&self) -> String {
-        match self.expired {
-            0 => String::new(),
-            expired => format!("; {} skipped as expired", human::grouped(expired)),
-        }
     }
 }
 
@@ -440,6 +381,7 @@ fn read_file(args: ImportArgs, source: SourceFormat, encodings: Encodings, sink:
     let ImportArgs { file, chosen, layout, table, database, .. } = args;
     match source {
         SourceFormat::Jsonl => json::read(&file, &chosen, encodings, sink)?,
+        SourceFormat::JsonObject => json::read_flat(&file, sink)?,
         SourceFormat::Csv | SourceFormat::Tsv => table::read(&file, &CsvOptions { chosen, layout, encodings }, sink)?,
         SourceFormat::Sqlite => sqlite::read(&file, table.as_deref(), &chosen, encodings, sink)?,
         SourceFormat::Rdb => return dump::read_redis(&file, database.unwrap_or(0), sink),

@@ -9,29 +9,16 @@ use std::collections::HashSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kv_proto::timestamp;
 use rusqlite::types::ValueRef;
 use serde::Serializer as _;
 use serde_json::Value;
 
 use super::record::Record;
+use super::selection::{ColumnArgs, is_alike, list_names, with_expiry_hint};
 use crate::io::batch_format::Encodings;
-use crate::io::file_format::{EXPIRES_MS, KEY, KEY_BASE64, VALUE, VALUE_BASE64, is_formula, unescape_formula};
-use crate::io::lifetime;
-use crate::io::values;
-
-/// Maximum length of the list of column names in an error message.
-const NAMES_CHARS_MAX: usize = 200;
-
-/// The options that select the key and value columns.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct ColumnArgs {
-    /// The column or JSON field that holds the keys
-    #[arg(long, value_name = "NAME")]
-    pub(super) key_column: Option<String>,
-    /// The column or JSON field that holds the values. Default with --key-column: the whole row, as a JSON object
-    #[arg(long, value_name = "NAME", requires = "key_column")]
-    pub(super) value_column: Option<String>,
-}
+use crate::io::expiry_fields::{ExpiryFormat, RowExpiry};
+use crate::io::file_format::{KEY, KEY_BASE64, VALUE, VALUE_BASE64, is_formula, unescape_formula};
 
 /// The columns that can supply a key or a value: one for text and one for base64.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +38,8 @@ pub(super) struct Columns {
     key: Field,
     /// `None` if the whole row is the value.
     value: Option<Field>,
-    expires_ms: Option<usize>,
+    /// The positions and notations of the columns that make a key expire.
+    expiry: Vec<(usize, ExpiryFormat)>,
 }
 
 impl Columns {
@@ -82,8 +70,15 @@ impl Columns {
         if let Some(name) = twice.filter(|_| value.is_none()) {
             return Err(format!("two columns are called {name}, but the fields of a JSON object must be unique"));
         }
-        let expires_ms = if value.is_none() { None } else { only(EXPIRES_MS)? };
-        Ok(Self { names, key, value, expires_ms })
+        let mut expiry = Vec::new();
+        for (name, format) in chosen.expiry_fields()? {
+            match only(name)? {
+                Some(at) => expiry.push((at, format)),
+                None if chosen.expiry_column.is_some() => return Err(missing(name, &names)),
+                None => {}
+            }
+        }
+        Ok(Self { names, key, value, expiry })
     }
 
     /// Returns the number of columns.
@@ -100,8 +95,19 @@ impl Columns {
     /// whole row does not count.
     pub(super) fn reads(&self, at: usize) -> bool {
         let mut fields = [Some(&self.key), self.value.as_ref()].into_iter().flatten();
-        self.expires_ms == Some(at)
+        self.expiry.iter().any(|(known, _)| *known == at)
             || fields.any(|field| [field.text, field.base64, field.escape_marker].contains(&Some(at)))
+    }
+
+    /// Returns the names of the columns that supply neither the key, nor the value, nor the expiry time.
+    pub(super) fn unused(&self) -> impl Iterator<Item = &str> {
+        let unused = self.names.iter().enumerate().filter(|(at, name)| !name.is_empty() && !self.reads(*at));
+        unused.map(|(_, name)| name.as_str())
+    }
+
+    /// Returns the positions of the unused columns that have no name.
+    pub(super) fn unnamed(&self) -> impl Iterator<Item = usize> {
+        self.names.iter().enumerate().filter(|(at, name)| name.is_empty() && !self.reads(*at)).map(|(at, _)| at)
     }
 
     /// Returns whether a row is filled like a data row and not like a title: it has a key and a value or, if the value
@@ -133,8 +139,23 @@ impl Columns {
             Some(value) => value.read(&cell, |word| encodings.value(word))?,
             None => self.row(&cell)?,
         };
-        let expires_ms = self.expires_ms.map_or(Ok(None), |at| expiry_ms(cell(at)))?;
-        Ok(Record { position, key, value, expires_ms })
+        Ok(Record { position, key, value, expires_ms: self.expires_ms(cell)? })
+    }
+
+    /// Returns the expiry time of a row in Unix milliseconds. A TTL counts from now.
+    pub(super) fn expires_ms<'a>(&self, cell: impl Fn(usize) -> ValueRef<'a>) -> Result<Option<u64>, String> {
+        let mut expiry = RowExpiry::default();
+        for (at, format) in &self.expiry {
+            let text = match cell(*at) {
+                ValueRef::Null => continue,
+                ValueRef::Integer(number) => number.to_string().into(),
+                ValueRef::Real(number) => number.to_string().into(),
+                ValueRef::Text(text) | ValueRef::Blob(text) => String::from_utf8_lossy(text),
+            };
+            let name = self.names.get(*at).map_or("", String::as_str);
+            expiry.add((name, *format), &text).map_err(with_expiry_hint)?;
+        }
+        Ok(expiry.expires_ms(timestamp::now_ms()))
     }
 
     /// Returns a JSON object of all columns, in their order.
@@ -192,15 +213,10 @@ fn encodes_formula(cell: ValueRef<'_>) -> bool {
     matches!(cell, ValueRef::Text(text) if STANDARD.decode(text).is_ok_and(|bytes| is_formula(&bytes)))
 }
 
-/// Normalizes case and punctuation, so that `Expires ms` matches `expires_ms`.
-fn folded(name: &str) -> String {
-    name.chars().filter(|character| character.is_alphanumeric()).flat_map(char::to_lowercase).collect()
-}
-
 /// Finds the one column with this name. An exact match takes precedence over normalized ones.
 fn only(names: &[String], name: &str) -> Result<Option<usize>, String> {
     let exact = names.iter().position(|known| known == name);
-    let mut like = names.iter().enumerate().filter(|(_, known)| !known.is_empty() && folded(known) == folded(name));
+    let mut like = names.iter().enumerate().filter(|(_, known)| !known.is_empty() && is_alike(known, name));
     match (exact, like.next(), like.next()) {
         (Some(at), _, None) | (None, Some((at, _)), None) => Ok(Some(at)),
         (Some(at), ..) if names.iter().filter(|known| *known == name).count() == 1 => Ok(Some(at)),
@@ -210,23 +226,11 @@ fn only(names: &[String], name: &str) -> Result<Option<usize>, String> {
 }
 
 fn missing(name: &str, names: &[String]) -> String {
-    let named: Vec<&str> = names.iter().map(String::as_str).filter(|name| !name.is_empty()).collect();
-    let available = values::shorten(&values::show(named.join(", ").as_bytes()), NAMES_CHARS_MAX);
-    format!("no column is called {name}; the columns are: {available}")
+    format!("no column is called {name}; the columns are: {}", list_names(names.iter().map(String::as_str)))
 }
 
 fn is_empty(cell: ValueRef<'_>) -> bool {
     matches!(cell, ValueRef::Null | ValueRef::Text(b"") | ValueRef::Blob(b""))
-}
-
-/// Parses an expiry time in Unix milliseconds.
-fn expiry_ms(cell: ValueRef<'_>) -> Result<Option<u64>, String> {
-    match cell {
-        ValueRef::Null => Ok(None),
-        ValueRef::Integer(number) => lifetime::parse_expires_ms(&number.to_string()),
-        ValueRef::Real(number) => lifetime::parse_expires_ms(&number.to_string()),
-        ValueRef::Text(text) | ValueRef::Blob(text) => lifetime::parse_expires_ms(&String::from_utf8_lossy(text)),
-    }
 }
 
 /// Converts a cell to JSON. The flag is false if the cell had to be encoded as base64.
@@ -260,7 +264,7 @@ mod tests {
     }
 
     fn chosen(key: &str, value: Option<&str>) -> ColumnArgs {
-        ColumnArgs { key_column: Some(key.to_owned()), value_column: value.map(str::to_owned) }
+        ColumnArgs { key_column: Some(key.to_owned()), value_column: value.map(str::to_owned), ..ColumnArgs::default() }
     }
 
     #[test]

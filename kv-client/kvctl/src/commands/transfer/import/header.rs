@@ -12,7 +12,8 @@ use std::cmp::Reverse;
 
 use csv::{ByteRecord, ReaderBuilder};
 
-use super::columns::{ColumnArgs, Columns};
+use super::columns::Columns;
+use super::selection::ColumnArgs;
 use super::text::END;
 
 /// How many rows are searched for the header. Blank rows do not count.

@@ -69,9 +69,9 @@ impl Group {
 /// A failure, with the first position that is not known to be applied.
 type PositionedFailure = (u64, Failure);
 
-/// The result of the group that begins at position `first`.
+/// The result of the group with this sequence number.
 struct GroupResult {
-    first: u64,
+    number: u64,
     done: WriteCounts,
     failed: Option<PositionedFailure>,
 }
@@ -91,10 +91,13 @@ pub(super) struct Loader<'a> {
     if_absent: bool,
     pending: Group,
     sent: FuturesUnordered<LocalBoxFuture<'a, GroupResult>>,
-    /// The keys of each group in flight, by the group's first position.
-    keys: BTreeMap<u64, HashSet<Bytes>>,
-    /// The position after the last entry added.
+    /// The first position and the keys of each group in flight, by sequence number.
+    in_flight: BTreeMap<u64, (u64, HashSet<Bytes>)>,
+    groups_sent: u64,
+    /// The first position that an entry not yet added can have.
     next: u64,
+    /// Whether entries may have the same position, as in a JSON array on one line.
+    pub(super) shares_positions: bool,
     /// The first position that another writer has yet to write. A resumed import must not begin after it.
     pub(super) open_elsewhere: Option<u64>,
     /// Whether `--from-line` can resume the import, which requires stable positions in the source.
@@ -110,14 +113,15 @@ impl<'a> Loader<'a> {
     pub(super) fn new(context: &'a Context, if_absent: bool) -> Self {
         let pending = Group::default();
         let sent = FuturesUnordered::new();
-        let keys = BTreeMap::new();
         Self {
             context,
             if_absent,
             pending,
             sent,
-            keys,
+            in_flight: BTreeMap::new(),
+            groups_sent: 0,
             next: 1,
+            shares_positions: false,
             open_elsewhere: None,
             can_resume: true,
             skipped: 0,
@@ -130,7 +134,7 @@ impl<'a> Loader<'a> {
         if record.value.len() > GROUPED_VALUE_BYTES_MAX {
             return self.add_alone(record).await;
         }
-        self.next = record.position + 1;
+        self.next = record.position + u64::from(!self.shares_positions);
         if self.if_absent && self.pending.keys.contains(&record.key) {
             // The earlier entry in this group creates the key.
             self.done.existed += 1;
@@ -145,12 +149,12 @@ impl<'a> Loader<'a> {
 
     async fn add_alone(&mut self, record: Record) -> Result<Option<Failure>, Failure> {
         self.finish().await?;
-        self.next = record.position + 1;
+        self.next = record.position + u64::from(!self.shares_positions);
         self.pending.push(record);
         self.send().await?;
         match self.sent.next().await {
-            Some(GroupResult { first, failed: Some((_, failure)), .. }) if failure.exit == Exit::Usage => {
-                self.keys.remove(&first);
+            Some(GroupResult { number, failed: Some((_, failure)), .. }) if failure.exit == Exit::Usage => {
+                self.in_flight.remove(&number);
                 self.update_stop_message();
                 Ok(Some(failure))
             }
@@ -201,23 +205,24 @@ impl<'a> Loader<'a> {
 
     async fn send(&mut self) -> Result<(), Failure> {
         let group = std::mem::take(&mut self.pending);
-        let waits = |keys: &BTreeMap<u64, HashSet<Bytes>>| {
-            keys.len() >= GROUPS_MAX || keys.values().any(|keys| !keys.is_disjoint(&group.keys))
+        let waits = |in_flight: &BTreeMap<u64, (u64, HashSet<Bytes>)>| {
+            in_flight.len() >= GROUPS_MAX || in_flight.values().any(|(_, keys)| !keys.is_disjoint(&group.keys))
         };
-        while waits(&self.keys) {
+        while waits(&self.in_flight) {
             let Some(sent) = self.sent.next().await else { break };
             self.settle(sent).await?;
         }
         let Group { records, keys } = group;
         let records = records.into_writes();
-        let first = position(&records);
-        self.keys.insert(first, keys);
+        let number = self.groups_sent;
+        self.groups_sent += 1;
+        self.in_flight.insert(number, (position(&records), keys));
         let context = self.context;
         let if_absent = self.if_absent;
         self.sent.push(Box::pin(async move {
             let (done, failed) =
                 if if_absent { write_absent(context, records).await } else { replace(context, records).await };
-            GroupResult { first, done, failed }
+            GroupResult { number, done, failed }
         }));
         self.update_stop_message();
         Ok(())
@@ -238,7 +243,7 @@ impl<'a> Loader<'a> {
     }
 
     fn note(&mut self, sent: GroupResult) -> Option<PositionedFailure> {
-        self.keys.remove(&sent.first);
+        self.in_flight.remove(&sent.number);
         self.done.written += sent.done.written;
         self.done.existed += sent.done.existed;
         sent.failed
@@ -251,8 +256,8 @@ impl<'a> Loader<'a> {
 
     /// Updates the progress and resume position that are reported if a signal stops the import.
     fn update_stop_message(&self) {
-        let failure = match self.keys.keys().next() {
-            Some(first) => self.stopped(Failure::interrupted_write("import"), *first),
+        let failure = match self.in_flight.values().next() {
+            Some((first, _)) => self.stopped(Failure::interrupted_write("import"), *first),
             None => self.stopped(Failure::interrupted("interrupted"), self.pending.first().unwrap_or(self.next)),
         };
         self.context.if_stopped(failure);

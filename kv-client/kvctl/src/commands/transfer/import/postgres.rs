@@ -19,14 +19,18 @@ use kv_proto::redis_rows::{TYPED, database};
 use rusqlite::types::ValueRef;
 use tokio::time::timeout;
 
-use super::columns::{ColumnArgs, Columns};
+use super::columns::Columns;
 use super::record::{Record, RuntimeBridge, Sink};
+use super::selection::{ColumnArgs, UnusedNames};
 use super::skipped::with_key;
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
 
 /// How long the server may take to send the next row. A view may compute for minutes before its first row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The columns that a mirror writes.
+const MIRROR_COLUMNS: [&str; 5] = ["key", "value", "raw", "version", "expires_at"];
 
 /// Returns whether the argument of `import` names a PostgreSQL server.
 pub(super) fn is_url(text: &str) -> bool {
@@ -71,7 +75,15 @@ impl Table {
             sink.warn(warning);
         }
         match MirrorColumns::find(reader.columns()).filter(|_| chosen.key_column.is_none()) {
-            Some(columns) => self.read_mirror(&reader, columns, sink),
+            Some(_) if chosen.expiry_column.is_some() => {
+                Err(Failure::usage("--expiry-column does not apply to the table of a mirror")
+                    .advise("to read it like any other table, add --key-column key --value-column value"))
+            }
+            Some(columns) => {
+                let others = reader.columns().iter().map(Column::name).filter(|name| !MIRROR_COLUMNS.contains(name));
+                UnusedNames::new(chosen, "column").report(others, sink);
+                self.read_mirror(&reader, columns, sink)
+            }
             None => self.read_columns(&reader, chosen, encodings, sink).map(|()| Vec::new()),
         }
     }
@@ -117,11 +129,7 @@ impl Table {
             Failure::usage(format!("{}: {why}", self.name()))
                 .advise("choose the columns with --key-column NAME and --value-column NAME")
         })?;
-        if !columns.takes_rows()
-            && names.iter().enumerate().any(|(at, name)| *name == "expires_at" && !columns.reads(at))
-        {
-            sink.warn("the column expires_at is not imported: only a column expires_ms sets the expiry time");
-        }
+        UnusedNames::new(chosen, "column").report(columns.unused(), sink);
         let selected: Vec<(usize, &Column)> =
             reader.columns().iter().enumerate().filter(|(at, _)| columns.reads(*at)).collect();
         let mut fields: Vec<Field<'_>> = selected.iter().map(|(_, column)| Field::Column(column)).collect();
@@ -162,9 +170,9 @@ impl Row<'_> {
         let key = columns.key(encodings, |at| self.cell(at)).map_err(|why| too_large.clone().unwrap_or(why))?;
         let record = match (too_large, self.cells.get(self.selected.len())) {
             (Some(why), _) => Err(why),
-            (None, Some(json)) => {
-                value_of(json.clone()).map(|value| Record { position, key: key.clone(), value, expires_ms: None })
-            }
+            (None, Some(json)) => value_of(json.clone()).and_then(|value| {
+                Ok(Record { position, key: key.clone(), value, expires_ms: columns.expires_ms(|at| self.cell(at))? })
+            }),
             (None, None) => columns.record(position, encodings, |at| self.cell(at)),
         };
         record.map_err(|why| with_key(&key, &why))

@@ -61,6 +61,14 @@ impl Locator {
         let Self { file, unit } = self;
         Failure::usage(format!("{file} {unit} {position}: {why}"))
     }
+
+    /// Converts a read error. Invalid text is reported with its line.
+    pub(super) fn unreadable(&self, line: u64, error: &io::Error) -> Failure {
+        if error.kind() == io::ErrorKind::InvalidData {
+            return self.fault(line, &error.to_string());
+        }
+        Failure::local("read", Path::new(&self.file), error)
+    }
 }
 
 /// A batch of records that a reader sends to the command.
@@ -72,6 +80,8 @@ pub(super) struct Chunk {
     pub(super) warnings: Vec<String>,
     /// The number of bytes read so far; 0 if unknown.
     pub(super) read: u64,
+    /// Whether several entries may begin on one line.
+    pub(super) shares_lines: bool,
 }
 
 /// Collects a reader's records into chunks.
@@ -131,9 +141,14 @@ impl Sink {
         self.chunk.read = bytes;
     }
 
+    /// Records that several entries may begin on one line.
+    pub(super) fn share_lines(&mut self) {
+        self.chunk.shares_lines = true;
+    }
+
     /// Sends the current chunk, blocking while the channel is full.
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
-        let next = Chunk { found: Vec::with_capacity(CHUNK_RECORDS), warnings: Vec::new(), read: self.chunk.read };
+        let next = Chunk { found: Vec::with_capacity(CHUNK_RECORDS), warnings: Vec::new(), ..self.chunk };
         let chunk = std::mem::replace(&mut self.chunk, next);
         self.bytes = 0;
         self.bridge.sender.blocking_send(chunk).map_err(|_| Failure::interrupted("interrupted"))

@@ -22,8 +22,11 @@ const PACKED: [(&[u8], &str); 3] = [
 /// The format of a file to import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum SourceFormat {
-    /// JSON objects, one per line or in an array
+    /// JSON objects, one after another or in an array; `json` is the same
+    #[value(alias = "json")]
     Jsonl,
+    /// One JSON object, each field of which is a key
+    JsonObject,
     /// Delimited text with any separator
     Csv,
     /// Equivalent to csv
@@ -72,7 +75,7 @@ impl SourceFormat {
     /// Returns whether this is a text format, whose progress is measured in bytes.
     pub(super) fn is_text(self) -> bool {
         match self {
-            Self::Jsonl | Self::Csv | Self::Tsv => true,
+            Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv => true,
             Self::Sqlite | Self::Rdb | Self::Etcd => false,
         }
     }
@@ -81,7 +84,7 @@ impl SourceFormat {
     /// user can correct it.
     pub(super) fn skips_invalid(self) -> bool {
         match self {
-            Self::Jsonl | Self::Csv | Self::Tsv | Self::Sqlite => false,
+            Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv | Self::Sqlite => false,
             Self::Rdb | Self::Etcd => true,
         }
     }
@@ -89,7 +92,7 @@ impl SourceFormat {
     /// Returns the locator for a file of this format.
     pub(super) fn locator(self, file: &Path) -> Locator {
         let unit = match self {
-            Self::Jsonl | Self::Csv | Self::Tsv => "line",
+            Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv => "line",
             Self::Sqlite => "row",
             Self::Rdb | Self::Etcd => "entry",
         };

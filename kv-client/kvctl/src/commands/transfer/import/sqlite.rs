@@ -10,8 +10,9 @@ use kv_view::human;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-use super::columns::{ColumnArgs, Columns};
+use super::columns::Columns;
 use super::record::Sink;
+use super::selection::{ColumnArgs, UnusedNames};
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
 use crate::io::file_format::TABLE;
@@ -41,6 +42,7 @@ pub(super) fn read(
     let columns = Columns::find(&query.column_names(), chosen).map_err(|why| {
         Failure::usage(format!("table {table} of {name}: {why}")).advise("choose the key column with --key-column NAME")
     })?;
+    UnusedNames::new(chosen, "column").report(columns.unused(), sink);
     let mut rows = query.query(()).map_err(failed)?;
     let mut number = 0;
     while let Some(row) = rows.next().map_err(failed)? {

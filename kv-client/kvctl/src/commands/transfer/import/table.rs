@@ -5,16 +5,17 @@
 //! Not here: decoding and line tracking (`text`), finding the header (`header`), mapping columns to entries
 //! (`columns`).
 
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::Path;
 
 use csv::{ByteRecord, ReaderBuilder};
 use encoding_rs::Encoding;
 use rusqlite::types::ValueRef;
 
-use super::columns::{ColumnArgs, Columns};
+use super::columns::Columns;
 use super::header::{Obstacle, Search, Start, is_blank, line_offsets};
 use super::record::{BlockingInput, Record, Sink};
+use super::selection::{ColumnArgs, UnusedNames};
 use super::text::{END, Text};
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
@@ -92,17 +93,9 @@ const NOT_TEXT: &str = "not UTF-8: save the file as CSV UTF-8, or pass its encod
 /// Reads the whole file into `sink`.
 pub(super) fn read(file: &Path, options: &CsvOptions, sink: &mut Sink) -> Result<(), Failure> {
     let feed = BlockingInput::open(file, sink.bridge())?;
-    let mut text = Text::new(feed, options.layout.encoding).map_err(|error| unreadable(sink, 1, error))?;
+    let mut text = Text::new(feed, options.layout.encoding).map_err(|error| sink.locator.unreadable(1, &error))?;
     let separator = skip_to_header(&mut text, options, sink)?;
     rows(text, separator, options, sink)
-}
-
-/// Converts a read error. Invalid text is reported with its line.
-fn unreadable(sink: &Sink, line: u64, error: io::Error) -> Failure {
-    if error.kind() == io::ErrorKind::InvalidData {
-        return sink.locator.fault(line, &error.to_string());
-    }
-    Failure::local("read", Path::new(&sink.locator.file), &error)
 }
 
 /// Advances `text` to the header, reports the rows above it, and returns the separator.
@@ -178,6 +171,8 @@ fn rows<R: Read>(text: Text<R>, separator: u8, options: &CsvOptions, sink: &mut 
         Columns::find(&names, &options.chosen).map_err(|why| Failure::usage(format!("--columns: {why}")))
     });
     let mut columns = named.transpose()?;
+    let mut unused = UnusedNames::new(&options.chosen, "column");
+    unused.report(columns.iter().flat_map(Columns::unused), sink);
     let mut row = ByteRecord::new();
     let mut header_row = None;
     let mut total_line = None;
@@ -186,7 +181,7 @@ fn rows<R: Read>(text: Text<R>, separator: u8, options: &CsvOptions, sink: &mut 
         let begin = reader.position().byte();
         let is_there = reader.read_byte_record(&mut row).map_err(|error| {
             let line = reader.get_mut().line_at(begin);
-            unreadable(sink, line, file_format::io_error(error))
+            sink.locator.unreadable(line, &file_format::io_error(error))
         })?;
         let line = reader.get_mut().line_at(begin);
         let is_last = reader.get_ref().is_end_at(reader.position().byte());
@@ -207,11 +202,17 @@ fn rows<R: Read>(text: Text<R>, separator: u8, options: &CsvOptions, sink: &mut 
                     sink.warn_at(line, "this row repeats the header and is read as an entry");
                 }
                 total_line = (line >= sink.from && is_total(&row)).then_some(line);
+                // Spreadsheets add empty columns without a name, which need no warning.
+                let is_filled = |at: &usize| row.get(*at).is_some_and(|cell| !cell.is_empty());
+                for at in columns.unnamed().filter(is_filled) {
+                    unused.report([format!("number {} (no name)", at + 1).as_str()], sink);
+                }
                 sink.put(line, record(columns, &row, line, options))?;
             }
             None => {
                 columns =
                     Some(header(&row, options).map_err(|why| sink.locator.fault(line, &why).advise(HEADER_HINT))?);
+                unused.report(columns.iter().flat_map(Columns::unused), sink);
                 header_row = Some(row.clone());
             }
         }

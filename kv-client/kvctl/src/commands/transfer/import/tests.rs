@@ -1,7 +1,10 @@
 use clap::Parser;
+use serde_json::json;
 
 use super::*;
 
+mod documents;
+mod expiry;
 mod titles;
 
 const BREAK: &str = "two\nlines; with \"quotes\",\tand a tab | bar";
@@ -134,7 +137,7 @@ async fn a_table_of_others_is_read_by_its_columns() {
     assert_eq!(found("a.csv", file, "--key-column id --value-column name").await.unwrap(), names);
     let lines = b"{\"id\":7,\"n\":1.50}\n";
     assert_eq!(found("a.jsonl", lines, "--key-column id").await.unwrap(), [entry(1, "7", r#"{"id":7,"n":1.50}"#)]);
-    assert_eq!(found("a.jsonl", lines, "--key-column id --value-column n").await.unwrap(), [entry(1, "7", "1.5")]);
+    assert_eq!(found("a.jsonl", lines, "--key-column id --value-column n").await.unwrap(), [entry(1, "7", "1.50")]);
     let file = b"a,1\nb,2\n";
     assert_eq!(found("a.csv", file, "--columns key,value").await.unwrap(), [entry(1, "a", "1"), entry(2, "b", "2")]);
     let latin = b"key,value\na,\xe9\n";
@@ -207,7 +210,7 @@ async fn what_is_wrong_is_named_with_its_line() {
         ("a.json", "[{\"key\":\"a\",\"value\":\"b\"},\n{\"key\":\"a\"}]", "line 2: value is missing"),
         ("a.json", "[{\"key\":\"a\",\"value\":\"b\"},\n{\"key\":a}]", "line 2: not JSON: expected value at column 8"),
         ("a.json", "[{\"key\":\"a\",\"value\":\"b\"}]\n[]\n", "line 1: unexpected data after the array"),
-        ("a.json", "[1]", "line 1: not JSON"),
+        ("a.json", "[1]", "line 1: each entry must be an object"),
         ("a.xlsx", "PK\x03\x04", "save the sheet as CSV"),
         ("a.backup", "key,value", "cannot infer the format"),
     ] {

@@ -15,7 +15,7 @@ use kv_syntax::encoding;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum record size: the largest key and value with every character escaped, plus other columns.
-const RECORD_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) as u64;
+pub(super) const RECORD_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) as u64;
 
 /// A sentinel record appended to the input. If it ends up inside another record, a quote was never closed.
 pub(super) const END: &str = "\0";
@@ -137,14 +137,33 @@ impl<R: Read> Text<R> {
         self.ready.get(self.taken..).unwrap_or_default()
     }
 
-    /// Returns the line number at the last byte consumed.
+    /// Returns the number of the line that has the next byte.
     pub(super) fn line(&mut self) -> u64 {
-        self.line_at(self.consumed.saturating_sub(1))
+        self.line_at(self.consumed)
+    }
+
+    /// Returns the number of bytes consumed.
+    pub(super) fn consumed(&self) -> u64 {
+        self.consumed
+    }
+
+    /// Returns whether the buffered text reaches to the end of the input.
+    pub(super) fn is_in_last_block(&self) -> bool {
+        self.is_over
+    }
+
+    /// Decodes the next block if the buffered text is consumed.
+    pub(super) fn fill(&mut self) -> io::Result<()> {
+        while self.start().is_empty() && !self.is_over {
+            let raw = self.raw()?;
+            self.decode(&raw)?;
+        }
+        Ok(())
     }
 
     /// Skips bytes before parsing starts. Offsets then count from the new position.
     pub(super) fn skip(&mut self, bytes: usize) {
-        self.take(bytes);
+        self.consume(bytes);
         self.consumed = 0;
         self.lines.found.clear();
     }
@@ -158,7 +177,8 @@ impl<R: Read> Text<R> {
         self.spaces = Some(spaces);
     }
 
-    fn take(&mut self, bytes: usize) {
+    /// Consumes bytes of the buffered text.
+    pub(super) fn consume(&mut self, bytes: usize) {
         for byte in self.ready.iter().skip(self.taken).take(bytes) {
             self.lines.see(self.consumed, *byte);
             self.consumed += 1;
@@ -188,16 +208,13 @@ impl<R: Read> Text<R> {
 
 impl<R: Read> Read for Text<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.start().is_empty() && !self.is_over {
-            let raw = self.raw()?;
-            self.decode(&raw)?;
-        }
+        self.fill()?;
         if self.consumed > self.limit {
             return Err(unreadable("the record is too long: a quote in this row is never closed"));
         }
         let count = self.start().len().min(buffer.len());
         buffer.iter_mut().zip(self.start()).for_each(|(to, from)| *to = *from);
-        self.take(count);
+        self.consume(count);
         Ok(count)
     }
 }

@@ -19,7 +19,8 @@ async fn rows_above_the_header_are_skipped_and_reported() {
             let preamble: String = lines.iter().map(|line| line.replace('|', &separator.to_string()) + end).collect();
             let clean = table(separator, end, COLUMNS);
             let file = preamble + &clean;
-            let (entries, warnings) = found_with_warnings("a.csv", file.as_bytes(), "").await.unwrap();
+            let (entries, mut warnings) = found_with_warnings("a.csv", file.as_bytes(), "").await.unwrap();
+            assert_eq!(warnings.pop().unwrap(), "a.csv: ignored column: note");
             let mut expected = found("a.csv", clean.as_bytes(), "").await.unwrap();
             expected.iter_mut().for_each(|(line, _)| *line += lines.len() as u64);
             assert_eq!(entries, expected, "{file:?}");

@@ -1,0 +1,107 @@
+//! Counts what `kvctl import` has read, and prints the result.
+//!
+//! Not here: the messages about skipped entries (`skipped`).
+
+use kv_view::human;
+use serde_json::json;
+
+use super::load::WriteCounts;
+use super::skipped::SkippedEntries;
+use crate::context::Context;
+use crate::io::exit::{Exit, Failure};
+
+/// Maximum number of errors that `--dry-run` prints; the rest are only counted.
+pub(super) const ERRORS_SHOWN_MAX: usize = 10;
+
+/// Statistics of the input read so far.
+#[derive(Debug, Default)]
+pub(super) struct InputStats {
+    pub(super) entries: u64,
+    /// The total size of keys and values.
+    pub(super) bytes: u64,
+    pub(super) expired: u64,
+    /// The entries that have an expiry time in the future.
+    pub(super) expiring: u64,
+    /// Whether the file has Redis collections although the keyspace is not a Redis database.
+    pub(super) has_stray_collections: bool,
+    pub(super) faults: u64,
+    pub(super) first_faults: Vec<String>,
+    pub(super) skipped: SkippedEntries,
+    pub(super) warnings: Vec<String>,
+    /// Descriptions of the source's data that kv cannot represent.
+    pub(super) left_out: Vec<String>,
+}
+
+impl Context {
+    /// Prints the result of a dry run.
+    pub(super) fn show_validation(&self, stats: &InputStats) -> Result<Exit, Failure> {
+        let json = json!({
+            "dry_run": true,
+            "entries": stats.entries,
+            "bytes": stats.bytes,
+            "expired": stats.expired,
+            "expiring": stats.expiring,
+            "faults": stats.faults,
+            "first_faults": stats.first_faults,
+            "left_out": stats.left_out,
+            "warnings": stats.warnings,
+        });
+        self.output.show(json, |_| {
+            let mut lines = stats.first_faults.clone();
+            let more = stats.faults.saturating_sub(lines.len() as u64);
+            lines.extend((more > 0).then(|| format!("and {} more", human::grouped(more))));
+            lines.push(format!(
+                "{}{}",
+                stats.text(),
+                match stats.faults {
+                    0 => "; nothing was written".to_owned(),
+                    faults => format!("; {} invalid; nothing was written", human::grouped(faults)),
+                }
+            ));
+            lines.join("\n")
+        })?;
+        Ok(if stats.faults == 0 { Exit::Ok } else { Exit::Usage })
+    }
+
+    /// Prints the result of an import.
+    pub(super) fn show_import_result(&self, stats: &InputStats, done: WriteCounts) -> Result<Exit, Failure> {
+        let WriteCounts { written, existed } = done;
+        let json = json!({
+            "entries": written,
+            "bytes": stats.bytes,
+            "expired": stats.expired,
+            "expiring": stats.expiring,
+            "existed": existed,
+            "skipped": stats.skipped.count,
+            "first_skipped": stats.skipped.first,
+            "left_out": stats.left_out,
+            "warnings": stats.warnings,
+        });
+        self.output.show(json, |_| {
+            let existed = if existed == 0 { String::new() } else { format!("; {} existed", human::entries(existed)) };
+            format!("{} written{existed}{}{}", human::entries(written), stats.expired_text(), stats.skipped.summary())
+        })?;
+        Ok(stats.skipped.exit())
+    }
+}
+
+impl InputStats {
+    /// Counts an error of a dry run.
+    pub(super) fn note(&mut self, fault: &Failure) {
+        self.faults += 1;
+        if self.first_faults.len() < ERRORS_SHOWN_MAX {
+            self.first_faults.push(fault.to_string());
+        }
+    }
+
+    fn text(&self) -> String {
+        format!("{} of {}{}", human::entries(self.entries), human::size(self.bytes), self.expired_text())
+    }
+
+    fn expired_text(&self) -> String {
+        match self.expired {
+            0 => String::new(),
+            expired => format!("; {} skipped as expired", human::grouped(expired)),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! JSON documents: arrays, pretty-printed objects and flat objects.
+
+use super::*;
+
+async fn pairs(name: &str, file: &[u8], options: &str) -> Vec<(String, String)> {
+    found(name, file, options).await.unwrap().into_iter().map(|(_, (key, value, _))| (key, value)).collect()
+}
+
+fn owned<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+}
+
+/// Returns a pretty-printed document as programs and editors save it.
+fn saved_forms(document: &str) -> Vec<Vec<u8>> {
+    let windows = format!("\u{feff}{}\r\n", document.replace('\n', "\r\n"));
+    vec![
+        document.into(),
+        format!("\n{}\n\n", document.replace("  ", "\t")).into(),
+        document.replace('\n', "\r").into(),
+        utf16(&windows, u16::to_le_bytes),
+        utf16(document, u16::to_be_bytes),
+        windows.into(),
+    ]
+}
+
+#[tokio::test]
+async fn objects_with_a_key_column_are_read_in_every_layout() {
+    let ann = "{\n  \"id\": 12345678901234567890123,\n  \"price\": 1.50,\n  \"name\": \"A \\\"]} é\"\n}";
+    let bob = "{\n  \"id\": \"b\",\n  \"price\": {\"z\": [1e400], \"a\": true}\n}";
+    let rows = owned([
+        ("12345678901234567890123", r#"{"id":12345678901234567890123,"price":1.50,"name":"A \"]} é"}"#),
+        ("b", r#"{"id":"b","price":{"z":[1e400],"a":true}}"#),
+    ]);
+    let prices = owned([("12345678901234567890123", "1.50"), ("b", r#"{"z":[1e400],"a":true}"#)]);
+    let array = format!("[\n{ann},\n{bob}\n]");
+    for document in [array.replace('\n', ""), array, format!("{ann}\n{bob}"), format!("{ann}{bob}")] {
+        for file in saved_forms(&document) {
+            assert_eq!(pairs("a.json", &file, "--key-column id").await, rows, "{document}");
+            assert_eq!(pairs("a.json", &file, "--key-column id --value-column price").await, prices, "{document}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_flat_object_has_one_key_per_field() {
+    let document = "{\n  \"host\": \"db\",\n  \"rate\": 0.10,\n  \"tags\": [\"a\", 1],\n  \"tls\": {\"on\": true}\n}";
+    let expected = owned([("host", "db"), ("rate", "0.10"), ("tags", r#"["a",1]"#), ("tls", r#"{"on":true}"#)]);
+    for file in [saved_forms(document), saved_forms(&document.replace('\n', ""))].concat() {
+        assert_eq!(pairs("a.json", &file, "").await, expected);
+    }
+    assert_eq!(pairs("a.json", document.as_bytes(), "--from-line 4").await, expected[2..]);
+    let entry = b"{\n  \"key\": 7,\n  \"value\": 8\n}";
+    assert_eq!(pairs("a.json", entry, "").await, owned([("7", "8")]));
+    assert_eq!(pairs("a.json", entry, "--format json-object").await, owned([("key", "7"), ("value", "8")]));
+}
+
+#[tokio::test]
+async fn a_document_may_be_larger_than_the_largest_entry() {
+    let value = "x".repeat(100_000);
+    let objects: Vec<String> = (0..50).map(|id| format!(r#"{{"id":{id},"text":"{value}"}}"#)).collect();
+    let array = format!("[{}]", objects.join(","));
+    let entries = pairs("a.json", array.as_bytes(), "--key-column id").await;
+    assert!(entries.into_iter().map(|(_, value)| value).eq(objects));
+    let why = found("a.json", format!(r#"{{"rows":{array}}}"#).as_bytes(), "").await.unwrap_err();
+    assert!(why.contains("line 1: the field rows holds a list of objects"), "{why}");
+}
+
+#[tokio::test]
+async fn an_ambiguous_or_broken_document_is_refused_with_its_line() {
+    for (name, file, part) in [
+        ("a.json", "{\"format\": 1,\n\"entries\": [{\"key\": 1}]}", "line 2: the field entries holds a list"),
+        ("a.json", "{\"id\": 1}\n{\"id\": 2}\n", "line 1: key is missing; the fields are: id. Name the field"),
+        ("a.jsonl", "{\"id\": 1}\n", "--format json-object"),
+        ("a.json", "{\"Key\": \"a\", \"Value\": \"b\"}", "the fields are: Key, Value"),
+        ("a.json", "{\"key\": \"a\", \"vlaue\": \"b\"}", "line 1: value is missing"),
+        ("a.json", "{\n\"a\": 1,\n\"b\": null\n}", "line 3: field b: the value is null"),
+        ("a.json", "{\n\"a\": 1,\n\"b\": 2,\n}", "line 4: not JSON: expected a name in double quotes at column 1"),
+        ("a.json", "{\n\"a\": 1,\n  \"b\": 0x2\n}", "line 3: not JSON: trailing characters at column 9"),
+        ("a.json", "[{\"key\": 1, \"value\": 2},\n]", "line 2: not JSON: expected a value at column 1"),
+        ("a.json", "[{\"key\": 1, \"value\": 2}\n{}]", "line 2: not JSON: expected `,` or `]` at column 1"),
+        ("a.json", "[{\"key\": 1, \"value\": 2}", "the file ends; it may be truncated"),
+        ("a.json", "[\n{\"key\": 1, \"value\": \"2}]", "line 2: not JSON: a quote or bracket in this value is never"),
+    ] {
+        let why = found(name, file.as_bytes(), "").await.unwrap_err();
+        assert!(why.contains(part), "{file}: {why}");
+    }
+}
