@@ -76,17 +76,22 @@ class Chart(unittest.TestCase):
             with self.subTest(values), self.assertRaisesRegex(AssertionError, f"(?s)Error: .*{error}"):
                 render(f"--set={values}")
 
-    def test_text_that_helm_has_read_as_a_boolean_or_a_number_is_refused(self) -> None:
+    def test_text_that_helm_has_read_as_a_boolean_and_numeric_split_keys_are_refused(self) -> None:
         for values, path in {
             "settings: {zone: no}": "settings.zone",
-            "settings: {redis_sentinel_names: [main, 1.10]}": "settings.redis_sentinel_names",
+            "settings: {redis_sentinel_names: [main, on]}": "settings.redis_sentinel_names",
             "apply: {settings: {log: off}}": "apply.settings.log",
             "apply: {keyspaces: {orders: {split_keys: [007]}}}": "apply.keyspaces.orders.split_keys",
-            "apply: {users: {ann: {tenant: 0x10}}}": "apply.users.ann.tenant",
+            "apply: {users: {ann: {tenant: no}}}": "apply.users.ann.tenant",
             "apply: {tenants: {no: {}}}": "apply.tenants.false",
         }.items():
             with self.subTest(values), self.assertRaisesRegex(AssertionError, f"- {path} .* in quotes"):
                 render(values=values)
+
+    def test_other_text_that_helm_has_read_as_a_number_works_and_is_pointed_out(self) -> None:
+        output = run("helm", "install", "kv", CHART, "--dry-run=client", "--values=-", stdin="settings: {zone: 007}")
+        self.assertIn("--zone=7", output)
+        self.assertIn("Check settings.zone (7)", output)
 
     def test_off_quoted_text_and_other_spellings_keep_their_meaning(self) -> None:
         settings = 'settings: {compression: off, zone: "no", log: [warn, kv_raft=info], merge_after: 0, config: /a}'
