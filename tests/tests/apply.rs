@@ -3,13 +3,16 @@
 //! Not here: file formats and the planner's cases (kvctl's unit tests).
 
 use std::fs;
+use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl;
 use kv_tests::ran::Ran;
 use kv_tests::settings::Settings;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::AsyncWriteExt as _;
 
 const PASSWORD: &str = "correct horse battery";
 const UNCHANGED: &str = "the cluster matches the file\n";
@@ -84,6 +87,7 @@ async fn every_kind_is_created_updated_and_pruned_idempotently() -> Result<()> {
     let empty = "{settings: {}, tenants: {}, keyspaces: {}, roles: {}, users: {}, backup_schedules: {}}";
     ensure!(site.apply(empty, &[], 0).await? == UNCHANGED);
     ensure!(site.apply(empty, &["--prune"], 2).await?.contains("add --yes"));
+    ensure!(site.apply(empty, &["--prune", "--dry-run"], 0).await?.contains("its encryption keys are kept"));
     site.converge(empty, &["--prune", "--yes"], 7).await?;
     site.cluster.client().await?.put("default", "is kept").await?;
     site.cluster.discard().await
@@ -95,7 +99,7 @@ async fn all_objections_of_the_cluster_are_reported_before_any_change() -> Resul
     let file = "
         tenants: {valid: {}}
         settings: {slow_request: soon}
-        keyspaces: {wide: {replicas: 3, tenant: valid}, Upper: {}}
+        keyspaces: {wide: {replicas: 3, tenant: valid}, Upper: {}, redis1: {max_age: 1h}, redis2: {kind: range}}
         users: {web: {roles: [missing]}}
         backup_schedules: {often: {target: /mnt/backups/a, every: 1s}}";
     let output = site.apply(file, &[], 2).await?;
@@ -103,6 +107,8 @@ async fn all_objections_of_the_cluster_are_reported_before_any_change() -> Resul
         "line 3: settings.slow_request: ",
         "line 4: keyspaces.wide.replicas: ",
         "line 4: keyspaces.Upper: ",
+        "line 4: keyspaces.redis1.max_age: ",
+        "line 4: keyspaces.redis2.kind: ",
         "line 5: users.web.roles: ",
         "line 6: backup_schedules.often.every: ",
     ] {
@@ -126,5 +132,59 @@ async fn callers_cannot_lock_themselves_out_but_can_change_their_password() -> R
     let file = "users: {ann: {password_env: WEB_PASSWORD}, new: {}}";
     ensure!(site.apply(file, &options, 0).await?.contains("3 changes applied"));
     ensure!(site.apply(file, &["--prune"], 0).await? == UNCHANGED);
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_is_told_what_a_change_discards_and_is_not_stopped() -> Result<()> {
+    let site = Site::start().await?;
+    let file = |retention: &str, keep: &str| {
+        format!(
+            "keyspaces: {{a: {{retention: {retention}}}, b: {{retention: 2h}}}}\n\
+             backup_schedules: {{s: {{target: /mnt/backups/s, keep: {keep}}}}}"
+        )
+    };
+    ensure!(!site.apply(&file("2h", "30d"), &[], 0).await?.contains("discards"));
+
+    let shorter = file("1h", "7d");
+    ensure!(site.apply(&shorter, &["--dry-run"], 0).await?.matches("! discards").count() == 2);
+    let plan: Value = serde_json::from_str(&site.apply(&shorter, &["--dry-run", "-o", "json"], 0).await?)?;
+    let history = &plan["changes"][0]["discards"];
+    ensure!(history[0].as_str().is_some_and(|loss| loss.starts_with("versions that")), "{plan}");
+    ensure!(plan["changes"][1]["discards"][0].as_str().is_some_and(|loss| loss.contains("7d ago")), "{plan}");
+    let applied = site.apply(&shorter, &[], 0).await?;
+    ensure!(applied.contains("warning: keyspace a: discards") && applied.contains("2 changes applied"), "{applied}");
+
+    let update = async |retention: &str| {
+        let arguments = ["-o", "json", "keyspace", "update", "b", "--retention", retention];
+        let mut command = kvctl::command(&site.cluster.endpoints(), &arguments)?;
+        Ran::of(command.args(arguments).arg("--cluster-secret").arg(site.cluster.secured().context("not secure")?.file))
+            .await
+    };
+    // In whole seconds this is 0, which would discard all history.
+    ensure!(update("500ms").await?.code == Some(2));
+    for (retention, expected) in [("1h", history), ("3h", &json!([]))] {
+        let ran = update(retention).await?;
+        ensure!(serde_json::from_str::<Value>(&ran.stdout)?["discards"] == *expected, "{ran:?}");
+    }
+    site.cluster.discard().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_terminal_a_change_that_discards_data_waits_for_yes() -> Result<()> {
+    let site = Site::start().await?;
+    site.apply("keyspaces: {default: {retention: 2h}}", &[], 0).await?;
+    let file = site.directory.path().join("shorter.yaml");
+    fs::write(&file, "keyspaces: {default: {retention: 1h}}")?;
+    // The second run would have nothing to ask if the first had made the change.
+    for (answer, code, result) in [("no\n", 1, "nothing was changed"), ("yes\n", 0, "1 change applied")] {
+        let (mut keyboard, terminal) = pty_process::open()?;
+        keyboard.write_all(answer.as_bytes()).await?;
+        let mut command = kvctl::command(&site.cluster.endpoints(), &[])?;
+        command.arg("--cluster-secret").arg(site.cluster.secured().context("not secure")?.file);
+        let ran = Ran::of(command.arg("apply").arg(&file).stdin(terminal.as_fd().try_clone_to_owned()?)).await?;
+        ensure!(ran.code == Some(code) && ran.stderr.contains("Discard this data? Type yes:"), "{ran:?}");
+        ensure!(ran.stdout.contains(result) || ran.stderr.contains(result), "{ran:?}");
+    }
     site.cluster.finish().await
 }

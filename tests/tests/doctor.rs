@@ -1,15 +1,15 @@
-//! What doctor says of a cluster in which several things are wrong at once.
+//! What doctor says of a cluster in which several things are wrong at once, or whose keyspaces have one replica.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ShardListing};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole, ShardListing};
 use kv_tests::cluster::Cluster;
 use kv_tests::disk::SmallDisk;
 use kv_tests::files::copy_folder;
-use kv_tests::kvctl::expect;
+use kv_tests::kvctl::{expect, kvctl};
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 use serde_json::Value;
@@ -167,5 +167,51 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
     .await?;
     cluster.node_mut(4).stop().await?;
     drop(disk);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_with_one_replica_are_reported_in_a_grown_cluster_until_either_remedy_is_applied() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    expect(&cluster.endpoints(), &["keyspace", "create", "cache"], 0).await?;
+    for _ in 0..2 {
+        cluster.join_node().await?;
+    }
+    let endpoints = cluster.endpoints();
+    let few_replicas = async || {
+        let ran = kvctl(&endpoints, &["-o", "json", "doctor", "--quick"]).await?;
+        let json: Value = serde_json::from_str(&ran.stdout)?;
+        let findings = json["findings"].as_array().context("no findings")?;
+        ensure!(!findings.iter().any(|finding| finding["problem"] == "catalog-unreadable"), "{json}");
+        anyhow::Ok(findings.iter().filter(|finding| finding["problem"] == "few-replicas").cloned().collect::<Vec<_>>())
+    };
+    wait::until("doctor to report both keyspaces", WITHIN, || async {
+        ensure!(few_replicas().await?.len() == 2);
+        Ok(())
+    })
+    .await?;
+    expect(&endpoints, &["keyspace", "create", "chosen", "--replicas", "1"], 0).await?;
+    for (subject, remedy) in [("keyspace default", 0), ("keyspace cache", 1)] {
+        // The balancer may be moving the shard.
+        wait::until("the remedy to succeed", WITHIN, || async {
+            let found = few_replicas().await?;
+            let finding = found.iter().find(|finding| finding["subject"] == subject).context("not reported")?;
+            let command = finding["help"][remedy]["command"].as_str().context("no command")?;
+            expect(&endpoints, &command.split(' ').skip(1).collect::<Vec<_>>(), 0).await
+        })
+        .await?;
+    }
+    let mut admin = cluster.admin().await?;
+    for (keyspace, replicas) in [("default", 3), ("cache", 1)] {
+        let shard = admin.shards(keyspace).await?.remove(0).shard.context("no shard")?;
+        let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
+        ensure!(voters.count() == replicas, "{shard:?}");
+        wait::until("the shard to split", WITHIN, || async {
+            expect(&endpoints, &["shard", "split", &shard.shard_id.to_string(), "--at", "key"], 0).await
+        })
+        .await?;
+    }
+    let found = few_replicas().await?;
+    ensure!(found.is_empty(), "{found:#?}");
     cluster.finish().await
 }

@@ -4,6 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Entry, Keyspace};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::cluster::Cluster;
 use kv_tests::ran::Ran;
 use kv_tests::settings::Settings;
@@ -155,32 +156,69 @@ async fn the_time_that_a_restore_of_the_latest_state_prints_can_be_restored() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_that_blocks_a_redis_database_needs_confirmation_and_doctor_reports_it() -> Result<()> {
-    let mut site = Site::start().await?;
+async fn a_setting_that_blocks_a_redis_database_is_refused() -> Result<()> {
+    let site = Site::start().await?;
     site.fill_database().await?;
-    let created = site.run("keyspace create redis1 --max-age 1d").await?;
-    ensure!(created.stderr.contains("Redis commands"), "{created:?}");
-    site.run("-k redis1 put key value").await?;
-    site.run("backup create @/backups --only redis1").await?;
+    for (line, remedy) in [
+        ("keyspace update redis0 --max-age 1d", "EXPIRE"),
+        ("keyspace update redis0 --max-age 1d --yes", "EXPIRE"),
+        ("keyspace create redis1 --max-age 1d", "EXPIRE"),
+        ("keyspace create redis1 --range", "create a hash keyspace"),
+    ] {
+        let refused = site.expect(line, 2).await?;
+        ensure!(refused.stderr.contains(remedy) && !refused.stderr.contains("discards"), "{refused:?}");
+    }
+    site.run("redis GET text").await?;
+    site.run("redis -n 1 SET key value").await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_redis_database_is_copied_whole_and_doctor_reports_it() -> Result<()> {
+    let mut site = Site::start().await?;
+    // Earlier releases let users create these keyspaces.
+    for (name, kind, max_age_seconds) in [("redis1", KeyspaceKind::Hash, 86_400), ("redis2", KeyspaceKind::Range, 0)] {
+        let request =
+            CreateKeyspaceRequest { name: name.into(), kind: kind.into(), max_age_seconds, ..Default::default() };
+        site.client.admin().latest().copying().create_keyspace(request).await?;
+        site.run(&format!("-k {name} put key value")).await?;
+    }
+    std::fs::write(
+        site.directory.path().join("same.yaml"),
+        "keyspaces: {redis1: {max_age: 1d}, redis2: {kind: range}}",
+    )?;
+    site.run("keyspace update redis1 --max-age 1d --retention 1h").await?;
+    site.run("backup create @/backups --only redis1,redis2").await?;
+    for name in ["redis1", "redis2"] {
+        site.run(&format!("keyspace delete {name} --yes")).await?;
+    }
+    site.run("backup restore @/backups").await?;
+    ensure!(site.run("apply @/same.yaml").await?.stdout.contains("the cluster matches the file"));
+    ensure!(site.run("-k redis2 get key").await?.stdout.contains("value"));
+
+    let standby = Site::start().await?;
+    let from = site.cluster.endpoints().join(",");
+    let run = ["replicate", "run", "--from", &from, "--only", "redis1,redis2"];
+    let replication = kvctl::start(&standby.cluster.endpoints(), &run)?;
+    wait::until("the standby to have both keyspaces", HANG_TIMEOUT, || async {
+        standby.run("-k redis1 get key").await?;
+        standby.run("-k redis2 get key").await
+    })
+    .await?;
+    kvctl::stop(replication).await?;
+    let file = site.directory.path().join("same.yaml");
+    ensure!(standby.run(&format!("apply {}", file.display())).await?.stdout.contains("the cluster matches the file"));
+    standby.cluster.discard().await?;
+
     // Doctor always warns about the catalog of this cluster, which has a single voter.
     let noted = site.expect("doctor --quick", 5).await?;
     ensure!(noted.stdout.contains("note      all commands on Redis database 1 are refused"), "{noted:?}");
-
     site.cluster.enable_redis_ports().await?;
-    let refused = site.expect("keyspace update redis0 --max-age 1d", 2).await?;
-    ensure!(refused.stderr.contains("Redis database 0") && refused.stderr.contains("--yes"), "{refused:?}");
-    site.run("redis GET text").await?;
-    site.run("keyspace update redis0 --max-age 1d --yes").await?;
-
-    site.run("backup restore @/backups --only redis1 --rename redis1=redis2").await?;
     let found = site.expect("doctor --quick", 5).await?;
     ensure!(found.stdout.contains("critical  all commands on Redis database 1 are refused"), "{found:?}");
-    for database in 0..3 {
-        let remedy = format!("keyspace update redis{database} --max-age 0s");
-        ensure!(found.stdout.contains(&remedy), "{found:?}");
-        site.run(&remedy).await?;
-    }
-    site.run("redis GET text").await?;
-    ensure!(site.run("redis -n 2 GET key").await?.stdout.contains("value"));
+    let remedy = "keyspace update redis1 --max-age 0s";
+    ensure!(found.stdout.contains(remedy), "{found:?}");
+    site.run(remedy).await?;
+    ensure!(site.run("redis -n 1 GET key").await?.stdout.contains("value"));
     site.cluster.finish().await
 }

@@ -7,8 +7,9 @@
 
 mod execute;
 mod validate;
-mod requests;
 mod plan;
+mod effects;
+mod requests;
 mod change;
 mod passwords;
 mod state;
@@ -57,7 +58,7 @@ pub(crate) struct ApplyArgs {
     /// Delete objects that a section of the file does not list, including keyspaces with their data
     #[arg(long)]
     prune: bool,
-    /// Do not prompt before deleting
+    /// Do not prompt before deleting objects or discarding data
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -74,11 +75,8 @@ impl Context {
             self.output.raw(diff.as_bytes())?;
         }
         if !is_dry {
-            let deletions = changes.iter().filter(|change| change.action == Action::Delete).count();
-            if deletions > 0 && !args.yes {
-                let objects = human::count(deletions, "object");
-                let question = format!("Delete {objects}, including the data of deleted keyspaces? Type yes:");
-                self.confirm_that(&question, &format!("--prune deletes {objects}"), "nothing was changed").await?;
+            if !args.yes {
+                self.confirm_changes(&changes).await?;
             }
             for (done, change) in changes.iter().enumerate() {
                 self.execute_change(change).await.map_err(|failure| {
@@ -94,6 +92,20 @@ impl Context {
             count => format!("{} applied", human::count(count, "change")),
         })?;
         Ok(Exit::Ok)
+    }
+
+    /// Warns about all data that the changes discard, and prompts once. Without a terminal, only deletions are refused.
+    async fn confirm_changes(&self, changes: &[Change]) -> Result<(), Failure> {
+        let warnings: Vec<String> = changes.iter().flat_map(Change::warnings).collect();
+        let deletions = changes.iter().filter(|change| change.action == Action::Delete).count();
+        self.confirm_losses(&warnings, deletions > 0).await?;
+        if deletions == 0 {
+            return Ok(());
+        }
+        let objects = human::count(deletions, "object");
+        let data = if warnings.is_empty() { "" } else { " and discard this data" };
+        let question = format!("Delete {objects}{data}? Type yes:");
+        self.confirm_that(&question, &format!("--prune deletes {objects}"), "nothing was changed").await
     }
 
     /// Returns the changes that the file calls for. Reports the file's own problems without contacting the cluster.

@@ -246,3 +246,19 @@ async fn ctrl_c_during_a_range_deletion_reports_the_count_and_advises_repeating(
     let (code, shown) = terminal.ends().await;
     assert!(code == 130 && shown.contains("at least 2 keys already deleted: repeat the command"), "{code}: {shown}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_keyspace_update_that_discards_data_waits_for_yes() {
+    let fake = Fake::start().await;
+    let update = ["keyspace", "update", "default", "--max-age", "1h"];
+    for (answer, expected, updates) in [("no\r", 1, 0), ("yes\r", 0, 1)] {
+        let mut terminal = Terminal::start(fake.address(), &update);
+        terminal.reads("discards every key written from now on").await;
+        terminal.reads("Type yes: ").await;
+        terminal.press(answer).await;
+        let (code, shown) = terminal.ends().await;
+        assert_eq!((code, fake.calls("update_keyspace").0), (expected, updates), "{shown}");
+    }
+    let (code, shown) = Terminal::start(fake.address(), &[&update[..], &["--yes"]].concat()).ends().await;
+    assert_eq!(code, 0, "{shown}");
+}

@@ -32,9 +32,17 @@ pub(super) struct Change {
     pub(super) before: Fields,
     /// The fields that get a new value.
     pub(super) changed: Fields,
+    /// The data that the change discards. Each item can follow "discards".
+    pub(super) losses: Vec<String>,
+    /// Other effects that the fields do not show.
+    pub(super) notes: Vec<String>,
 }
 
 impl Change {
+    pub(super) fn new(action: Action, id: &ObjectId, before: Fields, changed: Fields) -> Self {
+        Self { action, id: id.clone(), before, changed, losses: Vec::new(), notes: Vec::new() }
+    }
+
     /// Returns all fields after the change.
     pub(super) fn after(&self) -> Fields {
         Fields(self.before.0.clone().into_iter().chain(self.changed.0.clone()).collect())
@@ -43,6 +51,11 @@ impl Change {
     /// Returns the object's kind and name, as in `keyspace orders`.
     pub(super) fn subject(&self) -> String {
         format!("{} {}", self.id.0.noun(), values::show(self.id.1.as_bytes()))
+    }
+
+    /// Returns one sentence for each loss, which names the object.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.losses.iter().map(move |loss| format!("{}: discards {loss}", self.subject()))
     }
 
     pub(super) fn render(&self, style: Style) -> String {
@@ -55,7 +68,11 @@ impl Change {
             Some(before) => format!("    {field}: {before} -> {after}\n"),
             None => format!("    {field}: {after}\n"),
         });
-        format!("{}\n{}", style.paint(&format!("{sign} {}", self.subject()), tone), fields.collect::<String>())
+        let losses =
+            self.losses.iter().map(|loss| format!("    {}\n", style.paint(&format!("! discards {loss}"), Tone::Bad)));
+        let notes = self.notes.iter().map(|note| format!("    note: {note}\n"));
+        let lines: String = fields.chain(losses).chain(notes).collect();
+        format!("{}\n{lines}", style.paint(&format!("{sign} {}", self.subject()), tone))
     }
 
     pub(super) fn json(&self) -> serde_json::Value {
@@ -64,6 +81,13 @@ impl Change {
             json!({ "field": field, "before": before, "after": after.to_string() })
         });
         let (kind, name) = &self.id;
-        json!({ "action": self.action.verb(), "kind": kind.noun(), "name": name, "fields": fields.collect::<Vec<_>>() })
+        json!({
+            "action": self.action.verb(),
+            "kind": kind.noun(),
+            "name": name,
+            "fields": fields.collect::<Vec<_>>(),
+            "discards": self.losses,
+            "notes": self.notes,
+        })
     }
 }

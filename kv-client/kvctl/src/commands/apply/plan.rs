@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use kv_client::latest::access::Verb;
 
 use super::change::{Action, Change};
+use super::effects::{self, location};
 use super::manifest::Manifest;
 use super::problem::Problem;
 use super::schema::{Kind, Mutability, ObjectId};
@@ -33,6 +34,11 @@ pub(super) fn plan(manifest: &Manifest, state: &ClusterState, prune: bool, probl
     planner.check_references();
     planner.check_schedules();
     planner.check_caller();
+    for change in &mut changes {
+        planner.check_tenant_keys(change);
+        change.losses = effects::losses(change, state);
+        change.notes = effects::notes(change, state);
+    }
     changes.sort_by_key(|change| match (&change.id, change.action) {
         // A renamed schedule needs the target of the deleted one.
         ((Kind::Schedule, _), Action::Delete) => 0,
@@ -55,9 +61,7 @@ impl Planner<'_> {
     fn declare(&mut self, id: &ObjectId, declared: &Fields) -> Option<Change> {
         let change = match self.state.objects.get(id) {
             Some(before) => self.update(id, before, declared)?,
-            None => {
-                Change { action: Action::Create, id: id.clone(), before: Fields::default(), changed: declared.clone() }
-            }
+            None => Change::new(Action::Create, id, Fields::default(), declared.clone()),
         };
         if change.changed.flag("encrypted") && !self.state.has_cluster_secret {
             let why = "encryption needs a cluster secret: see `kvctl cluster-secret`";
@@ -80,12 +84,7 @@ impl Planner<'_> {
                 (Mutability::Fixed | Mutability::Mutable, _) => drop(changed.0.insert(field, value.clone())),
             }
         }
-        (!changed.0.is_empty()).then(|| Change {
-            action: Action::Update,
-            id: id.clone(),
-            before: before.clone(),
-            changed,
-        })
+        (!changed.0.is_empty()).then(|| Change::new(Action::Update, id, before.clone(), changed))
     }
 
     fn prune(&mut self, id: &ObjectId) -> Option<Change> {
@@ -95,7 +94,17 @@ impl Planner<'_> {
             return None;
         }
         let before = self.after.remove(id)?;
-        Some(Change { action: Action::Delete, id: id.clone(), before, changed: Fields::default() })
+        Some(Change::new(Action::Delete, id, before, Fields::default()))
+    }
+
+    /// Nodes of earlier releases destroy the keys of a tenant that is deleted.
+    fn check_tenant_keys(&mut self, change: &Change) {
+        if effects::deletes_tenant_with_keys(change, self.state) && !self.state.keeps_tenant_keys {
+            let why = "--prune would delete it, and at its feature level the cluster would destroy its encryption keys, \
+                       which its backups need: keep it in the file until `kvctl upgrade finish` has raised the level, or \
+                       destroy the keys first with `kvctl tenant erase`";
+            self.problems.push(self.manifest.problem(&change.id, "", why));
+        }
     }
 
     fn check_references(&mut self) {
@@ -165,8 +174,4 @@ fn references(fields: &Fields) -> impl Iterator<Item = (&'static str, ObjectId)>
         .chain(tenant.map(|name| ("tenant", (Kind::Tenant, name.to_owned()))))
         .chain(fields.names("roles").into_iter().map(|name| ("roles", (Kind::Role, name))))
         .chain(fields.names("keyspaces").into_iter().map(|name| ("keyspaces", (Kind::Keyspace, name))))
-}
-
-fn location(schedule: &Fields) -> &str {
-    schedule.text("target").unwrap_or_default().trim_start_matches("file://").trim_end_matches('/')
 }

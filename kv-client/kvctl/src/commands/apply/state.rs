@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, ListRolesRequest, Role, Tenant, User};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::admin::v1::{
-    BackupSchedule, Catalog, GetCatalogRequest, GetNodeStatusRequest, Keyspace, KeyspaceListing, KeyspaceState,
+    BackupSchedule, Catalog, GetCatalogRequest, GetNodeStatusRequest, Keyspace, KeyspaceListing, KeyspaceState, Node,
 };
 use kv_proto::redis_rows;
 use kv_view::access::Names;
@@ -26,6 +27,11 @@ pub(super) struct ClusterState {
     /// The caller, whose name is empty unless roles limit its permissions.
     pub(super) caller: GetCallerResponse,
     pub(super) has_cluster_secret: bool,
+    /// Whether the cluster keeps the encryption keys of a deleted tenant.
+    pub(super) keeps_tenant_keys: bool,
+    /// The tenants whose encryption keys were destroyed.
+    pub(super) erased_tenants: BTreeSet<String>,
+    pub(super) nodes: Vec<Node>,
 }
 
 impl Context {
@@ -81,7 +87,15 @@ impl ClusterState {
         for schedule in &catalog.backup_schedules {
             objects.insert((Kind::Schedule, schedule.name.clone()), schedule_fields(schedule));
         }
-        Self { objects, protected, ..Self::default() }
+        let erased = catalog.tenants.iter().filter(|tenant| tenant.is_erased);
+        Self {
+            objects,
+            protected,
+            keeps_tenant_keys: catalog.feature_level >= KEPT_TENANT_KEYS,
+            erased_tenants: erased.map(|tenant| tenant.name.clone()).collect(),
+            nodes: catalog.nodes.clone(),
+            ..Self::default()
+        }
     }
 }
 

@@ -9,11 +9,16 @@ use crate::io::style::Style;
 
 /// Returns the diff, or the problems. The caller is the user `me` with the role `ops`.
 fn outcome(cluster: &str, file: impl Into<Vec<u8>>, prune: bool) -> String {
+    outcome_in(ClusterState::default(), cluster, file, prune)
+}
+
+/// Like [`outcome`], with the other facts about the cluster from `state`.
+fn outcome_in(state: ClusterState, cluster: &str, file: impl Into<Vec<u8>>, prune: bool) -> String {
     let mut problems = Vec::new();
     let current = Manifest::parse(cluster.into(), Path::new("-"), &mut problems);
     assert_eq!(problems, []);
     let objects = current.objects.into_iter().map(|(id, object)| (id, object.fields)).collect();
-    let mut state = ClusterState { objects, ..ClusterState::default() };
+    let mut state = ClusterState { objects, ..state };
     state.caller.name = "me".to_owned();
     state.caller.roles = vec!["ops".to_owned()];
     let manifest = Manifest::parse(file.into(), Path::new("-"), &mut problems);
@@ -104,9 +109,78 @@ fn pruning_covers_the_sections_of_the_file_in_dependency_order() {
     let cluster =
         "{tenants: {t: {}}, keyspaces: {k: {tenant: t}}, users: {u: {}}, backup_schedules: {s: {target: /b}}}";
     let file = "tenants: {}\nkeyspaces: {}\nusers:\nbackup_schedules: {new: {target: /b}}";
-    let expected = "- backup_schedule s\n+ backup_schedule new\n    target: /b\n- keyspace k\n- tenant t\n";
+    let expected = "\
+- backup_schedule s
+    note: its backups stay in the target
++ backup_schedule new
+    target: /b
+- keyspace k
+    ! discards all its keys, with their old versions
+- tenant t
+";
     assert_eq!(outcome(cluster, file, true), expected);
     assert!(outcome(cluster, "tenants: {}", true).contains("tenants.t: --prune would delete it, but keyspace \"k\""));
+}
+
+#[test]
+fn exactly_the_changes_that_discard_data_are_marked() {
+    let cluster = "
+        keyspaces: {plain: {retention: 0, max_age: 0}, limited: {retention: 2h, max_age: 2h}}
+        users: {u: {}}
+        backup_schedules: {all: {target: /a, keep: 0}, month: {target: /m, keep: 30d}}";
+    for (file, prune, expected) in [
+        ("keyspaces: {limited: {retention: 1h}}", false, "versions that were replaced more than 1h 0m ago"),
+        ("keyspaces: {limited: {retention: 0}}", false, "all old versions"),
+        ("keyspaces: {limited: {max_age: 1h}}", false, "every key written from now on, at most 1h 0m after"),
+        ("keyspaces: {plain: {max_age: 9d}}", false, "every key written from now on"),
+        ("keyspaces: {plain: {}}", true, "all its keys"),
+        ("users: {}", true, "the user's password and API keys"),
+        ("backup_schedules: {month: {target: /m, keep: 7d}}", false, "backups and archived changes"),
+        ("backup_schedules: {all: {target: /a, keep: 90d}}", false, "backups and archived changes"),
+        ("backup_schedules: {renamed: {target: 'file:///m/', keep: 7d}}", true, "backups and archived changes"),
+    ] {
+        let diff = outcome(cluster, file, prune);
+        assert!(diff.contains(&format!("    ! discards {expected}")), "{file}: {diff}");
+        assert_eq!(diff.matches('!').count(), 1, "{file}: {diff}");
+    }
+    for (file, prune) in [
+        ("keyspaces: {limited: {retention: 3h, max_age: 3h}, plain: {retention: 1h}, new: {max_age: 1h}}", false),
+        ("keyspaces: {limited: {max_age: 0}}", false),
+        ("backup_schedules: {month: {target: /m, keep: 0}}", false),
+        ("backup_schedules: {month: {target: /m, every: 2d}}", false),
+        ("backup_schedules: {renamed: {target: /m, keep: 30d}}", true),
+    ] {
+        let diff = outcome(cluster, file, prune);
+        assert!(diff.starts_with(['+', '~', '-']) && !diff.contains('!'), "{file}: {diff}");
+    }
+}
+
+#[test]
+fn notes_name_the_effects_that_the_fields_do_not_show() {
+    let cluster = "backup_schedules: {s: {target: /b, archive: true, users: true}}";
+    for (file, expected) in [
+        ("backup_schedules: {s: {target: /b, archive: false}}", "changes are no longer archived"),
+        ("backup_schedules: {s: {target: /b, users: false}}", "users, roles and tenants are no longer"),
+        ("{keyspaces: {k: {}}, backup_schedules: {s: {target: /b, keyspaces: k}}}", "keyspaces that it does not list"),
+        ("backup_schedules: {s: {target: /other, keep: 7d}}", "`keep` also applies"),
+        ("keyspaces: {k: {leader_zones: [north]}}", "no node is in leader zone north"),
+    ] {
+        let diff = outcome(cluster, file, false);
+        assert!(diff.contains(&format!("    note: {expected}")) && diff.matches("note").count() == 1, "{diff}");
+    }
+}
+
+#[test]
+fn an_encrypted_tenant_is_pruned_only_if_that_destroys_no_keys() {
+    let pruned = |state| outcome_in(state, "tenants: {t: {encrypted: true}}", "tenants: {}", true);
+    let refused = pruned(ClusterState::default());
+    assert!(refused.starts_with("line 1: tenants.t: ") && refused.contains("kvctl upgrade finish"), "{refused}");
+    let kept = pruned(ClusterState { keeps_tenant_keys: true, ..ClusterState::default() });
+    assert!(kept.starts_with("- tenant t\n    note: its encryption keys are kept"), "{kept}");
+    assert_eq!(
+        pruned(ClusterState { erased_tenants: ["t".to_owned()].into(), ..ClusterState::default() }),
+        "- tenant t\n"
+    );
 }
 
 #[test]

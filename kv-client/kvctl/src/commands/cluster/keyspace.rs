@@ -3,6 +3,8 @@
 //!
 //! Not here: the shards of a keyspace (`shard`).
 
+pub(crate) mod effects;
+
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
@@ -10,10 +12,9 @@ use bytesize::ByteSize;
 use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
-    ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
+    CreateKeyspaceRequest, DeleteKeyspaceRequest, GetCatalogRequest, Keyspace, KeyspaceKind, KeyspaceListing,
+    KeyspaceState, LeaderZones, ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
 };
-use kv_proto::redis_rows;
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
@@ -48,7 +49,7 @@ pub(crate) enum KeyspaceCommand {
         name: String,
         #[command(flatten)]
         changes: KeyspaceChanges,
-        /// Do not prompt for confirmation of a maximum age that blocks a Redis database
+        /// Do not prompt for confirmation of a change that discards data
         #[arg(long, short)]
         yes: bool,
     },
@@ -71,7 +72,7 @@ pub(crate) struct KeyspaceChanges {
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
     audit: Option<AuditLevelArg>,
     /// Maximum TTL of keys written from now on; 0s for no limit
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     max_age: Option<Duration>,
     /// Automatic shard splitting: auto or off
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
@@ -80,11 +81,20 @@ pub(crate) struct KeyspaceChanges {
     #[arg(long, value_name = "SIZE")]
     split_size: Option<ByteSize>,
     /// How long to keep overwritten versions for snapshot reads and resumed watches; 0s keeps none
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     retention: Option<Duration>,
     /// Preferred zones for shard leaders; '' for any zone
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     leader_zones: Option<Vec<String>>,
+}
+
+/// Parses a duration that is sent in whole seconds, where 0 turns the setting off.
+fn seconds(text: &str) -> Result<Duration, String> {
+    let parsed = duration::parse(text)?;
+    if parsed.as_secs() == 0 && !parsed.is_zero() {
+        return Err("must be at least 1s, or 0s to turn it off".to_owned());
+    }
+    Ok(parsed)
 }
 
 impl KeyspaceChanges {
@@ -144,7 +154,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "KEY", requires = "range")]
     split: Vec<String>,
     /// How long to keep overwritten versions for snapshot reads and resumed watches
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = seconds)]
     retention: Duration,
     /// The owning tenant, whose quotas and encryption apply; cannot be changed later
     #[arg(long, value_name = "TENANT")]
@@ -153,7 +163,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
     audit: Option<AuditLevelArg>,
     /// Maximum TTL of every key, counted from its write; 0s for no limit
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = seconds)]
     max_age: Duration,
     /// Return before the keyspace is ready
     #[arg(long)]
@@ -192,33 +202,69 @@ impl Context {
                 Ok(Exit::Ok)
             }
             KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
-            KeyspaceCommand::Update { name, changes, yes } => {
-                if !yes && changes.max_age.is_some_and(|age| !age.is_zero()) {
-                    self.confirm_blocked_database(name).await?;
-                }
-                let doing = format!("change keyspace {}", values::show(name.as_bytes()));
-                let changed = self.write(&doing, self.admin().update_keyspace(changes.request(name))).await?;
-                self.note_blocked_database(changed.keyspace.as_ref());
-                let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
-                self.output.show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| {
-                    format!("keyspace {name} is changed")
-                })?;
-                Ok(Exit::Ok)
-            }
+            KeyspaceCommand::Update { name, changes, yes } => self.update_keyspace(changes.request(name), *yes).await,
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
         }
     }
 
-    /// Prompts before a keyspace gets a maximum age, if Redis clients may be using it as a database.
-    async fn confirm_blocked_database(&self, name: &str) -> Result<(), Failure> {
-        let Some(database) = redis_rows::database(name) else { return Ok(()) };
-        if !self.has_redis_port().await {
+    async fn update_keyspace(&self, request: UpdateKeyspaceRequest, yes: bool) -> Result<Exit, Failure> {
+        let name = values::show(request.name.as_bytes());
+        let losses = self.update_losses(&request).await?;
+        let warnings: Vec<_> = losses.iter().map(|loss| format!("keyspace {name}: discards {loss}")).collect();
+        self.confirm_losses(&warnings, yes).await?;
+        let zones = request.leader_zones.clone().unwrap_or_default().zones;
+        let changed = self.write(&format!("change keyspace {name}"), self.admin().update_keyspace(request)).await?;
+        self.note_blocked_database(changed.keyspace.as_ref());
+        self.note_empty_zones(&zones).await;
+        let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
+        let json = json!({ "keyspace": KeyspaceView::of(&listing), "discards": losses });
+        self.output.show(json, |_| format!("keyspace {name} is changed"))?;
+        Ok(Exit::Ok)
+    }
+
+    /// Returns the data that an update discards. Returns nothing for an update that the cluster is going to refuse.
+    async fn update_losses(&self, request: &UpdateKeyspaceRequest) -> Result<Vec<String>, Failure> {
+        if request.retention_seconds.is_none() && request.max_age_seconds.is_none() {
+            return Ok(Vec::new());
+        }
+        let listings = match self.keyspaces().await {
+            Ok(listings) => listings,
+            // An update needs only the permission `manage`, and the list needs `observe`.
+            Err(failure) if failure.exit == Exit::No => {
+                self.output.alert(&format!("warning: this change may discard data: {}", failure.message()));
+                return Ok(Vec::new());
+            }
+            Err(failure) => return Err(failure),
+        };
+        let mut keyspaces = listings.into_iter().filter_map(|listing| listing.keyspace);
+        let Some(current) = keyspaces.find(|keyspace| keyspace.name == request.name) else { return Ok(Vec::new()) };
+        let updated = Keyspace { max_age_seconds: request.max_age_seconds.unwrap_or(0), ..current.clone() };
+        if blocks_redis(&updated) && !blocks_redis(&current) {
+            return Ok(Vec::new());
+        }
+        Ok(effects::update_losses(current.retention_seconds, current.max_age_seconds, request))
+    }
+
+    /// Warns about changes of settings that discard data, and prompts in a terminal. A script is not stopped, because
+    /// earlier releases made these changes without `--yes`.
+    pub(crate) async fn confirm_losses(&self, warnings: &[String], yes: bool) -> Result<(), Failure> {
+        for warning in warnings {
+            self.output.alert(&format!("warning: {warning}"));
+        }
+        if yes || warnings.is_empty() || !std::io::stdin().is_terminal() {
             return Ok(());
         }
-        let danger = format!(
-            "with a maximum age, Redis database {database} refuses all commands (use EXPIRE to give its keys a TTL)"
-        );
-        self.confirm_that(&format!("Warning: {danger}. Type yes to set it:"), &danger, "nothing was changed").await
+        self.confirm_that("Discard this data? Type yes:", "this discards data", "nothing was changed").await
+    }
+
+    /// The change stands even if the catalog cannot be read.
+    async fn note_empty_zones(&self, zones: &[String]) {
+        if !zones.is_empty()
+            && let Ok(response) = self.admin().get_catalog(GetCatalogRequest {}).await
+            && let Some(note) = effects::empty_zones(zones, &response.catalog.unwrap_or_default().nodes)
+        {
+            self.output.alert(&format!("warning: {note}"));
+        }
     }
 
     /// Returns whether the node that answers is known to listen for Redis clients.
@@ -227,7 +273,7 @@ impl Context {
         listed.is_ok_and(|listed| has_redis_port(&listed.settings))
     }
 
-    /// Even a cluster without a Redis port serves Redis commands, over gRPC.
+    /// Nodes of earlier releases accept settings that block a Redis database, and a restore keeps them.
     fn note_blocked_database(&self, keyspace: Option<&Keyspace>) {
         if let Some(Keyspace { name, .. }) = keyspace.filter(|keyspace| blocks_redis(keyspace)) {
             self.output
