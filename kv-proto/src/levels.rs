@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 15;
+pub const NEWEST: u32 = 16;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -71,6 +71,10 @@ pub const RANGE_CALLS: u32 = 14;
 /// The files of nodes and all backups may be encrypted.
 pub const ENCRYPTION_AT_REST: u32 = 15;
 
+/// The catalog holds deleted tenants for their encryption keys, and records whether keys were exported. Exports name
+/// their key derivation parameters.
+pub const KEPT_TENANT_KEYS: u32 = 16;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -87,3 +91,4 @@ const _: () = assert!(REDIS <= NEWEST);
 const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
+const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST);

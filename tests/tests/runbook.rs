@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl;
-use kv_tests::node::binary;
+use kv_tests::node::{NodeProcess, binary};
 use kv_tests::ran::Ran;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
@@ -36,7 +36,7 @@ fn blocks(page: &str) -> Vec<(&str, String)> {
     blocks
 }
 
-async fn run(cluster: &Cluster, folder: &Path, script: &str) -> Result<Ran> {
+async fn run(endpoints: &[String], folder: &Path, script: &str) -> Result<Ran> {
     let kvctl = binary("kvctl")?;
     let tools = kvctl.parent().context("a folder")?.display().to_string();
     let path = format!("{tools}:{}", std::env::var("PATH").unwrap_or_default());
@@ -47,7 +47,7 @@ async fn run(cluster: &Cluster, folder: &Path, script: &str) -> Result<Ran> {
     let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
     let mut command = Command::new("bash");
     command.arg("-c").arg(script).current_dir(folder).env("PATH", path);
-    let ran = Ran::of(command.env("KV_ENDPOINTS", cluster.endpoints().join(",")).env_remove("KV_KEYSPACE")).await?;
+    let ran = Ran::of(command.env("KV_ENDPOINTS", endpoints.join(",")).env_remove("KV_KEYSPACE")).await?;
     ensure!(ran.code == Some(0), "{ran:?}");
     Ok(ran)
 }
@@ -77,7 +77,7 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
             block = block.replace(MOMENT, &moment);
         }
         lost |= heading == "The cluster is gone";
-        let ran = run(if lost { &new } else { &cluster }, folder.path(), &block).await;
+        let ran = run(&if lost { &new } else { &cluster }.endpoints(), folder.path(), &block).await;
         ran.with_context(|| format!("under {heading:?}:\n{block}"))?;
     }
     ensure!(lost, "the page does not say what to do when the cluster is gone");
@@ -89,4 +89,23 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
     ensure!(archiving.success(), "nothing went on archiving");
     cluster.finish().await?;
     new.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_restore_drill_succeeds_with_only_the_items_that_backup_create_names() -> Result<()> {
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/restore-drill.md"))?;
+    let (directory, unused) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    // This node is never started. It only reserves the ports.
+    let ports = NodeProcess::new(1, unused.path(), &[])?;
+    let commands: String = blocks(&page).into_iter().map(|(_, block)| block).collect();
+    let commands =
+        commands.replace("127.0.0.1:7201", &ports.address()).replace("127.0.0.1:7301", &ports.http_address());
+    let script = format!("trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n{commands}");
+    let ran = run(&[ports.address()], directory.path(), &script).await?;
+    ensure!(ran.stdout.ends_with("paid\nhello\n") && ran.stdout.contains("decrypt all of it"), "{ran:?}");
+    let named: Vec<&str> = ran.stderr.lines().filter_map(|line| line.strip_prefix("  - ")).collect();
+    let [secret, tenant] = named[..] else { anyhow::bail!("backup create named {named:?}") };
+    ensure!(secret.starts_with("the cluster secret") && tenant.starts_with("the keys of tenant acme"), "{named:?}");
+    ensure!(!directory.path().join("cluster").exists(), "the old cluster was not lost");
+    Ok(())
 }

@@ -12,9 +12,8 @@ use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 
-use crate::encryption::check_tenant;
+use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
-use crate::keyspaces::tenants;
 use crate::manifest::{Manifest, Settings};
 use crate::redis_values::user_keys;
 use crate::resume::{Marker, Markers, Origin, Resumption, SourceState};
@@ -155,14 +154,14 @@ impl Destinations {
         }
     }
 
-    /// Checks that the existing keyspaces have the tenant and the kind that the backup needs.
+    /// Checks that the existing keyspaces have the tenant and the kind that the backup needs. Returns the tenants.
     pub(crate) async fn check(
         &self,
         client: &Client,
         manifest: &Manifest,
         chosen: &BTreeMap<String, String>,
-    ) -> Result<()> {
-        check_tenants(client, manifest, chosen, &self.listed).await?;
+    ) -> Result<DestinationTenants> {
+        let tenants = check_tenants(client, manifest, chosen, &self.listed).await?;
         for (from, to) in chosen {
             let both = manifest.keyspaces.get(from).zip(self.existing.get(to));
             if both.is_some_and(|(backup, existing)| backup.settings.is_range != existing.settings.is_range) {
@@ -170,7 +169,7 @@ impl Destinations {
                 return Err(BackupError::refused(why, elsewhere(from)));
             }
         }
-        Ok(())
+        Ok(tenants)
     }
 }
 
@@ -194,17 +193,16 @@ async fn check_tenants(
     manifest: &Manifest,
     chosen: &BTreeMap<String, String>,
     listed: &[Keyspace],
-) -> Result<()> {
+) -> Result<DestinationTenants> {
     let encrypted = chosen.iter().filter_map(|(from, to)| {
         let tenant = manifest.keyspaces.get(from)?.sealed_for.as_deref()?;
         Some((from, tenant, listed.iter().find(|keyspace| keyspace.name == *to)))
     });
     let encrypted: Vec<_> = encrypted.collect();
-    if encrypted.is_empty() {
-        return Ok(());
-    }
-    let tenants = tenants(client).await?;
-    encrypted.into_iter().try_for_each(|(from, tenant, existing)| check_tenant(from, tenant, &tenants, existing))
+    let needed: Vec<&str> = encrypted.iter().map(|(_, tenant, _)| *tenant).collect();
+    let tenants = DestinationTenants::read(client, &needed).await?;
+    encrypted.into_iter().try_for_each(|(from, tenant, existing)| tenants.check(from, tenant, existing))?;
+    Ok(tenants)
 }
 
 #[cfg(test)]

@@ -3,7 +3,11 @@
 //!
 //! Not here: encrypting a file (`cipher`, `part`).
 
+pub(crate) mod key_files;
+pub(crate) mod tenants;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::Admin;
@@ -13,6 +17,7 @@ use kv_client::latest::{Latest, ServiceError};
 use kv_proto::levels::ENCRYPTION_AT_REST;
 use parking_lot::Mutex;
 
+use self::key_files::KeyFiles;
 use crate::cipher::DataKey;
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::key_names::KeyNameCipher;
@@ -101,9 +106,15 @@ fn owner(tenant: Option<&str>) -> String {
     tenant.map_or("the backup".to_owned(), |tenant| format!("tenant {tenant}"))
 }
 
+/// The holder of the keys that unwrap data keys.
+enum KeySource {
+    Cluster(Admin<Latest>),
+    Files(Arc<KeyFiles>),
+}
+
 /// Unwraps and caches the data keys of one keyspace's files.
 pub(crate) struct Decryptor {
-    admin: Admin<Latest>,
+    source: KeySource,
     /// `None` for the cluster's backup keys.
     tenant: Option<String>,
     /// Data keys by their wrapped form.
@@ -129,7 +140,12 @@ impl KeyspaceFiles<'_> {
 
 impl Decryptor {
     pub(crate) fn new(admin: Admin<Latest>, tenant: Option<&str>) -> Self {
-        Self { admin, tenant: tenant.map(str::to_owned), keys: Mutex::default() }
+        Self { source: KeySource::Cluster(admin), tenant: tenant.map(str::to_owned), keys: Mutex::default() }
+    }
+
+    /// Creates a decryptor that needs no cluster.
+    pub(crate) fn of_files(files: Arc<KeyFiles>, tenant: Option<&str>) -> Self {
+        Self { source: KeySource::Files(files), tenant: tenant.map(str::to_owned), keys: Mutex::default() }
     }
 
     /// Returns whether this decryptor belongs to the given tenant.
@@ -141,20 +157,30 @@ impl Decryptor {
         if let Some(known) = self.keys.lock().get(sealed_key) {
             return Ok(known.clone());
         }
-        let request =
-            OpenDataKeyRequest { tenant: self.tenant.clone().unwrap_or_default(), sealed_key: sealed_key.clone() };
-        let doing = || format!("decrypt the files of {}", owner(self.tenant.as_deref()));
-        let response = self.admin.open_data_key(request).await.map_err(|error| match error.service() {
-            // A refusal is not a cluster failure, and its message has the reason.
-            Some(refusal) if matches!(refusal.latest().error, ServiceError::Refused { .. }) => {
-                BackupError::refused(format!("{}: {}", doing(), refusal.latest().error), "")
+        let tenant = self.tenant.as_deref();
+        let doing = || format!("decrypt the files of {}", owner(tenant));
+        let key = match &self.source {
+            KeySource::Cluster(admin) => {
+                let tenant = tenant.unwrap_or_default().to_owned();
+                let response = admin.open_data_key(OpenDataKeyRequest { tenant, sealed_key: sealed_key.clone() }).await;
+                Some(response.map_err(|error| open_failure(doing(), error))?.key)
             }
-            Some(_) | None => BackupError::cluster(doing(), error),
-        })?;
-        let key = DataKey::new(&response.key, sealed_key.clone());
+            KeySource::Files(files) => files.open_data_key(tenant, sealed_key)?,
+        };
+        let key = key.and_then(|key| DataKey::new(&key, sealed_key.clone()));
         let key = key.ok_or_else(|| BackupError::damaged(format!("{}: the data key is invalid", doing())))?;
         self.keys.lock().insert(sealed_key.clone(), key.clone());
         Ok(key)
+    }
+}
+
+fn open_failure(doing: String, error: kv_client::Error) -> BackupError {
+    match error.service() {
+        // A refusal is not a cluster failure, and its message has the reason.
+        Some(refusal) if matches!(refusal.latest().error, ServiceError::Refused { .. }) => {
+            BackupError::refused(format!("{doing}: {}", refusal.latest().error), "")
+        }
+        Some(_) | None => BackupError::cluster(doing, error),
     }
 }
 
@@ -170,67 +196,5 @@ pub(crate) async fn decrypted(decryptor: Option<&Decryptor>, name: &str, part: P
         }
         (Some(_), None) => Err(damaged("is not encrypted, but the files of its keyspace are")),
         (None, Some(_)) => Err(damaged("is encrypted, but the files of its keyspace are not")),
-    }
-}
-
-/// Checks that a cluster can restore a keyspace of an encrypted tenant. `existing` is the destination keyspace, if any.
-pub(crate) fn check_tenant(from: &str, tenant: &str, tenants: &[Tenant], existing: Option<&Keyspace>) -> Result<()> {
-    let Some(own) = tenants.iter().find(|own| own.name == tenant) else {
-        let why =
-            format!("keyspace {from} is encrypted with the keys of tenant {tenant}, which this cluster does not have");
-        return Err(BackupError::refused(
-            why,
-            "if the keys were exported, import them with `kvctl tenant keys import`",
-        ));
-    };
-    if own.is_erased {
-        let why = format!("tenant {tenant} was erased, so keyspace {from} can no longer be decrypted");
-        return Err(BackupError::refused(why, "choose the keyspaces to restore with --only"));
-    }
-    if !own.is_sealed {
-        let why = format!("keyspace {from} is encrypted, but tenant {tenant} of this cluster is not");
-        return Err(BackupError::refused(
-            why,
-            "restore into a cluster that has the tenant's keys: `kvctl tenant keys import`",
-        ));
-    }
-    if let Some(existing) = existing.filter(|existing| existing.tenant_id != own.tenant_id) {
-        let why = format!("keyspace {} does not belong to tenant {tenant}, whose keys encrypt {from}", existing.name);
-        return Err(BackupError::refused(
-            why,
-            format!(
-                "--rename {from}=NEW restores it under another name; if {} is empty, stop its clients and delete it first",
-                existing.name
-            ),
-        ));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_sealed_goes_to_its_own_tenant_alone() {
-        let tenant = |id, name: &str| Tenant { tenant_id: id, name: name.into(), is_sealed: true, ..Tenant::default() };
-        let tenants = [
-            tenant(1, "acme"),
-            Tenant { is_erased: true, ..tenant(2, "gone") },
-            Tenant { is_sealed: false, ..tenant(3, "plain") },
-        ];
-        let check = |tenant: &str, existing: Option<u64>| {
-            let existing = existing.map(|tenant_id| Keyspace { name: "k".into(), tenant_id, ..Keyspace::default() });
-            check_tenant("safe", tenant, &tenants, existing.as_ref()).err().map(|error| error.to_string())
-        };
-        assert_eq!((check("acme", None), check("acme", Some(1))), (None, None));
-        let refused =
-            [("gone", None, "was erased"), ("plain", None, "of this cluster is not"), ("other", None, "does not have")];
-        for (tenant, existing, why) in
-            refused.into_iter().chain([("acme", Some(3), "does not belong"), ("acme", Some(0), "does not belong")])
-        {
-            let refusal = check(tenant, existing).unwrap();
-            assert!(refusal.contains(why) && refusal.contains("safe"), "{refusal}");
-        }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn serves(keyspace: &Keyspace) -> bool {
 }
 
 /// Returns all tenants, without their encryption keys.
-pub(crate) async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
+async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
     let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
     Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default().tenants)
 }

@@ -2,7 +2,7 @@
 //!
 //! Not here: the format of the data files (`part`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kv_client::Timestamp;
@@ -171,6 +171,19 @@ impl Manifest {
     #[must_use]
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(self.at)
+    }
+
+    /// Returns the backup keys that a restore needs. An encrypted tenant's files need none.
+    #[must_use]
+    pub fn backup_key_ids(&self) -> BTreeSet<u32> {
+        let others = self.keyspaces.values().filter(|keyspace| keyspace.sealed_for.is_none());
+        others.filter_map(|keyspace| keyspace.backup_key_id).collect()
+    }
+
+    /// Returns the tenants whose keys a restore needs.
+    #[must_use]
+    pub fn encrypted_tenants(&self) -> BTreeSet<&str> {
+        self.keyspaces.values().filter_map(|keyspace| keyspace.sealed_for.as_deref()).collect()
     }
 
     /// Returns the number of entries in all keyspaces.

@@ -224,7 +224,7 @@ pub async fn restore_keyspaces<'c>(
     }
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
-    existing.check(client, &manifest, &chosen).await?;
+    let tenants = existing.check(client, &manifest, &chosen).await?;
     let work = |from: &str, one: &Selected<'_>| {
         existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite, resumption)
     };
@@ -262,6 +262,7 @@ pub async fn restore_keyspaces<'c>(
         check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
     if !options.is_dry_run {
+        tenants.recreate_deleted(client).await?;
         create_missing(client, &jobs, options).await?;
         let moment = if let At::Moment(moment) = options.at { Some(moment.0) } else { None };
         let origin = Origin { command: resumption.command.clone(), backup_id: start.id.clone(), moment };

@@ -2,8 +2,12 @@
 //!
 //! Not here: whether the files match the cluster's data, which only a restore shows.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use futures::{StreamExt as _, stream};
 
+pub use crate::encryption::key_files::{ExportError, KeyFiles};
 use crate::encryption::{Decryptor, decrypted};
 use crate::error::{BackupError, Result};
 use crate::listing::file;
@@ -26,6 +30,19 @@ pub async fn verify(
     progress: &Progress,
 ) -> Result<()> {
     verify_decrypting(target, chain, wants, |_, _| None, progress).await
+}
+
+/// Like [`verify`], and also decrypts every file with only these keys.
+///
+/// # Errors
+/// As [`verify`], or [`BackupError::Refused`] if a key is missing.
+pub async fn verify_with_keys(target: &Target, chain: &[Manifest], keys: KeyFiles, progress: &Progress) -> Result<()> {
+    keys.check_complete(chain)?;
+    let keys = Arc::new(keys);
+    let owners = chain.iter().flat_map(Manifest::encrypted_tenants).map(Some).chain([None]);
+    let decryptors: BTreeMap<_, _> =
+        owners.map(|tenant| (tenant.map(str::to_owned), Decryptor::of_files(Arc::clone(&keys), tenant))).collect();
+    verify_decrypting(target, chain, |_| true, |_, keyspace| decryptors.get(&keyspace.sealed_for), progress).await
 }
 
 /// Like [`verify`], and also decrypts the files of each keyspace that has a decryptor.

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use kv_proto::pb::access::v1::{
-    EraseTenantResponse, GetCallerResponse, Grant, Key, NamedGrant, NodeAudit, Role, SecurityMode, TenantListing, User,
-    Verb,
+    EraseTenantResponse, GetCallerResponse, Grant, Key, NamedGrant, NodeAudit, Role, SecurityMode, Tenant,
+    TenantListing, User, Verb,
 };
 
 use crate::document::document;
@@ -122,12 +122,23 @@ document! {
         expires_ms: u64 = key.expires_ms,
     }
 
+    /// A deleted encrypted tenant. The cluster keeps its keys for its backups until it is erased.
+    DeletedTenantView(tenant: &Tenant) {
+        name: String = tenant.name.clone(),
+        erased: bool = tenant.is_erased,
+        keys: Vec<u32> = tenant.key_ids.clone(),
+        /// Whether the keys were exported after the last key was created.
+        exported: bool = tenant.is_exported,
+    }
+
     /// A tenant: a group of keyspaces with shared quotas.
     TenantView(listing: &TenantListing) where tenant = listing.tenant.clone().unwrap_or_default(); {
         name: String = tenant.name.clone(),
         sealed: bool = tenant.is_sealed,
         erased: bool = tenant.is_erased,
         keys: Vec<u32> = tenant.key_ids.clone(),
+        /// Whether the keys were exported after the current key was created.
+        exported: bool = tenant.is_exported,
         keyspaces: Vec<String> = listing.keyspaces.clone(),
         operations_per_second: QuotaView = QuotaView::of(tenant.operations_per_second, listing.used_operations_per_second),
         bytes: QuotaView = QuotaView::of(tenant.bytes, listing.used_bytes),

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState,
     NodeStatus, ReplicaRole, ShardListing,
@@ -73,6 +74,8 @@ pub struct Facts {
     pub balance: Option<GetBalanceResponse>,
     /// The backup schedules.
     pub schedules: Vec<BackupSchedule>,
+    /// The tenants in the catalog.
+    pub tenants: Vec<Tenant>,
     /// Tenants that have used up their space quota. Nodes of earlier builds report none.
     pub full_tenants: Vec<FullTenant>,
     /// The standby keyspaces if there are any, or the error from reading their state.
@@ -228,6 +231,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(leaders::finding_of(&cluster));
         findings.extend(actions(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
+        findings.extend(tenants::unexported_keys(&facts.tenants));
         findings.extend(redis_keyspaces::findings(facts));
         findings.extend(backups::findings(&cluster));
         findings.extend(standbys::findings(&cluster));

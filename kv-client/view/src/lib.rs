@@ -16,6 +16,7 @@ pub mod keyspaces;
 pub mod loads;
 pub mod activity;
 pub mod settings;
+pub mod restore_needs;
 pub mod encryption;
 pub mod schedules;
 pub mod access;

@@ -20,7 +20,7 @@ pub struct Policy {
     pub max_age: Option<u64>,
 }
 
-/// The policies of all keyspaces that have one, and all tenants.
+/// The policies of all keyspaces that have one, and all tenants except deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policies {
     by_keyspace: BTreeMap<u32, Policy>,
@@ -31,8 +31,9 @@ impl Policies {
     /// Builds the index from catalog records.
     #[must_use]
     pub fn new(keyspaces: &[Keyspace], tenants: &[Tenant]) -> Self {
+        let tenants = tenants.iter().filter(|tenant| !tenant.is_deleted);
         let tenants: BTreeMap<u64, Arc<Tenant>> =
-            tenants.iter().map(|tenant| (tenant.tenant_id, Arc::new(tenant.clone()))).collect();
+            tenants.map(|tenant| (tenant.tenant_id, Arc::new(tenant.clone()))).collect();
         let policy = |keyspace: &Keyspace| {
             let policy = Policy {
                 keyspace: keyspace.name.clone(),
@@ -60,7 +61,7 @@ impl Policies {
         self.by_keyspace.get(&keyspace)
     }
 
-    /// All tenants.
+    /// All tenants except deleted ones.
     pub fn tenants(&self) -> impl Iterator<Item = &Arc<Tenant>> {
         self.tenants.values()
     }

@@ -60,6 +60,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         is_secured: shared.keyring.connector().is_set(),
         unknown_callers: shared.anonymous_clients.recent().iter().map(ToString::to_string).collect(),
         certificate_expires_ms: shared.keyring.expires_ms(),
+        key_files_problem: shared.keyring.problem(),
         is_open: !shared.config.listen.ip().is_loopback() && !view.access().is_required(),
         given_up_node_ids: shared.host.context().transport().given_up().into_iter().map(|node| node.0).collect(),
         cores: std::thread::available_parallelism().map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),

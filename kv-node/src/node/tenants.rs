@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_keys::backup_key;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::Tenant;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use crate::catalog::CatalogView;
-use crate::security::backup_keys;
 
 /// Interval between passes. A new catalog version triggers one sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,20 +28,15 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut unknown = BTreeMap::new();
     for round in 0_u32.. {
         shared.quotas.tick();
-        if let Err(error) = shared.key_store.follow(&shared.keyring.secrets()) {
-            tracing::error!(%error, "the tenant keys are still encrypted with the previous cluster secret");
-        }
         let view = shared.view.load_full();
         drop_unknown(&shared, &view, &mut unknown);
-        if view.policies().tenants().next().is_some() {
-            for tenant in view.policies().tenants().filter(|tenant| tenant.is_sealed) {
-                if cancel.run_until_cancelled(follow_keys(&shared, tenant)).await.is_none() {
-                    return;
-                }
+        for tenant in view.catalog().tenants.iter().filter(|tenant| tenant.is_sealed) {
+            if cancel.run_until_cancelled(follow_keys(&shared, tenant)).await.is_none() {
+                return;
             }
-            if round.is_multiple_of(SIZES_EVERY) {
-                measure(&shared).await;
-            }
+        }
+        if view.policies().tenants().next().is_some() && round.is_multiple_of(SIZES_EVERY) {
+            measure(&shared).await;
         }
         let next = async { drop(tokio::time::timeout(POLL_INTERVAL, version.changed()).await) };
         if cancel.run_until_cancelled(next).await.is_none() {
@@ -50,22 +45,27 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// Destroys the keys of deleted tenants, including those deleted while this node was down.
+/// Destroys the keys that have no record in the catalog, such as those of a tenant that was erased and deleted while this
+/// node was down.
 fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
+    if view.version() == 0 {
+        return;
+    }
     let mut tenants = shared.key_store.tenants();
-    tenants.remove(&backup_keys::OWNER);
-    tenants.retain(|tenant| view.version() > 0 && view.policies().tenant(*tenant).is_none());
+    for owner in view.catalog().tenants.iter().map(|tenant| tenant.tenant_id).chain([backup_key::OWNER]) {
+        tenants.remove(&owner);
+    }
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
             && let Err(error) = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets())
         {
-            tracing::error!(%error, tenant, "the keys of a deleted tenant are not destroyed yet");
+            tracing::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
         }
     }
 }
 
-/// Destroys an erased tenant's keys, or fetches a live tenant's missing keys from peers.
+/// Destroys an erased tenant's keys, or fetches another tenant's missing keys from peers.
 async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {

@@ -1,7 +1,6 @@
 //! The cluster's backup keys, which wrap the data keys of backups while `encrypt_at_rest` is on.
 //!
-//! A backup key is derived from a cluster secret, so the secret alone restores a backup after the loss of the cluster.
-//! Its id is the first four bytes of the secret's CA fingerprint. Nodes store the keys like those of a tenant.
+//! A backup key is derived from a cluster secret (kv-keys). Nodes store the keys like those of a tenant.
 //!
 //! Invariants: no backup key is ever dropped, so a cluster can restore its backups after a rotation of the secret.
 //!
@@ -9,28 +8,22 @@
 
 use aws_lc_rs::hmac;
 use bytes::Bytes;
-use kv_net::tls::authority::Authority;
+use kv_keys::backup_key::{self, OWNER};
 use kv_net::tls::secret::ClusterSecret;
 use kv_proto::pb::raft::v1::TenantKey;
 
 use super::tenants::key_store::{KeyStoreError, TenantKeyStore};
 
-/// The tenant id under which backup keys are stored. No tenant has it.
-pub const OWNER: u64 = 0;
-
-const PURPOSE: &str = "backup key";
-
 /// Stores the backup key of each secret, and returns the id of the current secret's.
 pub fn store_derived(store: &TenantKeyStore, secrets: &[ClusterSecret]) -> Result<u32, KeyStoreError> {
     for secret in secrets.iter().filter(|secret| stored_id(store, secret).is_none()) {
-        let key_id = Authority::of(secret).map_err(|_| KeyStoreError::NoSecret)?.fingerprint().short();
-        store.keep(&[TenantKey { tenant_id: OWNER, key_id, key: secret.derive(PURPOSE).to_vec().into() }], secrets)?;
+        store.keep(&[backup_key::derive(secret).ok_or(KeyStoreError::NoSecret)?], secrets)?;
     }
     secrets.first().and_then(|secret| stored_id(store, secret)).ok_or(KeyStoreError::NoSecret)
 }
 
 fn stored_id(store: &TenantKeyStore, secret: &ClusterSecret) -> Option<u32> {
-    let derived = secret.derive(PURPOSE);
+    let derived = backup_key::material(secret);
     store.of_tenant(OWNER).iter().find(|key| key.key == derived.as_slice()).map(|key| key.key_id)
 }
 

@@ -4,7 +4,8 @@
 //! The files are reloaded periodically, so secrets and certificates can be rotated without a restart. The node's own
 //! certificate is renewed long before it expires.
 //!
-//! Invariants: an unreadable or invalid file leaves the previous keys in use, and logs a warning.
+//! Invariants: an unreadable or invalid file leaves the previous keys in use, and logs a warning; so does a secret file
+//! that shares no secret with the previous one.
 //!
 //! Not here: authorization (`access`); TLS itself (kv-net).
 
@@ -68,6 +69,12 @@ pub enum KeyringError {
         /// The parse error.
         error: SecretError,
     },
+    /// The file was replaced, and not changed by the steps of a rotation.
+    #[error(
+        "cluster_secret_file contains none of the secrets that this node uses, whose first has the fingerprint {0}: put \
+         that secret back before the node restarts. To replace a secret, rotate it (docs/security.md)"
+    )]
+    UnrelatedSecret(Fingerprint),
     /// The file contains no valid join token.
     #[error("join_token_file: {0} holds no join token: create one with `kvctl node token`")]
     Token(PathBuf),
@@ -132,6 +139,8 @@ pub struct Keyring {
     provider: ArcSwapOption<Provider>,
     /// Expiry time of the client-facing certificate, or 0 if there is none.
     expires_ms: AtomicU64,
+    /// Why the last reload failed; empty if it succeeded.
+    problem: Mutex<String>,
 }
 
 impl Keyring {
@@ -189,6 +198,12 @@ impl Keyring {
         self.expires_ms.load(Ordering::Relaxed)
     }
 
+    /// Returns why the files on disk are not in use, or an empty string. The node may not start with such files.
+    #[must_use]
+    pub fn problem(&self) -> String {
+        self.problem.lock().clone()
+    }
+
     /// Applies the cluster's security mode. Plaintext peers are allowed until authentication is required, so that an
     /// insecure cluster can roll out its secret node by node.
     pub fn follow_mode(&self, view: &CatalogView) {
@@ -212,11 +227,18 @@ impl Keyring {
     pub(crate) fn reload(&self, config: &Config) -> Result<(), KeyringError> {
         // Locked first, so that a concurrent reload cannot put older contents in force.
         let mut loaded = self.loaded.lock();
+        let result = self.load(config, &mut loaded);
+        *self.problem.lock() = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        result
+    }
+
+    fn load(&self, config: &Config, loaded: &mut Option<LoadedFiles>) -> Result<(), KeyringError> {
         let files = Files::read(config)?;
         if loaded.as_ref().is_some_and(|held| held.files == files && !held.is_old()) {
             return Ok(());
         }
         if let Some(secrets) = &files.secrets {
+            self.check_related(secrets)?;
             let names = (config.jwt_issuer.as_str(), config.jwt_audience.as_str(), config.jwt_roles.as_str());
             let provider = files.jwks.as_ref().map(|jwks| Provider::new(jwks, names)).transpose();
             let provider = provider.map_err(|why| KeyringError::Provider { path: config.jwks_file.clone(), why })?;
@@ -231,6 +253,18 @@ impl Keyring {
         }
         *loaded = Some(LoadedFiles { files, since: Instant::now(), date: SystemTime::now() });
         Ok(())
+    }
+
+    /// Refuses a file that shares no secret with the last accepted one. Every step of a rotation keeps a secret, so such a
+    /// file is a mistake, and would cut the node off from its cluster.
+    fn check_related(&self, secrets: &[ClusterSecret]) -> Result<(), KeyringError> {
+        let accepted = self.secrets();
+        match accepted.first() {
+            Some(current) if !accepted.iter().any(|secret| secrets.contains(secret)) => {
+                Err(KeyringError::UnrelatedSecret(Authority::of(current)?.fingerprint()))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Trusts only the CA that the join token names.
@@ -321,6 +355,9 @@ mod tests {
         );
         assert_eq!(keyring.secrets().first(), Some(&first));
         let second = ClusterSecret::generate().unwrap();
+        fs::write(&path, second.reveal()).unwrap();
+        assert!(matches!(keyring.reload(&config), Err(KeyringError::UnrelatedSecret(_))));
+        assert_eq!(keyring.secrets().first(), Some(&first));
         fs::write(&path, format!("{}\n{}", second.reveal(), first.reveal())).unwrap();
         keyring.reload(&config).unwrap();
         assert_eq!(*keyring.secrets(), [second, first]);

@@ -148,9 +148,10 @@ impl StorageEncryption {
         self.keys.set(keys.collect(), active.map(|(_, id)| id));
     }
 
-    /// Wraps the keys with the current cluster secret, so that the previous secret can be retired.
-    pub fn follow_secret(&self) -> Result<(), KeyStoreError> {
-        self.store.follow(&self.keyring.secrets())
+    /// Returns the store of the storage keys, so that it can follow a rotation of the cluster secret.
+    #[must_use]
+    pub fn key_store(&self) -> &TenantKeyStore {
+        &self.store
     }
 
     /// Returns whether new files are encrypted.

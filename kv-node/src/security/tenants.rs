@@ -2,8 +2,8 @@
 //!
 //! Not here: tenant records (`catalog`); applying quotas and encryption to a request (`serve::policy`).
 
-pub mod exported;
 pub mod quotas;
 pub mod reclaim;
 pub mod key_store;
+mod wrapping;
 pub mod cipher;

@@ -8,6 +8,7 @@
 mod tenants;
 mod keys;
 mod backup_keys;
+mod key_use;
 mod passwords;
 
 use std::collections::BTreeSet;
@@ -26,9 +27,9 @@ use kv_proto::pb::access::v1::{
     GetCallerRequest, GetCallerResponse, Grant, ImportTenantKeysRequest, ImportTenantKeysResponse, KeyspaceName,
     ListRolesRequest, ListRolesResponse, ListTenantsRequest, ListTenantsResponse, ListUsersRequest, ListUsersResponse,
     LoginRequest, LoginResponse, OpenDataKeyRequest, OpenDataKeyResponse, QueryAuditRequest, QueryAuditResponse,
-    RotateTenantKeyRequest, RotateTenantKeyResponse, SaveRoleRequest, SaveRoleResponse, SaveTenantRequest,
-    SaveTenantResponse, SaveUserRequest, SaveUserResponse, SecurityMode, SetSecurityRequest, SetSecurityResponse, User,
-    VerifyAuditRequest, VerifyAuditResponse,
+    RecordTenantKeyUseRequest, RecordTenantKeyUseResponse, RotateTenantKeyRequest, RotateTenantKeyResponse,
+    SaveRoleRequest, SaveRoleResponse, SaveTenantRequest, SaveTenantResponse, SaveUserRequest, SaveUserResponse,
+    SecurityMode, SetSecurityRequest, SetSecurityResponse, User, VerifyAuditRequest, VerifyAuditResponse,
 };
 use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
@@ -331,7 +332,7 @@ impl AccessService for AccessApi {
         &self,
         request: Request<CreateDataKeyRequest>,
     ) -> Result<Response<CreateDataKeyResponse>, Status> {
-        Ok(Response::new(self.new_data_key(&request)?))
+        Ok(Response::new(self.new_data_key(&request).await?))
     }
 
     async fn open_data_key(
@@ -353,6 +354,13 @@ impl AccessService for AccessApi {
         request: Request<ImportTenantKeysRequest>,
     ) -> Result<Response<ImportTenantKeysResponse>, Status> {
         self.imported_keys(request).await
+    }
+
+    async fn record_tenant_key_use(
+        &self,
+        request: Request<RecordTenantKeyUseRequest>,
+    ) -> Result<Response<RecordTenantKeyUseResponse>, Status> {
+        self.commit_key_use(request).await
     }
 
     async fn export_users(

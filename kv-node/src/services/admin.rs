@@ -190,6 +190,7 @@ impl AdminService for AdminApi {
         let mut catalog = view.catalog().clone();
         // Credential hashes are shared only between nodes.
         (catalog.users, catalog.roles) = Default::default();
+        catalog.tenants.retain(|tenant| !tenant.is_deleted);
         Ok(Response::new(GetCatalogResponse { catalog: Some(catalog), full_tenants: self.full_tenants(&view) }))
     }
 

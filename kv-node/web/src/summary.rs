@@ -59,6 +59,7 @@ impl Summary {
             keyspaces: catalog.keyspaces,
             actions: catalog.actions,
             schedules: catalog.backup_schedules,
+            tenants: catalog.tenants,
             full_tenants,
             balance: balance.ok().and_then(Result::ok),
             now_ms: now_ms(),

@@ -8,6 +8,7 @@ mod delete;
 pub(crate) mod schedule;
 mod restore;
 mod restore_report;
+mod verify;
 pub(crate) mod target;
 
 use std::collections::BTreeSet;
@@ -17,13 +18,14 @@ use clap::Subcommand;
 use kv_backup::create::{self, create};
 use kv_backup::error::BackupError;
 use kv_backup::key_counts::KeyCounts;
-use kv_backup::listing::{BackupSelector, Listed, chain, elsewhere, find, restorable};
+use kv_backup::listing::{Listed, elsewhere, restorable};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::target::{Startup, Target};
-use kv_backup::verify::verify;
+use kv_client::latest::admin::{Catalog, GetCatalogRequest};
 use kv_view::encryption::backup_key;
 use kv_view::human;
+use kv_view::restore_needs::RestoreNeeds;
 use serde_json::{Value, json};
 
 use crate::commands::backup::archive::ArchiveArgs;
@@ -31,6 +33,7 @@ use crate::commands::backup::delete::{DeleteArgs, PruneArgs, finished, name};
 use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
+use crate::commands::backup::verify::VerifyArgs;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Output, Text, toned};
@@ -49,7 +52,7 @@ pub(crate) enum BackupCommand {
     Create(CreateArgs),
     /// List the backups in a target
     List(TargetArg),
-    /// Read all files of a backup and check their integrity
+    /// Read all files of a backup and check their integrity; with --keys, also that your key files decrypt it
     Verify(VerifyArgs),
     /// Restore a backup, or a point in time, into the cluster
     Restore(RestoreArgs),
@@ -84,19 +87,6 @@ pub(crate) struct CreateArgs {
     /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
-}
-
-/// Arguments of `backup verify`.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct VerifyArgs {
-    #[command(flatten)]
-    target: TargetArg,
-    /// Backup ID, from `backup list`. Default: the latest
-    #[arg(long, value_name = "ID")]
-    backup: Option<String>,
-    /// Verify the latest backup that contains these keyspaces
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
-    only: Vec<String>,
 }
 
 impl Context {
@@ -156,29 +146,22 @@ impl Context {
             let size = human::size(manifest.bytes());
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
-        if let Some(id) = manifest.keyspaces.values().find_map(|keyspace| keyspace.backup_key_id) {
-            self.output.note(&format!("encrypted: keep the cluster secret {} as long as this backup", backup_key(id)));
-        }
+        let tenants = manifest.encrypted_tenants();
+        let known = if tenants.is_empty() { Vec::new() } else { self.catalog_or_default().await.tenants };
+        self.show_restore_needs(&RestoreNeeds::of_backup(manifest.backup_key_ids(), tenants, &known));
         Ok(Exit::Ok)
     }
 
-    async fn verify_backup(&self, args: &VerifyArgs) -> Result<Exit, Failure> {
-        let target = self.open_target(&args.target, false)?;
-        let progress = Progress::new(None);
-        let keyspaces = self.chosen(&args.only)?;
-        let wanted = BackupSelector {
-            id: args.backup.as_deref(),
-            keyspaces: &keyspaces,
-            of_any_cluster: true,
-            ..BackupSelector::default()
-        };
-        let manifest = find(&target, wanted).await.map_err(failed)?;
-        let id = manifest.id.clone();
-        let chain = chain(&target, manifest).await.map_err(failed)?;
-        self.with_progress(&progress, "checked", verify(&target, &chain, |_| true, &progress)).await.map_err(failed)?;
-        let json = json!({ "backup": id, "is_whole": true, "entries": progress.entries(), "bytes": progress.bytes() });
-        self.output.show(json, |_| format!("backup {id} is intact"))?;
-        Ok(Exit::Ok)
+    /// Reads the catalog for a hint, so a failure fails no command.
+    async fn catalog_or_default(&self) -> Catalog {
+        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
+        response.ok().and_then(|response| response.catalog).unwrap_or_default()
+    }
+
+    fn show_restore_needs(&self, needs: &RestoreNeeds) {
+        if let Some(text) = needs.text() {
+            self.output.alert(&format!("{text}\n`kvctl backup verify TARGET --keys FILE` tests them."));
+        }
     }
 
     /// Awaits `work` while showing a progress bar.
@@ -249,6 +232,10 @@ fn manifest_json(manifest: &Manifest, counts: &KeyCounts) -> Value {
         "entries": manifest.entries(),
         "bytes": manifest.bytes(),
         "users": manifest.users.is_some(),
+        "restore_needs": {
+            "backup_keys": manifest.backup_key_ids().into_iter().map(backup_key).collect::<Vec<_>>(),
+            "tenants": manifest.encrypted_tenants(),
+        },
         "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
 }

@@ -240,7 +240,8 @@ pub(crate) fn password_from_file() -> Result<Option<String>, Failure> {
     from_file(PASSWORD_FILE)
 }
 
-fn text_of(path: &Path) -> Result<String, Failure> {
+/// Returns the text of a file that holds secrets.
+pub(crate) fn text_of(path: &Path) -> Result<String, Failure> {
     let shown =
         if looks_like_token(path) { Path::new("the file (its name looks like a token: pass a path)") } else { path };
     let bytes = fs::read(path).map_err(|error| Failure::local("read", shown, &error))?;

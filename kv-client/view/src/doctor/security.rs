@@ -1,5 +1,5 @@
-//! Doctor rules for security: nodes that require no authentication, TLS certificates that expire soon, and gaps in
-//! encryption at rest.
+//! Doctor rules for security: nodes that require no authentication, TLS certificates that expire soon, key files that
+//! a node refuses, and gaps in encryption at rest.
 
 use std::time::Duration;
 
@@ -21,6 +21,17 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         );
         let found = finding(Severity::Note, "cluster-open", "cluster", what);
         findings.push(found.help("secure the cluster without downtime", "docs/security.md; kvctl security status"));
+    }
+    for (id, status) in statuses().filter(|(_, status)| !status.key_files_problem.is_empty()) {
+        let what = format!(
+            "{} keeps its previous keys, and may not start again with its present files: {}",
+            cluster.name(id),
+            status.key_files_problem
+        );
+        let found = finding(Severity::Warning, "key-files-refused", String::new(), what).of_nodes(&[id]);
+        findings.push(
+            found.help("correct the file before the node restarts; the node reloads it automatically", "kvctl doctor"),
+        );
     }
     for (id, status) in statuses().filter(|(_, status)| status.certificate_expires_ms != 0) {
         let left = Duration::from_millis(status.certificate_expires_ms.saturating_sub(cluster.facts.now_ms));

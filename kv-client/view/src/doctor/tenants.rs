@@ -1,5 +1,6 @@
-//! Doctor rule for tenants that have used up their space quota.
+//! Doctor rules for tenants: a space quota that is used up, and backups whose keys exist only in the cluster.
 
+use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::FullTenant;
 
 use super::{Finding, Severity, finding};
@@ -20,6 +21,19 @@ pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
         .help("or delete keys in its keyspaces, and watch the usage fall", "kvctl tenant list")
 }
 
+/// Warns about the tenants whose backups would be lost with the cluster.
+pub(super) fn unexported_keys(tenants: &[Tenant]) -> impl Iterator<Item = Finding> {
+    let at_risk = tenants.iter().filter(|tenant| tenant.is_backed_up && !tenant.is_exported && !tenant.is_erased);
+    at_risk.map(|Tenant { name, .. }| {
+        let what = format!(
+            "tenant {name} has encrypted backups, but its current key was never exported. No backup contains the keys of \
+             tenants, so if this cluster is lost, the backups that use this key cannot be restored"
+        );
+        finding(Severity::Warning, "tenant-key-not-exported", format!("tenant {name}"), what)
+            .help("export the keys, and store the file apart from the backups", format!("kvctl tenant keys export {name} FILE"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::{healthy, names, text};
@@ -34,5 +48,19 @@ mod tests {
         let (what, commands) = text(&facts, "tenant-full");
         assert!(what.starts_with("tenant acme uses 6.0 MiB of its space quota of 4.0 MiB"), "{what}");
         assert_eq!(commands, ["kvctl tenant update acme --bytes SIZE", "kvctl tenant list"]);
+    }
+
+    #[test]
+    fn only_a_backed_up_tenant_without_an_export_is_reported() {
+        let mut facts = healthy();
+        let at_risk = |name: &str| Tenant { name: name.into(), is_backed_up: true, ..Tenant::default() };
+        facts.tenants = vec![
+            at_risk("acme"),
+            Tenant { is_exported: true, ..at_risk("exported") },
+            Tenant { is_erased: true, ..at_risk("erased") },
+            Tenant { is_backed_up: false, ..at_risk("new") },
+        ];
+        assert_eq!(names(&facts), ["warning tenant-key-not-exported tenant acme"]);
+        assert_eq!(text(&facts, "tenant-key-not-exported").1, ["kvctl tenant keys export acme FILE"]);
     }
 }

@@ -1,14 +1,20 @@
 //! Catalog edits for tenants, which own keyspaces and have quotas and optional encryption keys.
+//!
+//! Backups name a tenant's keys by the tenant's name. So the record of a deleted encrypted tenant remains, marked as
+//! deleted, and the next encrypted tenant of that name takes it over.
+//!
+//! Invariants: only [`erase`] leads to the destruction of keys; at most one record of each name is encrypted.
 
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::access::v1::{SaveTenantRequest, Tenant};
+use kv_proto::levels::KEPT_TENANT_KEYS;
+use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, SaveTenantRequest, Tenant};
 
 use super::access::{check_name, exists, missing, next_id, ready};
-use super::refused;
+use super::{levels, refused};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 
-/// Maximum number of tenants: every node indexes them by keyspace.
+/// Maximum number of tenants, including deleted ones: every node indexes them by keyspace.
 const TENANTS_MAX: usize = 10_000;
 
 /// Refusal for a tenant whose encryption keys were destroyed, which made its data unreadable.
@@ -18,7 +24,7 @@ const ERASED: &str = "the tenant was erased";
 pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, Tenant), ServiceError> {
     let mut cluster = ready(records)?;
     let mut change = Change::default();
-    let known = records.tenants.values().find(|tenant| tenant.name == request.name);
+    let known = by_name(records, &request.name).ok();
     let mut tenant = match known {
         Some(_) if request.create => return Err(exists("tenant", &request.name)),
         Some(tenant) if tenant.is_erased => return Err(refused(ERASED, "")),
@@ -29,15 +35,26 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
         None if !request.create => return Err(missing("tenant", &request.name)),
         None => {
             check_name(&request.name)?;
-            if records.tenants.len() >= TENANTS_MAX {
-                return Err(refused(format!("the cluster has the maximum of {TENANTS_MAX} tenants: delete one"), ""));
+            let deleted = deleted_by_name(records, &request.name).filter(|_| request.sealed);
+            if deleted.is_none() && records.tenants.len() >= TENANTS_MAX {
+                let why = format!(
+                    "the cluster has the maximum of {TENANTS_MAX} tenants, counting deleted ones whose keys it keeps: \
+                     delete one, and if it is encrypted, erase it first"
+                );
+                return Err(refused(why, ""));
             }
-            let tenant = Tenant {
-                name: request.name.clone(),
-                tenant_id: next_id(&mut cluster),
-                is_sealed: request.sealed,
-                ..Tenant::default()
+            let new = Tenant { name: request.name.clone(), is_sealed: request.sealed, ..Tenant::default() };
+            let tenant = match deleted.cloned() {
+                Some(Tenant { is_erased: false, tenant_id, key_ids, is_backed_up, is_exported, .. }) => {
+                    Tenant { tenant_id, key_ids, is_backed_up, is_exported, ..new }
+                }
+                Some(erased) => {
+                    change.delete(RecordKey::Tenant(erased.tenant_id));
+                    Tenant { tenant_id: next_id(&mut cluster), ..new }
+                }
+                None => Tenant { tenant_id: next_id(&mut cluster), ..new },
             };
+            // Also without a new id, so that two creations of one name conflict.
             change.put(Record::Cluster(cluster));
             tenant
         }
@@ -65,15 +82,32 @@ pub fn add_key(
     let mut change = Change::default();
     if !tenant.key_ids.contains(&key_id) {
         tenant.key_ids.insert(if only_opens { 0 } else { tenant.key_ids.len() }, key_id);
+        tenant.is_exported &= only_opens;
         change.put(Record::Tenant(tenant.clone()));
     }
     Ok((change, tenant))
 }
 
-/// Marks an encrypted tenant as erased. Every node then stops using its keys and destroys them (crypto-shredding).
+/// Records that a tenant's keys encrypt a backup, or were exported. An export counts only if it has the current key.
+pub fn record_key_use(records: &Records, request: &RecordTenantKeyUseRequest) -> Result<Change, ServiceError> {
+    let (level, _) = levels::of_cluster(&ready(records)?);
+    let mut change = Change::default();
+    if let Some(known) = records.tenants.get(&request.tenant_id).filter(|_| level >= KEPT_TENANT_KEYS) {
+        let mut tenant = known.clone();
+        tenant.is_backed_up |= request.is_backed_up;
+        tenant.is_exported |= tenant.key_ids.last() == Some(&request.exported_key_id);
+        if tenant != *known {
+            change.put(Record::Tenant(tenant));
+        }
+    }
+    Ok(change)
+}
+
+/// Marks an encrypted tenant as erased, also a deleted one. Every node then stops using its keys and destroys them
+/// (crypto-shredding).
 pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
-    let mut tenant = by_name(records, name)?.clone();
+    let mut tenant = deleted_by_name(records, name).map_or_else(|| by_name(records, name), Ok)?.clone();
     if !tenant.is_sealed {
         let why = "the tenant is not encrypted, so there is no key to destroy: delete its keyspaces and their \
              backups instead";
@@ -87,10 +121,13 @@ pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceE
     Ok((change, tenant))
 }
 
-/// Deletes a tenant that has no keyspaces.
-pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
-    ready(records)?;
-    let tenant = by_name(records, name)?;
+/// Deletes a tenant that has no keyspaces, or the record of a deleted tenant that was erased. Returns whether the
+/// tenant's keys are kept.
+pub fn delete(records: &Records, name: &str) -> Result<(Change, bool), ServiceError> {
+    let (level, _) = levels::of_cluster(&ready(records)?);
+    let erased = deleted_by_name(records, name).filter(|tenant| tenant.is_erased);
+    let tenant = by_name(records, name).or_else(|missing| erased.ok_or(missing))?;
+    check_keys_can_be_kept(tenant, level)?;
     let own: Vec<&str> = records
         .keyspaces
         .values()
@@ -101,11 +138,36 @@ pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
         return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", ")), ""));
     }
     let mut change = Change::default();
-    change.delete(RecordKey::Tenant(tenant.tenant_id));
-    Ok(change)
+    if has_keys(tenant) {
+        change.put(Record::Tenant(Tenant { is_deleted: true, ..tenant.clone() }));
+    } else {
+        change.delete(RecordKey::Tenant(tenant.tenant_id));
+    }
+    Ok((change, has_keys(tenant)))
 }
 
-/// Looks up a tenant by name.
+/// Refuses to delete a tenant while nodes of an earlier build could destroy its keys.
+pub fn check_keys_can_be_kept(tenant: &Tenant, level: u32) -> Result<(), ServiceError> {
+    if has_keys(tenant) && level < KEPT_TENANT_KEYS {
+        let why = format!(
+            "at feature level {level}, deleting the tenant would destroy its encryption keys and make its backups \
+             unreadable: run `kvctl upgrade finish` first, or `kvctl tenant erase` if you mean to destroy them"
+        );
+        return Err(refused(why, ""));
+    }
+    Ok(())
+}
+
+fn has_keys(tenant: &Tenant) -> bool {
+    !tenant.key_ids.is_empty() && !tenant.is_erased
+}
+
+/// Looks up a tenant that is not deleted.
 pub fn by_name<'a>(records: &'a Records, name: &str) -> Result<&'a Tenant, ServiceError> {
-    records.tenants.values().find(|tenant| tenant.name == name).ok_or_else(|| missing("tenant", name))
+    let found = records.tenants.values().find(|tenant| tenant.name == name && !tenant.is_deleted);
+    found.ok_or_else(|| missing("tenant", name))
+}
+
+fn deleted_by_name<'a>(records: &'a Records, name: &str) -> Option<&'a Tenant> {
+    records.tenants.values().find(|tenant| tenant.name == name && tenant.is_deleted)
 }

@@ -66,6 +66,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("OpenDataKey", Cluster(Manage)),
             ("ExportTenantKeys", Cluster(Manage)),
             ("ImportTenantKeys", Cluster(Manage)),
+            ("RecordTenantKeyUse", Node),
             ("ExportUsers", Cluster(Manage)),
             // A joining node learns the cluster secret, which grants full access.
             ("CreateNodeToken", Cluster(Manage)),

@@ -1,83 +1,23 @@
 //! Encryption at rest for a tenant's values, so that Raft logs, tables, snapshots and backups contain none in
 //! plaintext. Does no I/O.
 //!
-//! A ciphertext is the id of the tenant key (4 bytes, big endian), followed by the AES-256-GCM-SIV encryption of the
-//! value, with its keyspace and key as associated data. The data keys of files are wrapped in the same format.
+//! A value is encrypted with its keyspace and key as associated data.
 //!
 //! Invariants: encryption is deterministic per key, so conditions can compare ciphertexts; the same value under two
 //! keys has different ciphertexts.
 //!
-//! Not here: storing tenant keys (`key_store`).
+//! Not here: storing tenant keys (`key_store`); the format of a ciphertext (kv-keys).
 
-use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
-use aws_lc_rs::hmac;
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
+pub use kv_keys::key::ENCRYPTION_OVERHEAD_BYTES;
+use kv_keys::key::{EncryptionKey, key_id};
 use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
 use kv_raft::command::encrypted_fingerprint;
-
-/// Bytes that encryption adds to a value.
-pub const ENCRYPTION_OVERHEAD_BYTES: usize = 20;
 
 const _: () = assert!(
     ENCRYPTION_OVERHEAD_BYTES <= ENTRY_OVERHEAD_BYTES,
     "code that fills a batch leaves this much room for each value"
 );
-
-const ID_BYTES: usize = 4;
-const NONCE_BYTES: usize = 12;
-
-/// Associated data for the data keys of files. It is shorter than that of any value, so the two cannot collide.
-const FILES: &[u8] = b"dat";
-
-/// Returns the id of the key that a ciphertext names.
-#[must_use]
-pub fn key_id(encrypted: &[u8]) -> Option<u32> {
-    encrypted.first_chunk().copied().map(u32::from_be_bytes)
-}
-
-/// One of a tenant's keys, ready for use.
-pub struct EncryptionKey {
-    id: u32,
-    cipher: LessSafeKey,
-    nonces: hmac::Key,
-}
-
-impl EncryptionKey {
-    /// Derives the encryption and nonce keys. Returns `None` if the crypto library rejects them.
-    #[must_use]
-    pub fn new(id: u32, secret: &[u8; 32]) -> Option<Self> {
-        let derive = |purpose: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), purpose);
-        let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, derive(b"values").as_ref()).ok()?);
-        Some(Self { id, cipher, nonces: hmac::Key::new(hmac::HMAC_SHA256, derive(b"nonces").as_ref()) })
-    }
-
-    fn nonce(&self, associated_data: &[u8]) -> Option<Nonce> {
-        let tag = hmac::sign(&self.nonces, associated_data);
-        Nonce::try_assume_unique_for_key(tag.as_ref().get(..NONCE_BYTES)?).ok()
-    }
-
-    fn encrypt(&self, associated_data: &[u8], value: &[u8]) -> Option<Bytes> {
-        let mut encrypted = BytesMut::with_capacity(value.len() + ENCRYPTION_OVERHEAD_BYTES);
-        encrypted.put_u32(self.id);
-        let mut body = encrypted.split_off(ID_BYTES);
-        body.put_slice(value);
-        let tag = self
-            .cipher
-            .seal_in_place_separate_tag(self.nonce(associated_data)?, Aad::from(associated_data), &mut body)
-            .ok()?;
-        body.put_slice(tag.as_ref());
-        encrypted.unsplit(body);
-        Some(encrypted.freeze())
-    }
-
-    fn decrypt(&self, associated_data: &[u8], encrypted: &[u8]) -> Option<Bytes> {
-        let mut body = BytesMut::from(encrypted.get(ID_BYTES..)?);
-        let length =
-            self.cipher.open_in_place(self.nonce(associated_data)?, Aad::from(associated_data), &mut body).ok()?.len();
-        body.truncate(length);
-        Some(body.freeze())
-    }
-}
 
 /// Encrypts and decrypts the values of one keyspace.
 pub struct TenantCipher {
@@ -107,13 +47,13 @@ impl TenantCipher {
     /// Wraps the data key of a file with the active key.
     #[must_use]
     pub fn wrap_data_key(&self, key: &[u8]) -> Option<Bytes> {
-        self.keys.last()?.encrypt(FILES, key)
+        self.keys.last()?.wrap_data_key(key)
     }
 
     /// Unwraps a data key. Returns `None` if its wrapping key is unavailable.
     #[must_use]
     pub fn open_data_key(&self, encrypted: &[u8]) -> Option<Bytes> {
-        self.encrypted_by(encrypted)?.decrypt(FILES, encrypted)
+        self.encrypted_by(encrypted)?.open_data_key(encrypted)
     }
 
     /// Returns the marks that identify a value's ciphertext in a condition, one for each of the tenant's keys.
@@ -132,7 +72,7 @@ impl TenantCipher {
 
     fn encrypted_by(&self, encrypted: &[u8]) -> Option<&EncryptionKey> {
         let id = key_id(encrypted)?;
-        self.keys.iter().find(|own| own.id == id)
+        self.keys.iter().find(|own| own.id() == id)
     }
 }
 

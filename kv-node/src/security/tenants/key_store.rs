@@ -1,29 +1,26 @@
-//! The node's store of tenant encryption keys: a file in the data directory, in which each key is wrapped with a key
-//! derived from the cluster secret (envelope encryption). It also holds the backup keys, and a second store holds the
-//! storage keys.
+//! The node's store of tenant encryption keys: a file in the data directory, in which each key is wrapped with the
+//! cluster secrets (envelope encryption). It also holds the backup keys, and a second store holds the storage keys.
 //!
-//! Invariants: a stored key is durable; a dropped key remains in no file of this node.
+//! Invariants: a stored key is durable; a dropped key remains in no file of this node; a secret that opened the file
+//! still opens it until [`TenantKeyStore::retire_secrets`].
 //!
-//! Not here: which keys should exist (`catalog`); distributing keys between nodes (`services::peer`).
+//! Not here: which keys should exist (`catalog`); distributing keys between nodes (`services::peer`); the file's
+//! content (`wrapping`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
+use kv_keys::key::EncryptionKey;
 use kv_net::tls::secret::ClusterSecret;
-use kv_proto::pb::raft::v1::{TenantKey, TenantKeys};
+use kv_proto::pb::raft::v1::TenantKey;
 use parking_lot::Mutex;
-use prost::Message as _;
 
-use super::cipher::{EncryptionKey, TenantCipher};
+use super::cipher::TenantCipher;
+use super::wrapping::{KEY_BYTES, Keys, WrappedKeys};
 use crate::data_path::DataPath;
 use crate::identity::{IdentityError, read_if_there, write_atomically};
-
-const KEY_BYTES: usize = 32;
-
-type Keys = BTreeMap<(u64, u32), [u8; KEY_BYTES]>;
 
 /// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -52,10 +49,20 @@ pub enum KeyStoreError {
 pub struct TenantKeyStore {
     file: DataPath,
     keys: ArcSwap<Keys>,
-    /// The secret that encrypts the file, if known. This lock also serializes changes to the keys.
-    encrypted_by: Mutex<Option<ClusterSecret>>,
+    /// This lock also serializes changes to the keys.
+    stored: Mutex<Stored>,
     /// Cached ciphers by keyspace id.
     ciphers: Mutex<BTreeMap<u32, CachedCipher>>,
+}
+
+/// The state of the file.
+#[derive(Default)]
+struct Stored {
+    content: WrappedKeys,
+    /// The secrets of the last change, each of which wraps all keys.
+    secrets: Vec<ClusterSecret>,
+    /// Whether other secrets wrap keys too.
+    has_removed_secrets: bool,
 }
 
 /// A cached cipher, with the keys that it was built from.
@@ -65,51 +72,39 @@ struct CachedCipher {
     cipher: Arc<TenantCipher>,
 }
 
-fn wrapping_key(secret: &ClusterSecret) -> Option<LessSafeKey> {
-    Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &secret.derive("tenant keys")).ok()?))
-}
-
-/// Returns the associated data that binds a wrapped key to its tenant and key id. AES-GCM-SIV tolerates the fixed
-/// nonce.
-fn associated_data((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
-    let mut associated_data = [0; 12];
-    let (first, second) = associated_data.split_at_mut(8);
-    first.copy_from_slice(&tenant.to_be_bytes());
-    second.copy_from_slice(&key.to_be_bytes());
-    Aad::from(associated_data)
-}
-
 impl TenantKeyStore {
     /// Loads the keys from `file`, if it exists.
     pub fn open(file: impl Into<DataPath>, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
         let file: DataPath = file.into();
-        let mut keys = Keys::new();
-        if let Some(bytes) = read_if_there(&file)? {
-            // Protobuf would skip a key with a damaged tag as an unknown field.
-            let decoded = TenantKeys::decode(bytes.as_slice()).ok().filter(|all| all.encoded_len() == bytes.len());
-            let encrypted = decoded.ok_or_else(|| KeyStoreError::Damaged(file.name().to_owned()))?.keys;
-            if secrets.is_empty() && !encrypted.is_empty() {
-                return Err(KeyStoreError::MissingSecret(file.name().to_owned()));
-            }
-            for TenantKey { tenant_id, key_id, key } in encrypted {
-                let at = (tenant_id, key_id);
-                let opens = |secret| {
-                    let mut key = key.to_vec();
-                    let nonce = Nonce::assume_unique_for_key([0; 12]);
-                    wrapping_key(secret)?.open_in_place(nonce, associated_data(at), &mut key).ok()?;
-                    key.get(..KEY_BYTES)?.try_into().ok()
-                };
-                let key =
-                    secrets.iter().find_map(opens).ok_or_else(|| KeyStoreError::OtherSecret(file.name().to_owned()))?;
-                keys.insert(at, key);
-            }
-        }
-        Ok(Self { file, keys: ArcSwap::from_pointee(keys), encrypted_by: Mutex::default(), ciphers: Mutex::default() })
+        let name = || file.name().to_owned();
+        let content = WrappedKeys::decode(&read_if_there(&file)?.unwrap_or_default());
+        let content = content.ok_or_else(|| KeyStoreError::Damaged(name()))?;
+        let unreadable = if secrets.is_empty() { KeyStoreError::MissingSecret } else { KeyStoreError::OtherSecret };
+        let keys = ArcSwap::from_pointee(content.open(secrets).ok_or_else(|| unreadable(name()))?);
+        Ok(Self { file, keys, stored: Mutex::new(Stored { content, ..Stored::default() }), ciphers: Mutex::default() })
     }
 
-    /// Re-encrypts the file with the current cluster secret, so that the previous secret can be retired.
+    /// Wraps the keys with each of these secrets, in addition to the earlier ones.
     pub fn follow(&self, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
         self.change(secrets, |_| ())
+    }
+
+    /// Returns whether a secret that has left the secret file still opens the keys.
+    #[must_use]
+    pub fn has_removed_secrets(&self) -> bool {
+        self.stored.lock().has_removed_secrets
+    }
+
+    /// Ends a rotation: from now on only the `confirmed` secrets open the file. Does nothing if the node's secrets have
+    /// changed since they were confirmed.
+    pub fn retire_secrets(&self, confirmed: &[ClusterSecret]) -> Result<(), KeyStoreError> {
+        let mut stored = self.stored.lock();
+        if stored.has_removed_secrets && stored.secrets == confirmed {
+            let content = WrappedKeys::new(&self.keys.load(), confirmed).ok_or(KeyStoreError::NoSecret)?;
+            write_atomically(&self.file, &content.encode())?;
+            (stored.content, stored.has_removed_secrets) = (content, false);
+        }
+        Ok(())
     }
 
     /// Stores keys durably.
@@ -130,32 +125,23 @@ impl TenantKeyStore {
 
     /// Applies `edit` to the file first, then to the keys in memory.
     fn change(&self, secrets: &[ClusterSecret], edit: impl FnOnce(&mut Keys)) -> Result<(), KeyStoreError> {
-        let mut encrypted_by = self.encrypted_by.lock();
+        let mut stored = self.stored.lock();
         let before = self.keys.load_full();
         let mut keys = Keys::clone(&before);
         edit(&mut keys);
-        if keys == *before && (keys.is_empty() || encrypted_by.as_ref() == secrets.first()) {
+        if keys == *before && stored.secrets == secrets {
             return Ok(());
         }
-        self.write(&keys, secrets)?;
-        *encrypted_by = secrets.first().cloned();
+        let mut content = WrappedKeys::new(&keys, secrets).ok_or(KeyStoreError::NoSecret)?;
+        let has_removed_secrets = content.carry_over(&stored.content, &keys);
+        if content != stored.content {
+            write_atomically(&self.file, &content.encode())?;
+        }
+        *stored = Stored { content, secrets: secrets.to_vec(), has_removed_secrets };
         self.keys.store(Arc::new(keys));
         // Cached ciphers may contain dropped keys.
         self.ciphers.lock().clear();
         Ok(())
-    }
-
-    fn write(&self, keys: &Keys, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
-        let wrapping_key = secrets.first().and_then(wrapping_key).ok_or(KeyStoreError::NoSecret)?;
-        let mut encrypted = TenantKeys::default();
-        for ((tenant_id, key_id), key) in keys {
-            let mut key = key.to_vec();
-            let nonce = Nonce::assume_unique_for_key([0; 12]);
-            let at = associated_data((*tenant_id, *key_id));
-            wrapping_key.seal_in_place_append_tag(nonce, at, &mut key).map_err(|_| KeyStoreError::NoSecret)?;
-            encrypted.keys.push(TenantKey { tenant_id: *tenant_id, key_id: *key_id, key: key.into() });
-        }
-        Ok(write_atomically(&self.file, &encrypted.encode_to_vec())?)
     }
 
     /// Returns a tenant's keys in plaintext. Send them only to another node, over TLS.
@@ -248,6 +234,30 @@ mod tests {
         assert!(key_store.cipher(7, &[1], 3).is_none());
         let key_store = TenantKeyStore::open(file, &[new]).unwrap();
         assert!(!key_store.has(7, &[1]) && key_store.has(8, &[1]));
+    }
+
+    #[test]
+    fn a_removed_secret_opens_the_keys_until_the_rotation_is_confirmed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tenant-keys");
+        let [old, new] = [(); 2].map(|()| [ClusterSecret::generate().unwrap()]);
+        let both = [new[0].clone(), old[0].clone()];
+        let open = |secrets: &[ClusterSecret]| TenantKeyStore::open(file.clone(), secrets);
+        let key = |tenant_id| TenantKey { tenant_id, key_id: 1, key: vec![5; 32].into() };
+        let store = open(&old).unwrap();
+        store.keep(&[key(7)], &old).unwrap();
+        store.keep(&[key(8), key(9)], &both).unwrap();
+        assert!(!store.has_removed_secrets() && open(&old).is_ok() && open(&new).is_ok());
+
+        let restarted = open(&new).unwrap();
+        restarted.drop_tenant(9, &new).unwrap();
+        restarted.retire_secrets(&both).unwrap();
+        assert!(restarted.has_removed_secrets());
+        assert_eq!(open(&old).unwrap().tenants(), BTreeSet::from([7, 8]));
+
+        restarted.retire_secrets(&new).unwrap();
+        assert!(matches!(open(&old), Err(KeyStoreError::OtherSecret(_))) && !restarted.has_removed_secrets());
+        assert_eq!(open(&new).unwrap().tenants(), BTreeSet::from([7, 8]));
     }
 
     #[test]

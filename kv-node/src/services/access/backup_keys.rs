@@ -2,6 +2,9 @@
 //!
 //! Not here: the handlers and their checks of the connection (`keys`); deriving the keys (`security::backup_keys`).
 
+use kv_keys::backup_key::OWNER;
+use kv_keys::export::KeyExport;
+use kv_keys::key::key_id;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ENCRYPTION_AT_REST;
 use kv_proto::pb::access::v1::{ImportTenantKeysRequest, OpenDataKeyRequest, OpenDataKeyResponse};
@@ -11,9 +14,8 @@ use tonic::Request;
 use super::AccessApi;
 use super::tenants::refused;
 use crate::node::key_upkeep::fetch_backup_keys;
-use crate::security::backup_keys::{OWNER, store_derived};
-use crate::security::tenants::cipher::{TenantCipher, key_id};
-use crate::security::tenants::exported::TenantExport;
+use crate::security::backup_keys::store_derived;
+use crate::security::tenants::cipher::TenantCipher;
 
 impl AccessApi {
     /// Stores the backup keys of the node's secrets, and returns the id of the current one.
@@ -53,9 +55,9 @@ impl AccessApi {
         Ok(OpenDataKeyResponse { key })
     }
 
-    pub(super) async fn backup_export(&self) -> Result<TenantExport, ServiceError> {
+    pub(super) async fn backup_export(&self) -> Result<KeyExport, ServiceError> {
         self.collect_backup_keys().await?;
-        Ok(TenantExport { tenant: None, keys: self.admin.shared().key_store.of_tenant(OWNER) })
+        Ok(KeyExport { tenant: None, keys: self.admin.shared().key_store.of_tenant(OWNER) })
     }
 
     pub(super) async fn import_backup_keys(

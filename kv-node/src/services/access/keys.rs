@@ -6,12 +6,11 @@
 //!
 //! Not here: API keys (`access`); generating tenant keys (`tenants`).
 
-use std::sync::Arc;
-
 use aws_lc_rs::rand;
 use futures::FutureExt as _;
+use kv_keys::export::{self, ExportError, Format, KeyExport};
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::SCHEDULES;
+use kv_proto::levels::{KEPT_TENANT_KEYS, SCHEDULES};
 use kv_proto::pb::access::v1::{
     CreateDataKeyRequest, CreateDataKeyResponse, ExportTenantKeysRequest, ExportTenantKeysResponse,
     ImportTenantKeysRequest, ImportTenantKeysResponse, OpenDataKeyRequest, OpenDataKeyResponse, RotateTenantKeyRequest,
@@ -25,11 +24,10 @@ use super::{AccessApi, no_randomness};
 use crate::connections::limits::Peer;
 use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 use crate::security::backup_keys;
-use crate::security::tenants::exported::{self, TenantExport};
 use crate::services::admin::refuse_dry;
 
 impl AccessApi {
-    pub(super) fn new_data_key(
+    pub(super) async fn new_data_key(
         &self,
         request: &Request<CreateDataKeyRequest>,
     ) -> Result<CreateDataKeyResponse, ServiceError> {
@@ -45,7 +43,12 @@ impl AccessApi {
         require_tls(request)?;
         let cipher = match backup_key_id.filter(|_| name.is_empty()) {
             Some(id) => self.backup_cipher(id)?,
-            None => shared.data_key_cipher(&*self.encrypted_tenant(name)?)?,
+            None => {
+                let tenant = self.encrypted_tenant(name)?;
+                let cipher = shared.data_key_cipher(&tenant)?;
+                self.record_backup(&tenant).await;
+                cipher
+            }
         };
         let mut key = vec![0; 32];
         rand::fill(&mut key).map_err(|_| no_randomness())?;
@@ -62,7 +65,7 @@ impl AccessApi {
         if name.is_empty() {
             return self.open_with_backup_key(request).await;
         }
-        let cipher = self.admin.shared().data_key_cipher(&*self.encrypted_tenant(name)?)?;
+        let cipher = self.admin.shared().data_key_cipher(&self.encrypted_tenant(name)?)?;
         let none = || {
             refused(format!(
                 "the data was encrypted with a key of tenant {name:?} that this cluster does not have: import \
@@ -88,19 +91,26 @@ impl AccessApi {
         let exported = if name.is_empty() { self.backup_export().await? } else { self.tenant_export(&name)? };
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| no_randomness())?;
-        let text = self.passwords.run(move || exported::write(&exported, &passphrase, salt)).await?;
+        let (level, _) = self.admin.shared().view.load().feature_levels();
+        let format = if level < KEPT_TENANT_KEYS { Format::FixedCosts } else { Format::RecordedCosts };
+        let tenant = exported.tenant.clone();
+        let text = self.passwords.run(move || export::write(&exported, &passphrase, salt, format)).await?;
+        let keys = text.ok_or_else(no_randomness)?;
         self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
-        Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
+        if let Some(tenant) = tenant {
+            self.record_export(&tenant).await;
+        }
+        Ok(ExportTenantKeysResponse { keys })
     }
 
-    fn tenant_export(&self, name: &str) -> Result<TenantExport, ServiceError> {
+    fn tenant_export(&self, name: &str) -> Result<KeyExport, ServiceError> {
         let tenant = self.encrypted_tenant(name)?;
         let shared = self.admin.shared();
         // Fails if this node lacks one of the keys, or the tenant was erased.
         shared.data_key_cipher(&tenant)?;
         let mut keys = shared.key_store.of_tenant(tenant.tenant_id);
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
-        Ok(TenantExport { tenant: Some((*tenant).clone()), keys })
+        Ok(KeyExport { tenant: Some(tenant), keys })
     }
 
     /// Imports a tenant's keys for decryption. A tenant that does not exist yet is created with a new active key.
@@ -119,16 +129,21 @@ impl AccessApi {
             return Err(refused(why).into());
         }
         let ImportTenantKeysRequest { keys, passphrase } = request.get_ref().clone();
-        let exported = self.passwords.run(move || exported::read(&keys, &passphrase)).await?;
-        let wrong = || ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified");
-        let TenantExport { tenant, keys } = exported.ok_or_else(wrong)?;
+        let exported = self.passwords.run(move || export::read(&keys, &passphrase)).await?;
+        let KeyExport { tenant, keys } = exported.map_err(|error| match error {
+            ExportError::WrongPassphrase => {
+                ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified")
+            }
+            ExportError::Malformed | ExportError::NewerFormat => ServiceError::invalid("keys", error.to_string()),
+        })?;
         let Some(old) = tenant else {
             self.import_backup_keys(&request, keys).await?;
             return Ok(Response::new(ImportTenantKeysResponse::default()));
         };
         let mut tenant = match self.encrypted_tenant(&old.name) {
             Err(ServiceError::NotFound { .. }) => self.recreate_tenant(&request, &old).await?,
-            known => (*known?).clone(),
+            Ok(deleted) if deleted.is_deleted => self.recreate_tenant(&request, &old).await?,
+            known => known?,
         };
         self.admin.shared().data_key_cipher(&tenant)?;
         let id = tenant.tenant_id;
@@ -161,14 +176,14 @@ impl AccessApi {
         Ok(made.into_inner().tenant.unwrap_or_default())
     }
 
-    fn encrypted_tenant(&self, name: &str) -> Result<Arc<Tenant>, ServiceError> {
+    /// Returns the tenant that has the keys of this name. It may be deleted.
+    fn encrypted_tenant(&self, name: &str) -> Result<Tenant, ServiceError> {
         let view = self.admin.shared().view.load();
-        let found = view.policies().tenants().find(|tenant| tenant.name == name);
-        let tenant = found.ok_or_else(|| ServiceError::NotFound { what: "tenant".into(), name: name.to_owned() })?;
-        if tenant.is_sealed {
-            Ok(Arc::clone(tenant))
-        } else {
-            Err(refused(format!("tenant {name:?} is not encrypted, so it has no keys")))
+        let named = view.catalog().tenants.iter().filter(|tenant| tenant.name == name);
+        match named.max_by_key(|tenant| tenant.is_sealed) {
+            Some(tenant) if tenant.is_sealed => Ok(tenant.clone()),
+            Some(_) => Err(refused(format!("tenant {name:?} is not encrypted, so it has no keys"))),
+            None => Err(ServiceError::NotFound { what: "tenant".into(), name: name.to_owned() }),
         }
     }
 }

@@ -44,10 +44,14 @@ impl AccessApi {
                 used_connections: shared.quotas.streams(id, now),
             }
         };
-        ListTenantsResponse { tenants: view.policies().tenants().map(listing).collect() }
+        ListTenantsResponse {
+            tenants: view.policies().tenants().map(listing).collect(),
+            deleted_tenants: view.catalog().tenants.iter().filter(|tenant| tenant.is_deleted).cloned().collect(),
+        }
     }
 
-    /// Creates or updates a tenant. A new encrypted tenant gets its first key at once.
+    /// Creates or updates a tenant. A new encrypted tenant gets its first key at once, unless it takes over the keys of a
+    /// deleted tenant.
     pub(super) async fn upsert_tenant(
         &self,
         request: Request<SaveTenantRequest>,
@@ -61,7 +65,8 @@ impl AccessApi {
         let peer = request.extensions().get().cloned();
         let decide = |records: &Records, message: &SaveTenantRequest| {
             let (change, tenant) = tenants::save(records, message)?;
-            Ok((change, SaveTenantResponse { tenant: Some(tenant), ..Default::default() }))
+            let has_kept_keys = message.create && !tenant.key_ids.is_empty();
+            Ok((change, SaveTenantResponse { tenant: Some(tenant), has_kept_keys, ..Default::default() }))
         };
         let mut saved = self.propagate(request, decide).await?;
         // If the request was forwarded, the leader has already created the key.
@@ -90,8 +95,14 @@ impl AccessApi {
         &self,
         request: Request<DeleteTenantRequest>,
     ) -> Result<Response<DeleteTenantResponse>, Status> {
+        // Checked here too, because the catalog's leader may run an earlier build.
+        let view = self.admin.shared().view.load_full();
+        if let Some(tenant) = view.policies().tenants().find(|tenant| tenant.name == request.get_ref().name) {
+            tenants::check_keys_can_be_kept(tenant, view.feature_levels().0)?;
+        }
         let decide = |records: &Records, message: &DeleteTenantRequest| {
-            Ok((tenants::delete(records, &message.name)?, DeleteTenantResponse::default()))
+            let (change, keeps_keys) = tenants::delete(records, &message.name)?;
+            Ok((change, DeleteTenantResponse { keeps_keys, ..Default::default() }))
         };
         self.propagate(request, decide).await
     }

@@ -1,7 +1,9 @@
 //! The console's Backups page: backup schedules, their status, and restore commands.
 
 use kv_proto::pb::access::v1::Verb;
+use kv_view::encryption::EncryptionView;
 use kv_view::human;
+use kv_view::restore_needs::{INTRODUCTION, RestoreNeeds};
 use kv_view::schedules::ScheduleView;
 use maud::{Markup, html};
 
@@ -22,8 +24,14 @@ fn status(schedule: &ScheduleView) -> Markup {
     }
 }
 
+/// Renders the parts between backticks as code.
+fn with_code(text: &str) -> Markup {
+    html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let all = &context.summary()?.facts.schedules;
+    let facts = &context.summary()?.facts;
+    let all = &facts.schedules;
     let may = context.may(Verb::Manage);
     let now_ms = human::now_ms();
     let table = Table::new("schedules", all.iter().map(ScheduleView::of))
@@ -43,9 +51,11 @@ pub(super) fn page(context: &PageContext) -> PageResult {
         .buttons(may, |one| html! { (button("Run now", "schedule/run", &one.name)) (button("Delete", "schedule/delete", &one.name)) });
     let target =
         all.first().map_or_else(|| "TARGET".to_owned(), |one| format!("'{}'", one.target.replace('\'', r"'\''")));
+    let needs = RestoreNeeds::of_cluster(EncryptionView::of(0, &facts.nodes).enabled, &facts.tenants).items();
     let restore = html! { div.padded {
-        p.dim { "kvctl reads backups directly from their target, so these commands work even if this cluster is lost." }
+        p.dim { "kvctl reads backups directly from their target, and restores them into this cluster or another one." }
         @for verb in ["list", "restore"] { (command(&format!("kvctl backup {verb} {target}"))) }
+        @if !needs.is_empty() { p { (INTRODUCTION) } ul { @for item in &needs { li { (with_code(item)) } } } }
     } };
     let new = html! { @if may { (button("New schedule", "schedule/new", "")) } };
     Ok(

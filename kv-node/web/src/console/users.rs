@@ -41,6 +41,11 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         .text("Name", |role| role.name.clone())
         .prose("Permissions", |role| html! { @for grant in &role.grants { p { (describe(grant, &names)) } } })
         .buttons(true, |role| html! { @if role.name != ADMIN { (buttons("role", &role.name)) } });
+    let kept: Vec<_> = tenants.deleted_tenants.iter().filter(|one| !one.is_erased).map(|one| &*one.name).collect();
+    let kept = html! { @if !kept.is_empty() { p.padded.dim {
+        "The cluster keeps the encryption keys of these deleted tenants, so that their backups can be restored: "
+        (kept.join(", ")) ". " code { "kvctl tenant erase" } " destroys them."
+    } } };
     let tenants = Table::new("tenants", tenants.tenants.iter().map(TenantView::of))
         .text("Name", |tenant| tenant.name.clone())
         .prose("Keyspaces", |tenant| tenant.keyspaces.join(", "))
@@ -63,7 +68,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         }
         (card("Users", button("New user", "user/new", ""), users.render(context, "There are no users.")))
         (card("Roles", button("New role", "role/new", ""), roles.render(context, "Only the built-in admin role exists. It has all permissions.")))
-        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(context, "No tenants. A tenant is a group of keyspaces with shared quotas.")))
+        (card("Tenants", button("New tenant", "tenant/new", ""), html! { (tenants.render(context, "No tenants. A tenant is a group of keyspaces with shared quotas.")) (kept) }))
     })
 }
 
@@ -113,7 +118,9 @@ pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form
             [(false, "unencrypted"), (true, "encrypted at rest (permanent)")],
         ),
         ("tenant", "edit") => limits(edit(), "unchanged; 0 for no limit"),
-        ("tenant", "delete") => delete("The tenant will be deleted. It must have no keyspaces."),
+        ("tenant", "delete") => delete(
+            "The tenant will be deleted. It must have no keyspaces. If it is encrypted, the cluster keeps its keys for its backups.",
+        ),
         _ => return None,
     })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_proto::pb::access::v1 as pb;
-use kv_view::access::{ErasureView, TenantView};
+use kv_view::access::{DeletedTenantView, ErasureView, TenantView};
 
 use super::route::{Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
@@ -14,7 +14,12 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/tenants", list_tenants, "ListTenants", "List tenants and their quota usage"),
         route("POST /v1/tenants", create_tenant, "SaveTenant", "Create a tenant"),
         route("PATCH /v1/tenants/{name}", update_tenant, "SaveTenant", "Change a tenant's quotas"),
-        route("DELETE /v1/tenants/{name}", delete_tenant, "DeleteTenant", "Delete a tenant without keyspaces"),
+        route(
+            "DELETE /v1/tenants/{name}",
+            delete_tenant,
+            "DeleteTenant",
+            "Delete a tenant without keyspaces, and keep its encryption keys",
+        ),
         route(
             "POST /v1/tenants/{name}/rotate",
             rotate_tenant_key,
@@ -60,7 +65,7 @@ inputs! {
 }
 
 outputs! {
-    struct Tenants { tenants: Vec<TenantView> }
+    struct Tenants { tenants: Vec<TenantView>, deleted_tenants: Vec<DeletedTenantView> }
     struct ChangedTenant { tenant: String, unreached_nodes: Vec<u64> }
     struct TenantKeys { tenant: String, keys: String }
 }
@@ -70,7 +75,11 @@ fn changed(tenant: Option<pb::Tenant>, unreached_nodes: Vec<u64>) -> ChangedTena
 }
 
 async fn list_tenants(call: Arc<Call>, _: NoInput) -> RestResult<Tenants> {
-    Ok(Tenants { tenants: call.ask(pb::ListTenantsRequest {}).await?.tenants.iter().map(TenantView::of).collect() })
+    let listed = call.ask(pb::ListTenantsRequest {}).await?;
+    Ok(Tenants {
+        tenants: listed.tenants.iter().map(TenantView::of).collect(),
+        deleted_tenants: listed.deleted_tenants.iter().map(DeletedTenantView::of).collect(),
+    })
 }
 
 async fn create_tenant(call: Arc<Call>, input: Create) -> RestResult<ChangedTenant> {

@@ -4,9 +4,10 @@ use std::fs;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use kv_env::Environment;
+use kv_keys::key::EncryptionKey;
 use kv_node::catalog::CatalogView;
 use kv_node::security::audit::chain::{ChainVerifier, Event, Line};
-use kv_node::security::tenants::cipher::{EncryptionKey, TenantCipher};
+use kv_node::security::tenants::cipher::TenantCipher;
 use kv_node::security::tenants::key_store::TenantKeyStore;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::admin::v1 as admin;

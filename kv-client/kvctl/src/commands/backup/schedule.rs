@@ -13,6 +13,7 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_proto::timestamp;
 use kv_view::human;
+use kv_view::restore_needs::RestoreNeeds;
 use kv_view::schedules::{ScheduleView, is_archive_behind, next_backup_ms};
 use serde_json::json;
 
@@ -133,6 +134,7 @@ impl Context {
                         made.name
                     )
                 })?;
+                self.show_restore_needs(&RestoreNeeds::of_schedule(&self.catalog_or_default().await, &made.keyspaces));
             }
             ScheduleCommand::List => {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;

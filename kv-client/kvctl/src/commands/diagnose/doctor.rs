@@ -107,7 +107,9 @@ impl Context {
         }
         // Older builds have no backup schedules.
         facts.schedules = schedules.unwrap_or_default().schedules;
-        facts.full_tenants = catalog.unwrap_or_default().full_tenants;
+        let catalog = catalog.unwrap_or_default();
+        facts.full_tenants = catalog.full_tenants;
+        facts.tenants = catalog.catalog.unwrap_or_default().tenants;
         if facts.keyspaces.iter().any(blocks_redis) {
             facts.has_redis_port = self.has_redis_port().await;
         }

@@ -5,9 +5,11 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use kv_client::latest::access::{
     DeleteTenantRequest, EraseTenantRequest, EraseTenantResponse, ListTenantsRequest, RotateTenantKeyRequest,
-    SaveTenantRequest, TenantListing,
+    SaveTenantRequest, Tenant, TenantListing,
 };
-use kv_view::access::{ErasureView, TenantView};
+use kv_client::latest::admin::GetCatalogRequest;
+use kv_proto::levels::KEPT_TENANT_KEYS;
+use kv_view::access::{DeletedTenantView, ErasureView, TenantView};
 use kv_view::human;
 use serde_json::json;
 
@@ -20,7 +22,7 @@ use crate::io::style::Tone;
 /// Subcommands of `tenant`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// List tenants and their usage
+    /// List tenants and their usage, and deleted tenants whose encryption keys are kept
     #[command(visible_alias = "ls")]
     List,
     /// Create a tenant; add keyspaces to it with `keyspace create --tenant`
@@ -49,7 +51,7 @@ pub(crate) enum TenantCommand {
     /// Export or import encryption keys, so that another cluster can restore the tenant's backups
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Destroy a tenant's encryption keys, which makes its values unreadable, including in backups
+    /// Destroy the encryption keys of a tenant or a deleted tenant, which makes its values unreadable, including in backups
     Erase {
         /// Tenant name
         name: String,
@@ -57,7 +59,7 @@ pub(crate) enum TenantCommand {
         #[arg(long, value_name = "NAME")]
         confirm: String,
     },
-    /// Delete a tenant that has no keyspaces
+    /// Delete a tenant that has no keyspaces; its encryption keys are kept until `tenant erase`
     #[command(visible_alias = "rm")]
     Delete {
         /// Tenant name
@@ -98,15 +100,23 @@ impl Context {
         let (name, unreached, done) = match command {
             TenantCommand::List => {
                 let listed = self.admin().list_tenants(ListTenantsRequest {}).await;
-                let tenants = listed.map_err(|error| error.read("list tenants"))?.tenants;
-                let json = json!({ "tenants": tenants.iter().map(TenantView::of).collect::<Vec<_>>() });
-                self.output.show(json, |style| table(&tenants).render(style))?;
+                let listed = listed.map_err(|error| error.read("list tenants"))?;
+                let json = json!({
+                    "tenants": listed.tenants.iter().map(TenantView::of).collect::<Vec<_>>(),
+                    "deleted_tenants": listed.deleted_tenants.iter().map(DeletedTenantView::of).collect::<Vec<_>>(),
+                });
+                self.output.show(json, |style| table(&listed.tenants, &listed.deleted_tenants).render(style))?;
                 return Ok(Exit::Ok);
             }
             TenantCommand::Create { name, limits, encrypted } => {
                 let request = SaveTenantRequest { create: true, sealed: *encrypted, ..limits.request(name) };
                 let saved = self.write(&format!("create tenant {name}"), self.admin().save_tenant(request)).await?;
-                (name, saved.unreached_node_ids, "is created")
+                let done = if saved.has_kept_keys {
+                    "is created, with the encryption keys of the deleted tenant of that name"
+                } else {
+                    "is created"
+                };
+                (name, saved.unreached_node_ids, done)
             }
             TenantCommand::Update { name, limits } => {
                 let saved = admin.save_tenant(limits.request(name));
@@ -116,17 +126,45 @@ impl Context {
                 let request = RotateTenantKeyRequest { name: name.clone(), ..RotateTenantKeyRequest::default() };
                 let doing = format!("rotate the key of tenant {name}");
                 let rotated = self.write(&doing, self.admin().rotate_tenant_key(request)).await?;
-                (name, rotated.unreached_node_ids, "now encrypts writes with a new key")
+                (
+                    name,
+                    rotated.unreached_node_ids,
+                    "now encrypts writes with a new key; export its keys again for new backups",
+                )
             }
             TenantCommand::Keys(command) => return self.tenant_keys(command).await,
             TenantCommand::Erase { name, confirm } => return self.erase(name, confirm).await,
-            TenantCommand::Delete { name } => {
-                let gone = admin.delete_tenant(DeleteTenantRequest { name: name.clone() });
-                (name, self.write(&format!("delete tenant {name}"), gone).await?.unreached_node_ids, "is deleted")
-            }
+            TenantCommand::Delete { name } => return self.delete_tenant(name).await,
         };
         self.note_unreached(&unreached);
         self.output.show(json!({ "tenant": name }), |_| format!("tenant {name} {done}"))?;
+        Ok(Exit::Ok)
+    }
+
+    async fn delete_tenant(&self, name: &str) -> Result<Exit, Failure> {
+        let doing = format!("delete tenant {name}");
+        // Nodes of earlier builds destroy the keys without a warning.
+        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(&doing))?;
+        let catalog = catalog.catalog.unwrap_or_default();
+        let has_keys = |tenant: &Tenant| tenant.name == name && !tenant.key_ids.is_empty() && !tenant.is_erased;
+        if catalog.feature_level < KEPT_TENANT_KEYS && catalog.tenants.iter().any(has_keys) {
+            let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
+            let advice =
+                "upgrade all nodes and run `kvctl upgrade finish`, or `kvctl tenant erase` to destroy the keys";
+            return Err(Failure::no("REFUSED", why).advise(advice));
+        }
+        let request = DeleteTenantRequest { name: name.to_owned() };
+        let deleted = self.write(&doing, self.admin().delete_tenant(request)).await?;
+        self.note_unreached(&deleted.unreached_node_ids);
+        self.output.show(json!({ "tenant": name, "keys_kept": deleted.keeps_keys }), |_| {
+            if !deleted.keeps_keys {
+                return format!("tenant {name} is deleted");
+            }
+            format!(
+                "tenant {name} is deleted. The cluster keeps its encryption keys, so that its backups can be restored; \
+                 `kvctl tenant erase {name} --confirm {name}` destroys them"
+            )
+        })?;
         Ok(Exit::Ok)
     }
 
@@ -163,7 +201,7 @@ fn statement(name: &str, erased: &EraseTenantResponse) -> String {
     text
 }
 
-fn table(tenants: &[TenantListing]) -> Grid {
+fn table(tenants: &[TenantListing], deleted: &[Tenant]) -> Grid {
     let mut grid = Grid::new(&["TENANT", "KEYSPACES", "VALUES", ">OPS/S", ">DATA", ">CONNECTIONS"]);
     for listing in tenants {
         let tenant = listing.tenant.clone().unwrap_or_default();
@@ -186,13 +224,16 @@ fn table(tenants: &[TenantListing]) -> Grid {
             plain(listing.used_connections, tenant.connections).into(),
         ]);
     }
+    for tenant in deleted {
+        let state = if tenant.is_erased { "deleted, erased" } else { "deleted, keys kept" };
+        let nothing = || Text::from(human::NOTHING);
+        grid.row(vec![Text::from(&tenant.name), nothing(), toned(state, Tone::Dim), nothing(), nothing(), nothing()]);
+    }
     grid
 }
 
 #[cfg(test)]
 mod tests {
-    use kv_client::latest::access::Tenant;
-
     use super::*;
     use crate::io::style::Style;
 
@@ -209,7 +250,7 @@ mod tests {
         let expected = "\
 TENANT  KEYSPACES  VALUES          OPS/S     DATA  CONNECTIONS
 acme    orders     encrypted  120 of 500  3.0 MiB            4";
-        assert_eq!(table(&[listing]).render(Style::default()), expected);
+        assert_eq!(table(&[listing], &[]).render(Style::default()), expected);
     }
 
     #[test]

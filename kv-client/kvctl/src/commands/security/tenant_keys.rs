@@ -51,15 +51,26 @@ impl PassphraseArg {
         if let Some(file) = &self.passphrase_file {
             return trust::first_line(file);
         }
-        if !std::io::stdin().is_terminal() {
-            return Err(Failure::usage("there is no terminal to ask for the passphrase: pass --passphrase-file"));
-        }
-        let passphrase = password::ask("Passphrase: ")?;
+        let passphrase = ask_passphrase("Passphrase: ")?;
         if is_new && password::ask("Repeat the passphrase: ")? != passphrase {
             return Err(Failure::usage("the two passphrases differ: nothing was written"));
         }
         Ok(passphrase)
     }
+}
+
+/// Prompts for the passphrase of exported keys.
+pub(crate) fn ask_passphrase(prompt: &str) -> Result<String, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::usage("there is no terminal to ask for the passphrase: pass --passphrase-file"));
+    }
+    password::ask(prompt)
+}
+
+/// Checks that a new file can be written, before the cluster records that the keys were exported.
+fn check_writable(file: &Path) -> Result<(), Failure> {
+    cluster_secret::write_secret(file, "")?;
+    std::fs::remove_file(file).map_err(|error| Failure::local("write", file, &error))
 }
 
 impl Context {
@@ -79,6 +90,7 @@ impl Context {
         passphrase: &PassphraseArg,
     ) -> Result<Exit, Failure> {
         trust::check_secured(&self.global)?;
+        check_writable(file)?;
         let request = ExportTenantKeysRequest { name: name.to_owned(), passphrase: passphrase.get(true)? };
         let subject = subject(name);
         let exported = self.admin().export_tenant_keys(request).await;
@@ -89,7 +101,7 @@ impl Context {
             let advice = if name.is_empty() {
                 "export again after rotating the cluster secret"
             } else {
-                "destroy it when you erase the tenant"
+                "export again after `kvctl tenant rotate`. Destroy it when you erase the tenant"
             };
             format!("The {subject} are in {shown}. Keep it apart from backups, and {advice}.")
         })?;

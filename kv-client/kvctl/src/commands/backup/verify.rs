@@ -1,0 +1,104 @@
+//! `kvctl backup verify`: reads all files of a backup and, with key files, decrypts them. It needs no cluster.
+
+use std::path::{Path, PathBuf};
+
+use kv_backup::listing::{BackupSelector, chain, find};
+use kv_backup::manifest::Manifest;
+use kv_backup::progress::Progress;
+use kv_backup::verify::{ExportError, KeyFiles, verify, verify_with_keys};
+use kv_client::tls::secret::ClusterSecret;
+use kv_view::restore_needs::RestoreNeeds;
+use serde_json::json;
+
+use crate::commands::backup::target::{TargetArg, failed};
+use crate::commands::security::tenant_keys::ask_passphrase;
+use crate::context::{Context, trust};
+use crate::io::exit::{Exit, Failure};
+
+/// Arguments of `backup verify`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct VerifyArgs {
+    #[command(flatten)]
+    target: TargetArg,
+    /// Backup ID, from `backup list`. Default: the latest
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Verify the latest backup that contains these keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
+    only: Vec<String>,
+    /// Also decrypt the backup, without the cluster, with a cluster secret or exported keys; repeatable
+    #[arg(long, value_name = "FILE")]
+    keys: Vec<PathBuf>,
+    /// A file that contains the passphrase of exported keys; repeatable. Default: prompt for it
+    #[arg(long, value_name = "FILE", requires = "keys")]
+    passphrase_file: Vec<PathBuf>,
+}
+
+impl Context {
+    pub(super) async fn verify_backup(&self, args: &VerifyArgs) -> Result<Exit, Failure> {
+        let keys = (!args.keys.is_empty()).then(|| read_keys(args)).transpose()?;
+        let target = self.open_target(&args.target, false)?;
+        let progress = Progress::new(None);
+        let keyspaces = self.chosen(&args.only)?;
+        let wanted = BackupSelector {
+            id: args.backup.as_deref(),
+            keyspaces: &keyspaces,
+            of_any_cluster: true,
+            ..BackupSelector::default()
+        };
+        let manifest = find(&target, wanted).await.map_err(failed)?;
+        let id = manifest.id.clone();
+        let needs = needs(&manifest);
+        let chain = chain(&target, manifest).await.map_err(failed)?;
+        let is_decrypted = keys.is_some() && needs.is_some();
+        let verified = async {
+            match keys {
+                Some(keys) => verify_with_keys(&target, &chain, keys, &progress).await,
+                None => verify(&target, &chain, |_| true, &progress).await,
+            }
+        };
+        self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
+        let json = json!({
+            "backup": id,
+            "is_whole": true,
+            "decrypted": is_decrypted,
+            "entries": progress.entries(),
+            "bytes": progress.bytes(),
+        });
+        let opens = if is_decrypted { ", and these key files decrypt all of it" } else { "" };
+        self.output.show(json, |_| format!("backup {id} is intact{opens}"))?;
+        if let Some(needs) = needs.filter(|_| !is_decrypted) {
+            self.output.note(&format!("{needs}\nTo test them, repeat this command with --keys FILE for each."));
+        }
+        Ok(Exit::Ok)
+    }
+}
+
+fn needs(manifest: &Manifest) -> Option<String> {
+    RestoreNeeds::of_backup(manifest.backup_key_ids(), manifest.encrypted_tenants(), &[]).text()
+}
+
+fn read_keys(args: &VerifyArgs) -> Result<KeyFiles, Failure> {
+    let passphrases = args.passphrase_file.iter().map(|file| trust::first_line(file)).collect::<Result<Vec<_>, _>>()?;
+    let mut keys = KeyFiles::default();
+    for path in &args.keys {
+        let text = trust::text_of(path)?;
+        if KeyFiles::is_export(&text) {
+            add_export(&mut keys, path, &text, &passphrases)?;
+        } else {
+            let neither = |error| Failure::usage(format!("{} holds no exported keys, and {error}", path.display()));
+            keys.add_secrets(&ClusterSecret::parse_all(&text).map_err(neither)?);
+        }
+    }
+    Ok(keys)
+}
+
+/// Tries each passphrase, or prompts for one if there are none.
+fn add_export(keys: &mut KeyFiles, path: &Path, text: &str, passphrases: &[String]) -> Result<(), Failure> {
+    let prompt = || ask_passphrase(&format!("Passphrase for {}: ", path.display()));
+    let entered = passphrases.is_empty().then(prompt).transpose()?;
+    let mut attempts = passphrases.iter().chain(&entered).map(|passphrase| keys.add_export(text, passphrase));
+    let wrong = Err(ExportError::WrongPassphrase);
+    let result = attempts.find(|attempt| *attempt != wrong).unwrap_or(wrong);
+    result.map_err(|error| Failure::no("REFUSED", format!("{} {error}", path.display())))
+}

@@ -1,0 +1,240 @@
+//! Only `tenant erase` destroys a tenant's keys, and operators learn which keys a restore needs before they need them.
+//!
+//! Not here: the content of encrypted backups (`sealed_backup`); the manual's drill (`runbook`).
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_client::latest::access::{DeleteTenantRequest, ListTenantsRequest};
+use kv_client::latest::admin::GetCatalogRequest;
+use kv_client::tls::secret::ClusterSecret;
+use kv_proto::levels::KEPT_TENANT_KEYS;
+use kv_tests::cluster::Cluster;
+use kv_tests::kvctl::{expect, expect_of, kvctl};
+use kv_tests::settings::Settings;
+use kv_tests::{http, wait};
+use kv_tier::HANG_TIMEOUT;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// A secure cluster in which the encrypted tenant acme has the keyspace orders, and a directory for files.
+struct Shop {
+    cluster: Cluster,
+    directory: TempDir,
+}
+
+impl Shop {
+    async fn start(settings: Settings) -> Result<Self> {
+        let shop =
+            Self { cluster: Cluster::start(settings.shards(1).closed()).await?, directory: tempfile::tempdir()? };
+        fs::write(shop.directory.path().join("passphrase"), "a long passphrase\n")?;
+        shop.create_tenant().await?;
+        Ok(shop)
+    }
+
+    async fn create_tenant(&self) -> Result<()> {
+        self.run("tenant create acme --encrypted --ops 5000", 0).await?;
+        self.run("keyspace create orders --tenant acme", 0).await?;
+        self.run("-k orders put order/1 paid", 0).await.map(drop)
+    }
+
+    fn arguments(&self, command: &str) -> Vec<String> {
+        command.split(' ').map(|word| word.replace("DIR", &self.directory.path().display().to_string())).collect()
+    }
+
+    /// Runs kvctl as an operator. `DIR` stands for the directory.
+    async fn run(&self, command: &str, code: i32) -> Result<String> {
+        let arguments = self.arguments(command);
+        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let ran = expect(&self.cluster.endpoints(), &arguments, code).await?;
+        Ok(ran.stdout + &ran.stderr)
+    }
+
+    async fn delete_keyspace(&self) -> Result<()> {
+        self.run("keyspace delete orders --yes", 0).await?;
+        wait::until("the keyspace to be gone", HANG_TIMEOUT, async || {
+            ensure!(!self.run("tenant list", 0).await?.contains("orders"));
+            Ok(())
+        })
+        .await
+    }
+
+    async fn deleted_tenants(&self) -> Result<Value> {
+        let listed: Value = serde_json::from_str(&self.run("tenant list -o json", 0).await?)?;
+        listed.get("deleted_tenants").cloned().context("deleted tenants are not listed")
+    }
+
+    async fn doctor_warns(&self) -> Result<bool> {
+        let ran = kvctl(&self.cluster.endpoints(), &["doctor", "--quick", "-o", "json"]).await?;
+        ensure!(ran.stdout.contains("findings"), "{ran:?}");
+        Ok(ran.stdout.contains("tenant-key-not-exported"))
+    }
+
+    fn key_file_size(&self, node: usize) -> Result<u64> {
+        Ok(fs::metadata(self.cluster.node(node).data_dir().join("tenant-keys"))?.len())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()> {
+    let mut shop = Shop::start(Settings::default().nodes(1)).await?;
+    shop.run("backup create DIR/backups --only orders", 0).await?;
+    shop.delete_keyspace().await?;
+    ensure!(shop.run("tenant delete acme", 0).await?.contains("keeps its encryption keys"));
+    shop.run("tenant delete acme", 1).await?;
+    shop.run("keyspace create other --tenant acme", 1).await?;
+    ensure!(shop.run("tenant list", 0).await?.contains("deleted, keys kept"));
+    // Clients of earlier releases would take a listed tenant for an existing one.
+    let admin = shop.cluster.client().await?.admin().latest();
+    ensure!(admin.list_tenants(ListTenantsRequest {}).await?.tenants.is_empty());
+    ensure!(admin.get_catalog(GetCatalogRequest {}).await?.catalog.context("no catalog")?.tenants.is_empty());
+
+    // A node that joins after the deletion gets the keys too.
+    let joined = shop.cluster.join_node().await?;
+    wait::until("the new node to have the keys", HANG_TIMEOUT, async || {
+        ensure!(shop.key_file_size(joined)? == shop.key_file_size(1)?);
+        Ok(())
+    })
+    .await?;
+
+    shop.run("tenant create acme", 0).await?;
+    ensure!(shop.run("backup restore DIR/backups", 1).await?.contains("delete the unencrypted tenant"));
+    shop.run("tenant delete acme", 0).await?;
+    shop.run("backup restore DIR/backups --dry-run", 0).await?;
+    ensure!(shop.deleted_tenants().await?[0]["name"] == "acme", "a dry run created the tenant");
+    shop.run("backup restore DIR/backups", 0).await?;
+    ensure!(shop.run("-k orders get order/1", 0).await?.trim() == "paid");
+    ensure!(shop.run("tenant list", 0).await?.contains("of 5000") && shop.deleted_tenants().await? == json!([]));
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruning_and_rest_keep_the_keys_too() -> Result<()> {
+    let shop = Shop::start(Settings::default().nodes(1)).await?;
+    shop.run("backup create DIR/backups --only orders", 0).await?;
+    fs::write(shop.directory.path().join("short.yaml"), "tenants: {other: {}}\nkeyspaces: {notes: {tenant: other}}\n")?;
+    shop.run("apply DIR/short.yaml --prune --yes", 0).await?;
+    ensure!(shop.deleted_tenants().await?[0]["name"] == "acme");
+    ensure!(shop.run("tenant create acme --encrypted", 0).await?.contains("keys of the deleted tenant"));
+
+    shop.run("security disable", 0).await?;
+    let address = shop.cluster.node(1).http_address();
+    ensure!(http::send(&address, "DELETE", "/v1/tenants/acme", "").await?.status == 200);
+    let listed: Value = serde_json::from_str(&http::get(&address, "/v1/tenants").await?.1)?;
+    ensure!(listed["deleted_tenants"][0]["name"] == "acme", "{listed}");
+    let (_, page) = http::get(&address, "/console/users").await?;
+    ensure!(page.contains("keeps the encryption keys of these deleted tenants"), "{page}");
+
+    shop.run("tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
+    shop.run("backup verify DIR/backups --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_erasing_destroys_the_keys_of_a_deleted_tenant() -> Result<()> {
+    let shop = Shop::start(Settings::default().nodes(1)).await?;
+    shop.run("backup create DIR/backups --only orders", 0).await?;
+    shop.delete_keyspace().await?;
+    shop.run("tenant delete acme", 0).await?;
+    shop.run("tenant erase acme --confirm other", 2).await?;
+    ensure!(shop.key_file_size(1)? > 0);
+    shop.run("tenant erase acme --confirm acme", 0).await?;
+    ensure!(shop.key_file_size(1)? == 0 && shop.deleted_tenants().await?[0]["erased"] == true);
+    ensure!(shop.run("backup restore DIR/backups", 1).await?.contains("was erased"));
+
+    shop.create_tenant().await?;
+    ensure!(shop.deleted_tenants().await? == json!([]));
+    ensure!(shop.run("backup restore DIR/backups --overwrite", 1).await?.contains("this cluster does not have"));
+    shop.delete_keyspace().await?;
+    for command in ["tenant delete acme", "tenant erase acme --confirm acme", "tenant delete acme"] {
+        shop.run(command, 0).await?;
+    }
+    ensure!(shop.deleted_tenants().await? == json!([]));
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_tenant_is_not_deleted_before_the_upgrade_is_finished() -> Result<()> {
+    let mut shop = Shop::start(Settings::default().nodes(1)).await?;
+    shop.cluster.node_mut(1).kill().await?;
+    shop.cluster.node(1).wipe()?;
+    shop.cluster.node_mut(1).set_known_level(Some(KEPT_TENANT_KEYS - 1));
+    shop.cluster.start_all().await?;
+    shop.run("tenant create acme --encrypted", 0).await?;
+    ensure!(shop.run("tenant delete acme", 1).await?.contains("kvctl upgrade finish"));
+    let admin = shop.cluster.client().await?.admin().latest();
+    let refusal = admin.delete_tenant(DeleteTenantRequest { name: "acme".into() }).await.err();
+    ensure!(refusal.context("the node deleted the tenant")?.to_string().contains("kvctl upgrade finish"));
+
+    // Nodes of earlier builds must be able to import this.
+    shop.run("tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
+    ensure!(!fs::read_to_string(shop.directory.path().join("acme.keys"))?.contains('.'));
+    shop.run("tenant erase acme --confirm acme", 0).await?;
+    shop.run("tenant delete acme", 0).await?;
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_and_doctor_warn_until_the_current_key_is_exported() -> Result<()> {
+    let shop = Shop::start(Settings::default().line("encrypt_at_rest = true")).await?;
+    ensure!(!shop.doctor_warns().await?, "the tenant has no backup yet");
+    let created = shop.run("backup create DIR/backups", 0).await?;
+    for item in ["the cluster secret sha256:", "kvctl tenant keys export acme", "NOT EXPORTED"] {
+        ensure!(created.contains(item), "{created}");
+    }
+    let doctor_warns = async |expected| {
+        wait::until("doctor to follow", HANG_TIMEOUT, async || {
+            ensure!(shop.doctor_warns().await? == expected);
+            Ok(())
+        })
+        .await
+    };
+    doctor_warns(true).await?;
+    shop.run("tenant keys export acme DIR/missing/keys --passphrase-file DIR/passphrase", 2).await?;
+    ensure!(shop.doctor_warns().await?, "an export that was not written counts");
+
+    // Each node must be able to record an export, whether or not it leads the catalog.
+    for (number, node) in shop.cluster.nodes().enumerate() {
+        let export = shop.arguments(&format!("tenant keys export acme DIR/{number} --passphrase-file DIR/passphrase"));
+        expect(&[node.address()], &export.iter().map(String::as_str).collect::<Vec<_>>(), 0).await?;
+        doctor_warns(false).await?;
+        ensure!(fs::read_to_string(shop.directory.path().join(number.to_string()))?.starts_with("kvtenant-2."));
+        shop.run("tenant rotate acme", 0).await?;
+        doctor_warns(true).await?;
+    }
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_decrypts_a_backup_with_key_files_alone_and_names_the_missing_ones() -> Result<()> {
+    let mut shop = Shop::start(Settings::default().nodes(1).line("encrypt_at_rest = true")).await?;
+    shop.run("put greeting hello", 0).await?;
+    shop.run("tenant keys export acme DIR/early.keys --passphrase-file DIR/passphrase", 0).await?;
+    shop.run("tenant rotate acme", 0).await?;
+    shop.run("tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
+    shop.run("encryption export-keys DIR/backup.keys --passphrase-file DIR/passphrase", 0).await?;
+    let created: Value = serde_json::from_str(&shop.run("backup create DIR/backups -o json", 0).await?)?;
+    let needs = &created["backup"]["restore_needs"];
+    ensure!(needs["tenants"] == json!(["acme"]) && needs["backup_keys"][0].is_string(), "{needs}");
+    let directory = shop.directory.path();
+    fs::copy(shop.cluster.secured().context("no secret")?.file, directory.join("secret"))?;
+    fs::write(directory.join("other"), ClusterSecret::generate()?.reveal())?;
+    shop.cluster.node_mut(1).stop().await?;
+
+    for (options, code, expected) in [
+        ("", 0, "repeat this command with --keys"),
+        (" --keys DIR/secret --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
+        (" --keys DIR/backup.keys --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
+        (" --keys DIR/secret", 1, "lack the keys of tenant acme"),
+        (" --keys DIR/other --keys DIR/acme.keys --passphrase-file DIR/passphrase", 1, "lack the cluster secret"),
+        (" --keys DIR/secret --keys DIR/early.keys --passphrase-file DIR/passphrase", 1, "the export is older"),
+        (" --keys DIR/secret --keys DIR/acme.keys --passphrase-file DIR/other", 1, "the passphrase is wrong"),
+        (" --keys DIR/passphrase", 2, "holds no exported keys"),
+    ] {
+        let arguments = shop.arguments(&format!("backup verify DIR/backups{options}"));
+        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let output = expect_of(&shop.cluster.endpoints(), &[], &arguments, code).await?;
+        ensure!(output.contains(expected), "{options}: {output}");
+    }
+    shop.cluster.finish().await
+}
