@@ -7,6 +7,7 @@
 
 use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes};
 use crate::keys::StorageKeys;
+use crate::manifest::read_limit;
 
 #[cxx::bridge(namespace = "kv")]
 pub(crate) mod ffi {
@@ -17,6 +18,7 @@ pub(crate) mod ffi {
         fn cipher_for_new_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
         fn cipher_of_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
         fn header_bytes(keys: &StorageKeys, path: &[u8]) -> Result<usize>;
+        fn read_limit(cipher: &FileCipher, path: &[u8]) -> Result<u64>;
         fn header(self: &FileCipher) -> Vec<u8>;
         fn apply(self: &FileCipher, offset: u64, data: &mut [u8]) -> Result<()>;
     }

@@ -81,8 +81,11 @@ fn header_block(keys: &StorageKeys, path: &Path) -> io::Result<Option<Vec<u8>>> 
 
 /// Returns whether a RocksDB file can hold keys or values. The write-ahead log cannot, because it is disabled.
 pub(crate) fn holds_user_data(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    name.ends_with(b".sst") || name.starts_with(b"MANIFEST-")
+    path.as_os_str().as_bytes().ends_with(b".sst") || is_manifest(path)
+}
+
+pub(crate) fn is_manifest(path: &Path) -> bool {
+    path.file_name().unwrap_or_default().as_bytes().starts_with(b"MANIFEST-")
 }
 
 /// Returns the storage key that encrypts a file, or `None` for a plaintext file.
@@ -95,7 +98,7 @@ pub(crate) fn header_bytes(keys: &StorageKeys, path: &[u8]) -> io::Result<usize>
     Ok(header_block(keys, as_path(path))?.map_or(0, |block| block.len()))
 }
 
-fn as_path(path: &[u8]) -> &Path {
+pub(crate) fn as_path(path: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(path))
 }
 

@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <cstdlib>
 #include <cstring>
+#include <limits>
 #include <stdexcept>
 
 #include "kv-env/src/bridge.rs.h"
@@ -70,6 +71,23 @@ void wrap(std::unique_ptr<File>* file, rust::Box<FileCipher> cipher, size_t head
   *file = std::make_unique<Encrypted>(std::move(*file), std::make_unique<CipherStream>(std::move(cipher)), header_size);
 }
 
+// Ends a manifest before its torn tail (manifest.rs). RocksDB reads a manifest only with Read, never with direct I/O.
+class LimitedFile final : public rocksdb::FSSequentialFileOwnerWrapper {
+ public:
+  LimitedFile(std::unique_ptr<rocksdb::FSSequentialFile> file, uint64_t limit)
+      : FSSequentialFileOwnerWrapper(std::move(file)), remaining_(limit) {}
+
+  IOStatus Read(size_t size, const IOOptions& options, rocksdb::Slice* result, char* scratch,
+                IODebugContext* debug) override {
+    IOStatus status = target()->Read(std::min<uint64_t>(size, remaining_), options, result, scratch, debug);
+    if (status.ok()) remaining_ -= result->size();
+    return status;
+  }
+
+ private:
+  uint64_t remaining_;
+};
+
 // Appends from memory that is aligned for direct I/O. The size of a header is a power of two.
 IOStatus append_header(rocksdb::FSWritableFile& file, const rust::Vec<uint8_t>& header) {
   const std::unique_ptr<void, void (*)(void*)> block(std::aligned_alloc(header.size(), header.size()), std::free);
@@ -106,10 +124,13 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
       if (!status.ok()) return status;
       auto cipher = cipher_of_file(*keys_, bytes(path));
       const size_t header_size = cipher->header().size();
-      if (header_size == 0) return status;
-      // Direct reads name their position.
-      if (!(*file)->use_direct_io()) status = (*file)->Skip(header_size);
-      wrap<rocksdb::EncryptedSequentialFile>(file, std::move(cipher), header_size);
+      const uint64_t limit = read_limit(*cipher, bytes(path));
+      if (header_size > 0) {
+        // Direct reads name their position.
+        if (!(*file)->use_direct_io()) status = (*file)->Skip(header_size);
+        wrap<rocksdb::EncryptedSequentialFile>(file, std::move(cipher), header_size);
+      }
+      if (limit < std::numeric_limits<uint64_t>::max()) *file = std::make_unique<LimitedFile>(std::move(*file), limit);
       return status;
     });
   }

@@ -7,8 +7,10 @@
 mod environment;
 pub mod rewrite;
 mod bridge;
+mod manifest;
 mod cipher;
 pub mod keys;
 
 pub use self::cipher::DAMAGED_HEADER;
 pub use self::environment::{Environment, FileReader, FileWriter};
+pub use self::manifest::DAMAGED_RECORD;

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_env::{DAMAGED_HEADER, Environment};
+use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
@@ -352,7 +352,9 @@ fn opening(dir: &Path, error: &rocksdb::Error) -> OpenError {
     let says = |part: &str| what.contains(part);
     if error.kind() == ErrorKind::IOError && (says("/LOCK") || says("lock hold")) {
         OpenError::Locked { dir }
-    } else if error.kind() == ErrorKind::IOError && !says("No such file") && !says(DAMAGED_HEADER) {
+    } else if error.kind() == ErrorKind::IOError
+        && !["No such file", DAMAGED_HEADER, DAMAGED_RECORD].into_iter().any(says)
+    {
         OpenError::Io { dir, source: io::Error::other(what) }
     } else {
         OpenError::Damaged { dir, what }

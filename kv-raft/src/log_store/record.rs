@@ -111,6 +111,8 @@ impl FirstBlock {
         let length = match block.slice(MAGIC_END..).get_u32() {
             FORMAT => HEADER_BYTES,
             ENCRYPTED_FORMAT => ENCRYPTED_HEADER_BYTES,
+            // No build writes this number: the header is torn after its magic.
+            0 => return Self::Damaged,
             format => return Self::Format(format),
         };
         if block.len() < length {

@@ -183,6 +183,22 @@ mod tests {
         assert_eq!(read(&directory), (vec!["a".to_owned(), "c".to_owned()], None));
     }
 
+    #[test]
+    fn zeros_that_a_power_loss_left_at_the_end_are_removed() {
+        for (lost_bytes, expected) in [(0, &["a", "b", "c"][..]), (9, &["a", "c"][..])] {
+            let dir = tempfile::tempdir().unwrap();
+            AuditFiles::open(dir.path(), 1).unwrap().append(vec![event("a"), event("b")], 0).unwrap();
+            let path = name(&dir.path().into(), 1);
+            let whole = fs::read(&path).unwrap();
+            fs::write(&path, [&whole[..whole.len() - lost_bytes], &[0; 5_000][..]].concat()).unwrap();
+            let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+            directory.append(vec![event("c")], 0).unwrap();
+            let (who, wrong) = read(&directory);
+            assert_eq!(who, expected);
+            assert_eq!(wrong, None);
+        }
+    }
+
     #[tokio::test]
     async fn events_that_cannot_be_written_are_counted_in_the_next_line() {
         let dir = tempfile::tempdir().unwrap();

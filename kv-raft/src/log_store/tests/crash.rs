@@ -181,7 +181,10 @@ async fn a_segment_that_was_not_begun_is_dropped_whatever_is_in_it() {
         out.to_vec()
     };
     let torn_header = fresh[..20].to_vec();
-    for found in [Vec::new(), vec![0; 5_000], bytes.clone(), segments[0].1.clone(), torn_header, fresh] {
+    let ends_in_zeros = |written: usize| [&fresh[..written], &[0; BLOCK_BYTES][..]].concat();
+    let zero_tails = [8, 12, 15, 20].map(ends_in_zeros);
+    let others = [Vec::new(), vec![0; 5_000], bytes.clone(), segments[0].1.clone(), torn_header, fresh];
+    for found in zero_tails.into_iter().chain(others) {
         let crashed = tempfile::tempdir().unwrap();
         copy(dir.path(), crashed.path()).unwrap();
         std::fs::write(crashed.path().join(name(&next)), &found).unwrap();

@@ -148,6 +148,98 @@ async fn a_damaged_encryption_header_is_reported_as_damage() {
     }
 }
 
+fn manifest_in(dir: &Path) -> std::path::PathBuf {
+    dir.join(std::fs::read_to_string(dir.join("CURRENT")).unwrap().trim_end())
+}
+
+fn copy_of(dir: &Path) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+    }
+    copy
+}
+
+/// More than one of the manifest's blocks.
+static ZERO_TAIL: [u8; 33 << 10] = [0; 33 << 10];
+
+#[tokio::test]
+async fn a_manifest_that_ends_in_zeros_opens_and_is_never_appended_to() {
+    for storage in [encrypted_with(1), Storage::default()] {
+        let (dir, synced) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (engine, mut original) = replica_on(&storage, dir.path());
+        fill(&engine, &mut original).await;
+        let before = engine.checksum(SHARD).unwrap();
+        copy_folder(&engine, synced.path());
+        let synced_bytes = std::fs::read(manifest_in(synced.path())).unwrap().len();
+        let next = [batch(152, Timestamp::from_millis(1_010_001), &[put(VALUE, KEY)])];
+        apply(&mut original, &next).await;
+        engine.flush().await.unwrap();
+        let appended = std::fs::read(manifest_in(dir.path())).unwrap();
+
+        // The zeros start before the next record, in its header, and in its payload.
+        for written in [0, 5, 20] {
+            let crashed = copy_of(synced.path());
+            let torn = [&appended[..synced_bytes + written], &ZERO_TAIL[..]].concat();
+            std::fs::write(manifest_in(crashed.path()), &torn).unwrap();
+            // New files whose headers did not reach the disk, or only in part.
+            for (number, content) in [&ZERO_TAIL[..], &appended[..30], &appended[..5]].into_iter().enumerate() {
+                std::fs::write(crashed.path().join(format!("MANIFEST-00900{number}")), content).unwrap();
+                std::fs::write(crashed.path().join(format!("00901{number}.sst")), content).unwrap();
+            }
+            let recovered = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
+            assert_eq!(recovered.checksum(SHARD).unwrap(), before, "{written} bytes were written");
+            apply(&mut machine(&recovered, SHARD), &next).await;
+            recovered.flush().await.unwrap();
+            assert_eq!(keys_in_use(&recovered), keys_in_use(&engine));
+            // A new file has a new salt, and so a new keystream.
+            assert_ne!(manifest_in(crashed.path()).file_name(), manifest_in(synced.path()).file_name());
+            let again = tempfile::tempdir().unwrap();
+            copy_folder(&recovered, again.path());
+            let reopened = DataEngine::open_on(&storage, again.path(), &options()).unwrap();
+            assert_eq!(reopened.checksum(SHARD).unwrap(), engine.checksum(SHARD).unwrap());
+        }
+    }
+}
+
+#[tokio::test]
+async fn zeros_elsewhere_in_an_encrypted_manifest_are_reported_as_damage() {
+    const HEADER_BYTES: usize = 4096;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica_on(&encrypted_with(1), dir.path());
+    fill(&engine, &mut machine).await;
+    for (from, to) in [(HEADER_BYTES + 10, HEADER_BYTES + 20), (0, usize::MAX), (30, usize::MAX)] {
+        let damaged = tempfile::tempdir().unwrap();
+        copy_folder(&engine, damaged.path());
+        let manifest = manifest_in(damaged.path());
+        let mut bytes = [&std::fs::read(&manifest).unwrap()[..], &ZERO_TAIL[..]].concat();
+        bytes.iter_mut().take(to).skip(from).for_each(|byte| *byte = 0);
+        std::fs::write(&manifest, &bytes).unwrap();
+        let error = DataEngine::open_on(&encrypted_with(1), damaged.path(), &options()).err();
+        assert!(matches!(&error, Some(OpenError::Damaged { what, .. }) if what.contains("MANIFEST")), "{error:?}");
+        assert!(std::fs::read(&manifest).unwrap() == bytes, "a refused manifest was changed");
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_record_type_in_a_manifest_is_reported_and_does_not_hang_the_start() {
+    const RECORD_HEADER_BYTES: usize = 7;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, _machine) = replica_on(&Storage::default(), dir.path());
+    let damaged = tempfile::tempdir().unwrap();
+    copy_folder(&engine, damaged.path());
+    let manifest = manifest_in(damaged.path());
+    let mut bytes = std::fs::read(&manifest).unwrap();
+    let second_record = RECORD_HEADER_BYTES + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
+    // This bit turns a full record into the full record of a recycled log.
+    bytes[second_record + RECORD_HEADER_BYTES - 1] ^= 4;
+    std::fs::write(&manifest, bytes).unwrap();
+    let error = DataEngine::open_on(&Storage::default(), damaged.path(), &options()).err();
+    assert!(matches!(&error, Some(OpenError::Damaged { what, .. }) if what.contains("MANIFEST")), "{error:?}");
+}
+
 #[tokio::test]
 async fn a_snapshot_passes_between_all_kinds_of_storage() {
     let root = disk_dir();
