@@ -99,7 +99,7 @@ impl AdminApi {
                     && (request.until_ms == 0 || event.time_ms < request.until_ms)
                     && (request.keyspace.is_empty() || event.keyspace == request.keyspace)
                     && (request.key.is_empty() || keys.iter().any(|key| event.keys.contains(key)))
-                    && (request.text.is_empty() || texts.iter().any(|text| text.contains(&request.text)))
+                    && (request.text.is_empty() || texts.iter().any(|text| has_match(text, &request.text)))
             };
             let mut lines = std::collections::VecDeque::new();
             for text in reader.lines() {
@@ -183,6 +183,21 @@ async fn read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> R
     done.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
 }
 
+/// Returns whether `text` contains `query`. A query in double quotes also matches without them, but only as a whole
+/// word, so that `"u1"` finds neither `u10` nor `u1-test`.
+fn has_match(text: &str, query: &str) -> bool {
+    let is_name_character = |character: char| character.is_alphanumeric() || "-_.@".contains(character);
+    let has_word = |word: &str| {
+        text.char_indices().any(|(start, _)| {
+            let (before, rest) = text.split_at(start);
+            let ends_there = |after: &str| !after.starts_with(is_name_character);
+            !before.ends_with(is_name_character) && rest.strip_prefix(word).is_some_and(ends_there)
+        })
+    };
+    let word = query.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).filter(|word| !word.is_empty());
+    text.contains(query) || word.is_some_and(has_word)
+}
+
 fn limit(request: &QueryAuditRequest) -> usize {
     let limit = if request.limit == 0 { LINES } else { request.limit.min(LINES_MAX) };
     usize::try_from(limit).unwrap_or(usize::MAX)
@@ -202,4 +217,21 @@ fn fit(lines: &mut Vec<String>) {
 fn time(text: &str) -> Option<u64> {
     // A modified line sorts by the time that it claims, or first if it cannot be parsed.
     Some(serde_json::from_str::<Line>(text).map_or(0, |line| line.event.time_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quoted_query_matches_whole_words_and_any_other_a_substring() {
+        for text in ["user u1", "name=\"u1\" create=true", "u10 and u1", "read:u1:é"] {
+            assert!(has_match(text, "u1") && has_match(text, "\"u1\""), "{text}");
+        }
+        for text in ["user u10", "name=\"u1-test\"", "éu1", "u1@example.org"] {
+            assert!(has_match(text, "u1") && !has_match(text, "\"u1\""), "{text}");
+        }
+        assert!(has_match("10.0.0.1", "\"10.0.0.1\"") && !has_match("10.0.0.12", "\"10.0.0.1\""));
+        assert!(has_match("user u1", "\"user u1\"") && !has_match("user u1", "\"\""));
+    }
 }

@@ -1,6 +1,6 @@
 //! Selects the fields of each administrative request that the audit log records. Secrets are never among them.
 
-use std::fmt::Write as _;
+mod values;
 
 use kv_proto::pb::access::v1::{
     CreateKeyRequest, DeleteKeyRequest, DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest, EraseTenantRequest,
@@ -14,6 +14,8 @@ use kv_proto::pb::admin::v1::{
     UpdateNodeRequest, UpdateSettingsRequest,
 };
 
+use self::values::pairs;
+
 /// A request that changes the cluster.
 pub(in crate::services) trait AuditSubject {
     /// The gRPC method name.
@@ -26,21 +28,18 @@ impl AuditSubject for SplitShardRequest {
     const CALL: &'static str = "SplitShard";
 
     fn about(&self, hides_keys: bool) -> String {
-        let Self { shard_id, at, .. } = self;
-        if hides_keys { format!("shard_id={shard_id}") } else { format!("shard_id={shard_id} at={at:?}") }
+        pairs(&[("shard_id", &self.shard_id), ("at", &(!hides_keys).then(|| self.at.clone()))])
     }
 }
 
+/// Lists the recorded fields of each request. An enum field is written with its accessor, as in `mode()`.
 macro_rules! subjects {
-    ($($request:ident $call:literal: $($field:ident)*;)+) => {
+    ($($request:ident $call:literal: $($field:ident $(($($arguments:tt)*))?)*;)+) => {
         $(impl AuditSubject for $request {
             const CALL: &'static str = $call;
 
             fn about(&self, _hides_keys: bool) -> String {
-                #[allow(unused_mut)]
-                let mut about = String::new();
-                $(_ = write!(about, "{}{}={:?}", if about.is_empty() { "" } else { " " }, stringify!($field), self.$field);)*
-                about
+                pairs(&[$((stringify!($field), &self.$field$(($($arguments)*))?)),*])
             }
         })+
     };
@@ -57,12 +56,13 @@ subjects! {
     RotateTenantKeyRequest "RotateTenantKey": name key_id only_opens;
     EraseTenantRequest "EraseTenant": name;
     DeleteTenantRequest "DeleteTenant": name;
-    SetSecurityRequest "SetSecurity": mode force;
+    SetSecurityRequest "SetSecurity": mode() force;
     DrainNodeRequest "DrainNode": node_id force;
     UndrainNodeRequest "UndrainNode": node_id;
     RemoveNodeRequest "RemoveNode": node_id force;
-    CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit max_age_seconds;
-    UpdateKeyspaceRequest "UpdateKeyspace": name audit max_age_seconds split split_bytes leader_zones retention_seconds;
+    CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit() max_age_seconds;
+    UpdateKeyspaceRequest "UpdateKeyspace": name audit() max_age_seconds split() split_bytes leader_zones
+        retention_seconds;
     DeleteKeyspaceRequest "DeleteKeyspace": name;
     AddLearnerRequest "AddLearner": shard_id node_id;
     PromoteLearnerRequest "PromoteLearner": shard_id node_id;

@@ -69,7 +69,7 @@ inputs! {
         since_ms: u64,
         #[serde(default)]
         until_ms: u64,
-        /// Return only events whose user, call or subject contains this text.
+        /// Return only events whose user, call or subject contains this text. In double quotes, it matches whole words.
         #[serde(default)]
         text: String,
         #[serde(default)]

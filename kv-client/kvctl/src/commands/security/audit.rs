@@ -25,6 +25,9 @@ pub(crate) enum AuditCommand {
         /// Only events that contain this text, such as a user, address or RPC name
         #[arg(default_value = "", hide_default_value = true)]
         text: String,
+        /// Match TEXT only as a whole word, so that u1 does not find u10
+        #[arg(long)]
+        word: bool,
         /// Only events newer than this
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         since: Option<Duration>,
@@ -43,11 +46,11 @@ impl Context {
     /// Runs `audit`.
     pub(crate) async fn audit(&self, command: &AuditCommand) -> Result<Exit, Failure> {
         match command {
-            AuditCommand::Query { text, since, key, limit } => {
+            AuditCommand::Query { text, word, since, key, limit } => {
                 let ago = since.map_or(0, |since| timestamp::now_ms().saturating_sub(millis(since)));
                 let key = key.as_ref().map(|key| self.key(key)).transpose()?.unwrap_or_default();
-                let request =
-                    QueryAuditRequest { since_ms: ago, text: text.clone(), key, limit: *limit, ..Default::default() };
+                let text = if *word && !text.is_empty() { format!("\"{text}\"") } else { text.clone() };
+                let request = QueryAuditRequest { since_ms: ago, text, key, limit: *limit, ..Default::default() };
                 let found =
                     self.admin().query_audit(request).await.map_err(|error| error.read("read the audit log"))?;
                 self.note_missing(&found.unreached_node_ids);
