@@ -1,125 +1,25 @@
 //! The guards of docs/destructive-actions.md that no other test covers. Each test tries the actions as a hurried
 //! operator would, and checks that the data is still there.
 
+mod site;
+
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_client::Client;
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
-use kv_tests::cluster::Cluster;
 use kv_tests::files::files_below;
 use kv_tests::node::binary;
 use kv_tests::postgres::Postgres;
-use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, wait};
+use kv_tests::{kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
-use serde_json::{Value, json};
-use tempfile::TempDir;
+use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::time::timeout;
 
-/// A cluster, and a directory for backups and other files. `DIR` in a command line stands for that directory.
-struct Site {
-    cluster: Cluster,
-    client: Client,
-    directory: TempDir,
-}
-
-impl Site {
-    async fn start(settings: impl FnOnce(Settings, &Path) -> Settings) -> Result<Self> {
-        let directory = tempfile::tempdir()?;
-        let cluster = Cluster::start(settings(Settings::default().nodes(1).shards(1), directory.path())).await?;
-        Ok(Self { client: cluster.client().await?, cluster, directory })
-    }
-
-    async fn insecure() -> Result<Self> {
-        Self::start(|settings, _| settings).await
-    }
-
-    async fn secure() -> Result<Self> {
-        Self::start(|settings, _| settings.closed()).await
-    }
-
-    /// Splits a command line at spaces. `''` is an empty argument.
-    fn words(&self, line: &str) -> Vec<String> {
-        let directory = self.directory.path().to_string_lossy();
-        line.split(' ').map(|word| word.replace("DIR", &directory).replace("''", "")).collect()
-    }
-
-    /// Runs kvctl without a terminal, and checks its exit code.
-    async fn expect(&self, line: &str, code: i32) -> Result<Ran> {
-        let words = self.words(line);
-        let endpoints = self.cluster.endpoints();
-        let arguments: Vec<&str> = words.iter().map(String::as_str).collect();
-        timeout(HANG_TIMEOUT, kvctl::expect(&endpoints, &arguments, code)).await.context(line.to_owned())?
-    }
-
-    async fn run(&self, line: &str) -> Result<Ran> {
-        self.expect(line, 0).await
-    }
-
-    async fn json(&self, line: &str) -> Result<Value> {
-        Ok(serde_json::from_str(&self.run(&format!("-o json {line}")).await?.stdout)?)
-    }
-
-    async fn refuses(&self, line: &str, code: i32, reason: &str) -> Result<()> {
-        let ran = self.expect(line, code).await?;
-        ensure!(ran.stderr.contains(reason), "{line}: {ran:?}");
-        Ok(())
-    }
-
-    fn spawn(&self, line: &str) -> Result<Child> {
-        kvctl::start(&self.cluster.endpoints(), &self.words(line).iter().map(String::as_str).collect::<Vec<_>>())
-    }
-
-    async fn has(&self, keyspace: &str, key: &'static str) -> Result<()> {
-        ensure!(self.client.keyspace(keyspace).get(key).await?.is_some(), "keyspace {keyspace} lacks {key}");
-        Ok(())
-    }
-
-    async fn rest(&self, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
-        let answer = http::send(&self.cluster.node(1).http_address(), method, path, body).await?;
-        Ok((answer.status, answer.body))
-    }
-
-    /// Writes a key, backs up to `DIR/target`, and returns the backup's ID.
-    async fn back_up(&self, key: &'static str, options: &str) -> Result<String> {
-        self.client.put(key, "v").await?;
-        let made = self.json(format!("backup create DIR/target {options}").trim_end()).await?;
-        Ok(made.pointer("/backup/id").and_then(Value::as_str).context("a backup has an ID")?.to_owned())
-    }
-
-    /// Returns a field of each backup in `DIR/target`, oldest first.
-    async fn backups(&self, field: &str) -> Result<Value> {
-        let listed = self.json("backup list DIR/target").await?;
-        let backups = listed.get("backups").and_then(Value::as_array).context("a list of backups")?;
-        Ok(backups.iter().map(|backup| backup.get(field).cloned().unwrap_or_default()).collect())
-    }
-
-    /// Deletes the keyspace `orders`, and creates an empty one.
-    async fn recreate_orders(&self) -> Result<()> {
-        self.run("keyspace delete orders --yes").await?;
-        self.run("keyspace create orders").await.map(drop)
-    }
-
-    /// Runs `replicate run` until this cluster is a complete copy of `orders` that has `key`.
-    async fn replicate(&self, line: &str, key: &'static str) -> Result<()> {
-        let running = self.spawn(line)?;
-        wait::until("a complete copy", HANG_TIMEOUT, || async {
-            self.has("orders", key).await?;
-            let status = self.json("replicate status").await?;
-            ensure!(status.pointer("/keyspaces/0/state") == Some(&json!("following")), "{status}");
-            Ok(())
-        })
-        .await?;
-        ensure!(kvctl::stop(running).await?.success());
-        Ok(())
-    }
-}
+use self::site::Site;
 
 /// Starts a primary with the key `old` in `orders`, and an empty standby. Also returns the options that connect them.
 async fn primary_and_standby() -> Result<(Site, Site, String)> {
@@ -518,7 +418,7 @@ fn no_package_script_or_chart_template_deletes_data_or_the_secret() -> Result<()
     for template in templates.into_iter().chain([deploy.join("kubernetes/kv.yaml")]) {
         let text = format!("\n{}", fs::read_to_string(&template)?);
         ensure!(!removable.iter().any(|line| text.contains(line)), "uninstalling {} deletes data", template.display());
-        // The Secret for Prometheus is derived again by each installation.
+        // The setup Job fills the Secret for Prometheus again at each installation.
         let renders_secret = text.contains("\nkind: Secret") && !template.ends_with("pod-monitor.yaml");
         ensure!(!renders_secret, "uninstalling {} deletes a secret", template.display());
     }
