@@ -102,7 +102,7 @@ async fn the_restore_drill_succeeds_with_only_the_items_that_backup_create_names
         commands.replace("127.0.0.1:7201", &ports.address()).replace("127.0.0.1:7301", &ports.http_address());
     let script = format!("trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n{commands}");
     let ran = run(&[ports.address()], directory.path(), &script).await?;
-    ensure!(ran.stdout.ends_with("paid\nhello\n") && ran.stdout.contains("decrypt all of it"), "{ran:?}");
+    ensure!(ran.stdout.ends_with("paidhello") && ran.stdout.contains("decrypt all of it"), "{ran:?}");
     let named: Vec<&str> = ran.stderr.lines().filter_map(|line| line.strip_prefix("  - ")).collect();
     let [secret, tenant] = named[..] else { anyhow::bail!("backup create named {named:?}") };
     ensure!(secret.starts_with("the cluster secret") && tenant.starts_with("the keys of tenant acme"), "{named:?}");

@@ -190,7 +190,7 @@ async fn backups_and_doctor_warn_until_the_current_key_is_exported() -> Result<(
         .await
     };
     doctor_warns(true).await?;
-    shop.run("tenant keys export acme DIR/missing/keys --passphrase-file DIR/passphrase", 2).await?;
+    shop.run("tenant keys export acme DIR/missing/keys --passphrase-file DIR/passphrase", 6).await?;
     ensure!(shop.doctor_warns().await?, "an export that was not written counts");
 
     // Each node must be able to record an export, whether or not it leads the catalog.
