@@ -306,3 +306,28 @@ async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_ask
     }
     cluster.finish().await
 }
+
+/// Nodes repeat a watch's progress at most every two seconds. A backup that waited for that took so long per keyspace.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incremental_backup_does_not_wait_for_periodic_progress_in_each_keyspace() -> Result<()> {
+    const KEYSPACES: u32 = 6;
+    let dir = tempfile::tempdir()?;
+    let target = dir.path().display().to_string();
+    let cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let endpoints = cluster.endpoints();
+    for number in 0..KEYSPACES {
+        let name = format!("k{number}");
+        kvctl::expect(&endpoints, &["keyspace", "create", &name, "--shards", "6", "--retention", "1h"], 0).await?;
+    }
+    create(&endpoints, &target, &[]).await?;
+    // A busy machine may slow any one attempt down.
+    wait::until("a backup without such waits", HANG_TIMEOUT, || async {
+        let started = tokio::time::Instant::now();
+        let backup = create(&endpoints, &target, &["--incremental"]).await?;
+        ensure!(backup["base"].is_string(), "{backup}");
+        ensure!(started.elapsed() < Duration::from_secs(1) * KEYSPACES / 2, "it took {:?}", started.elapsed());
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}

@@ -7,10 +7,11 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest};
 use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tests::{http, kvctl};
 use kv_tier::{choose, is_long};
+use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -167,5 +168,108 @@ async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_othe
     .await?;
     let mistyped = kvctl::expect(&endpoints, &["backup", "archive", &target, "--only", "orders,scrach"], 1).await?;
     ensure!(mistyped.stderr.contains("no keyspace \"scrach\""), "{}", mistyped.stderr);
+    cluster.finish().await
+}
+
+/// Runs kvctl and returns its JSON document.
+async fn json(cluster: &Cluster, line: &str) -> Result<Value> {
+    let words: Vec<&str> = ["-o", "json"].into_iter().chain(line.split(' ')).collect();
+    Ok(serde_json::from_str(&kvctl::expect(&cluster.endpoints(), &words, 0).await?.stdout)?)
+}
+
+/// Creates a schedule whose first regular backup is an hour away. Returns that time.
+async fn create_idle(cluster: &Cluster, name: &str, target: &std::path::Path, bytes_per_second: u64) -> Result<u64> {
+    let first_ms = kv_proto::timestamp::now_ms() + 3_600_000;
+    let schedule = BackupSchedule {
+        name: name.to_owned(),
+        target: target.display().to_string(),
+        first_ms,
+        every_seconds: 86_400,
+        bytes_per_second,
+        ..BackupSchedule::default()
+    };
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
+    Ok(first_ms)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_requested_backup_reports_its_result_and_needs_the_manage_permission() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let settings = Settings::default().nodes(1).shards(1).closed().line(format!("backup_folder = {:?}", dir.path()));
+    let cluster = Cluster::start(settings.expect("a backup failed")).await?;
+    let endpoints = cluster.endpoints();
+    let target = dir.path().join("good");
+    let first_ms = create_idle(&cluster, "good", &target, 0).await?;
+    let run = json(&cluster, "backup schedule run good").await?;
+    let backups = json(&cluster, &format!("backup list {}", target.display())).await?;
+    ensure!(run["state"] == "done" && backups["backups"][0]["id"] == run["backup"], "{run} {backups}");
+    let schedule = json(&cluster, "backup schedule list").await?["schedules"][0].take();
+    ensure!(schedule["last_backup"] == run["backup"] && schedule["next_backup_ms"] == first_ms, "{schedule}");
+
+    let file = dir.path().join("file");
+    std::fs::write(&file, "")?;
+    create_idle(&cluster, "bad", &file, 0).await?;
+    let failure = kvctl::expect(&endpoints, &["backup", "schedule", "run", "bad"], 1).await?.stderr;
+    ensure!(failure.contains("is a file, not a directory"), "{failure}");
+    let unknown = kvctl::expect(&endpoints, &["backup", "schedule", "run", "absent"], 1).await?.stderr;
+    ensure!(unknown.contains("absent"), "{unknown}");
+
+    let token = dir.path().join("token").display().to_string();
+    json(&cluster, "role create operator --grant observe --grant operate").await?;
+    json(&cluster, "user create operator --role operator --no-password").await?;
+    json(&cluster, &format!("api-key create operator --out {token}")).await?;
+    let authority = cluster.secured().context("no secret")?.fingerprint.to_string();
+    let mut command = kvctl::command(&endpoints, &[])?;
+    command.env("KV_TOKEN_FILE", token).env("KV_TLS_CA", authority).args(["backup", "schedule", "run", "good"]);
+    let refused = kv_tests::ran::Ran::of(&mut command).await?;
+    ensure!(refused.code != Some(0) && refused.stderr.contains("manage"), "{refused:?}");
+    let audit = json(&cluster, "audit query").await?.to_string();
+    ensure!(audit.contains("RunBackupSchedule") && audit.contains(r#"name=\"bad\""#), "{audit}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_requested_backup_waits_for_a_running_one_and_outlasts_a_leader_change() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster =
+        Cluster::start(Settings::default().shards(1).line(format!("backup_folder = {:?}", dir.path()))).await?;
+    // At this rate, each page of 500 keys but the last delays the backup by about a second.
+    let client = cluster.client().await?;
+    for part in
+        (0..1600).fold(client.batch(), |batch, key| batch.put(format!("{key:04}"), "0123456789")).spread().await?
+    {
+        part.result?;
+    }
+    create_idle(&cluster, "slow", &dir.path().join("slow"), 7000).await?;
+    let leader = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
+    let successor = leader % 3 + 1;
+    let address = cluster.node(usize::try_from(successor)?).http_address();
+    let request = async || {
+        let answer = http::send(&address, "POST", "/v1/backup-schedules/slow/runs", "{}").await?;
+        Ok::<Value, anyhow::Error>(serde_json::from_str(&answer.body)?)
+    };
+    let first = request().await?;
+    let path = format!("/v1/backup-schedules/slow/runs/{}", first["run_id"]);
+    wait::until("the backup to start", PATIENCE, || async {
+        let (_, run) = http::get(&address, &path).await?;
+        ensure!(run.contains(r#""state":"running""#), "{run}");
+        Ok(())
+    })
+    .await?;
+    let second = request().await?;
+    ensure!(second["state"] == "waiting" && second["run_id"] != first["run_id"], "{second}");
+    let transfer = async {
+        wait::until("kvctl's request", PATIENCE, || async {
+            let audit = json(&cluster, "audit query").await?.to_string();
+            ensure!(audit.matches("RunBackupSchedule").count() >= 3, "{audit}");
+            Ok(())
+        })
+        .await?;
+        json(&cluster, &format!("shard transfer-leader 1 --to {successor}")).await
+    };
+    let (run, _) = tokio::try_join!(json(&cluster, "backup schedule run slow"), transfer)?;
+    ensure!(run["state"] == "done" && run["node_id"] != leader, "{run}");
+    ensure!(http::get(&address, &path).await?.0 == 404, "the new leader knows the run of its predecessor");
     cluster.finish().await
 }
