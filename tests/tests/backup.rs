@@ -7,7 +7,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
+use kv_client::latest::changefeed::ChangeFeed;
 use kv_client::{BatchResult, Client};
+use kv_proto::pb::v1::KeyChange;
 use kv_tests::bank::{Bank, Place};
 use kv_tests::bucket::Bucket;
 use kv_tests::cluster::Cluster;
@@ -307,27 +309,32 @@ async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_ask
     cluster.finish().await
 }
 
-/// Nodes repeat a watch's progress at most every two seconds. A backup that waited for that took so long per keyspace.
+/// An incremental backup reopens its feed instead of waiting for the nodes' periodic progress messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_incremental_backup_does_not_wait_for_periodic_progress_in_each_keyspace() -> Result<()> {
-    const KEYSPACES: u32 = 6;
-    let dir = tempfile::tempdir()?;
-    let target = dir.path().display().to_string();
+async fn a_change_feed_that_is_reopened_after_each_poll_delivers_each_change_once() -> Result<()> {
+    const KEYS: usize = 200;
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
-    let endpoints = cluster.endpoints();
-    for number in 0..KEYSPACES {
-        let name = format!("k{number}");
-        kvctl::expect(&endpoints, &["keyspace", "create", &name, "--shards", "6", "--retention", "1h"], 0).await?;
-    }
-    create(&endpoints, &target, &[]).await?;
-    // A busy machine may slow any one attempt down.
-    wait::until("a backup without such waits", HANG_TIMEOUT, || async {
-        let started = tokio::time::Instant::now();
-        let backup = create(&endpoints, &target, &["--incremental"]).await?;
-        ensure!(backup["base"].is_string(), "{backup}");
-        ensure!(started.elapsed() < Duration::from_secs(1) * KEYSPACES / 2, "it took {:?}", started.elapsed());
-        Ok(())
-    })
-    .await?;
+    let create = ["keyspace", "create", "history", "--shards", "6", "--retention", "1h"];
+    kvctl::expect(&cluster.endpoints(), &create, 0).await?;
+    let keyspace = cluster.client().await?.keyspace("history");
+    let since = keyspace.watch().await?.position();
+    let written: Vec<String> = (0..KEYS).map(|number| format!("key{number:03}")).collect();
+    futures::future::try_join_all(written.iter().map(|key| keyspace.put(key.clone(), "x").into_future())).await?;
+
+    let mut feed = ChangeFeed::keys_until_now(keyspace, since).await?;
+    let mut delivered = Vec::new();
+    let follow = async {
+        let mut poll_timeout = Duration::from_millis(1);
+        while feed.resolved().is_none() {
+            feed.reopen().await?;
+            let keys = |changes: Vec<KeyChange>| changes.into_iter().filter_map(|change| Some(change.entry?.key));
+            feed.poll(poll_timeout, |changes| delivered.extend(keys(changes))).await?;
+            poll_timeout *= 2;
+        }
+        anyhow::Ok(())
+    };
+    tokio::time::timeout(HANG_TIMEOUT, follow).await??;
+    delivered.sort();
+    ensure!(delivered == written, "{} of {KEYS} changes were delivered", delivered.len());
     cluster.finish().await
 }
