@@ -87,7 +87,9 @@ struct RestoreTime {
 
 impl RestoreTime {
     fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self { point: parse_restore_time(text)?, text: text.to_owned() })
+        let point = parse_restore_time(text)?;
+        let text = if matches!(point, At::Moment(_)) { text.to_owned() } else { text.to_ascii_lowercase() };
+        Ok(Self { point, text })
     }
 }
 
