@@ -112,12 +112,12 @@ async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() 
 
     source.put("newer", "1").await?;
     let newer = site.json("backup create @").await?["backup"]["id"].take();
-    for flags in ["", " --overwrite"] {
-        let other =
-            format!("backup restore @ --backup {} --only b --rename b=b2{flags}", newer.as_str().context("an ID")?);
-        let refusal = site.expect(&other, 1).await?;
-        ensure!(refusal.contains("unfinished restore") && refusal.contains("--rename c=c2"), "{refusal}");
-    }
+    let other = format!("backup restore @ --backup {} --only b --rename b=b2", newer.as_str().context("an ID")?);
+    let refusal = site.expect(&other, 1).await?;
+    ensure!(refusal.contains("unfinished restore") && refusal.contains("--rename c=c2"), "{refusal}");
+    // The older backup of a forgotten restore must not replace newer values.
+    let overwritten = site.json(&format!("{restore} --overwrite --dry-run")).await?;
+    ensure!(overwritten["backup"] == newer && overwritten["warnings"].to_string().contains("b2"), "{overwritten}");
 
     // Applications already use the keyspaces: their writes stay, and the complete keyspace is left alone.
     let changed = written.pop().context("a key")?.key;

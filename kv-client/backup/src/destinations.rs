@@ -16,7 +16,7 @@ use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::manifest::{Manifest, Settings};
 use crate::redis_values::user_keys;
-use crate::resume::{Marker, Markers, Origin, Resumption, SourceState};
+use crate::resume::{Marker, Markers, Origin, SourceState};
 
 /// The state of a destination keyspace's settings before the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) enum Work {
 pub(crate) struct Interrupted<'a> {
     pub(crate) origin: &'a Origin,
     pub(crate) state: &'a SourceState,
-    is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 #[derive(Debug)]
@@ -123,28 +123,22 @@ impl Destinations {
 
     /// Returns how the same command began earlier, if it was interrupted after it had written keys. By then it had
     /// marked all its keyspaces.
-    pub(crate) fn repeated(&self, resumption: &Resumption) -> Option<&Origin> {
+    pub(crate) fn repeated(&self, command: &str) -> Option<&Origin> {
         let written = self.existing.iter().filter(|(_, existing)| !existing.is_empty);
         let mut origins = written.filter_map(|(name, _)| Some(self.interrupted(name)?.origin));
-        origins.find(|origin| resumption.repeats(origin))
+        origins.find(|origin| origin.is_repeated_by(command))
     }
 
     /// Decides what to do with the keyspace `to`, which is to receive `wanted`, the state of the keyspace `from`.
-    pub(crate) fn work(
-        &self,
-        (from, to): (&str, &str),
-        wanted: &SourceState,
-        overwrite: bool,
-        resumption: &Resumption,
-    ) -> Result<Work> {
+    pub(crate) fn work(&self, (from, to): (&str, &str), wanted: &SourceState, overwrite: bool) -> Result<Work> {
         if self.existing.get(to).is_none_or(|existing| existing.is_empty) {
             return Ok(Work::Fill);
         }
-        match self.interrupted(to).filter(|_| !resumption.ignores_unfinished) {
+        match self.interrupted(to) {
             Some(Interrupted { state, is_complete: false, .. }) if state == wanted => {
                 Ok(if overwrite { Work::Fill } else { Work::Resume })
             }
-            Some(Interrupted { origin, is_complete: false, .. }) => Err(unfinished(to, origin)),
+            Some(Interrupted { origin, is_complete: false, .. }) if !overwrite => Err(unfinished(to, origin)),
             Some(Interrupted { state, .. }) if state == wanted && !overwrite => Ok(Work::Skip),
             Some(_) | None if overwrite => Ok(Work::Overwrite),
             Some(_) | None => {
@@ -181,9 +175,7 @@ fn unfinished(name: &str, Origin { command, backup_id, .. }: &Origin) -> BackupE
     let why =
         format!("keyspace {name} holds an unfinished restore of another backup or point in time (backup {backup_id})");
     let finish = if command.is_empty() { "repeat that restore".to_owned() } else { format!("run `{command}`") };
-    let advice = format!(
-        "{finish} to finish it, or delete the keyspace; --overwrite --ignore-unfinished keeps the keys of both restores"
-    );
+    let advice = format!("{finish} to finish it, or delete the keyspace; --overwrite keeps the keys of both restores");
     BackupError::refused(why, advice)
 }
 
@@ -230,17 +222,14 @@ mod tests {
     #[test]
     fn a_restore_continues_only_its_own_unfinished_work() {
         use Work::{Fill, Overwrite, Resume, Skip};
-        let works = |at, overwrite, ignores_unfinished| {
-            let resumption = Resumption { ignores_unfinished, ..Resumption::default() };
+        let works = |at, overwrite| {
             ["done", "half", "later", "live", "absent"]
-                .map(|name| destinations().work((name, name), &state(at), overwrite, &resumption).ok())
+                .map(|name| destinations().work((name, name), &state(at), overwrite).ok())
         };
-        assert_eq!(works(7, false, false), [Some(Skip), Some(Resume), Some(Fill), None, Some(Fill)]);
-        assert_eq!(works(7, true, false), [Overwrite, Fill, Fill, Overwrite, Fill].map(Some));
-        assert_eq!(works(8, false, false), [None, None, Some(Fill), None, Some(Fill)]);
-        assert_eq!(works(8, true, false), [Some(Overwrite), None, Some(Fill), Some(Overwrite), Some(Fill)]);
-        assert_eq!(works(7, false, true), [None, None, Some(Fill), None, Some(Fill)]);
-        assert_eq!(works(8, true, true), [Overwrite, Overwrite, Fill, Overwrite, Fill].map(Some));
+        assert_eq!(works(7, false), [Some(Skip), Some(Resume), Some(Fill), None, Some(Fill)]);
+        assert_eq!(works(7, true), [Overwrite, Fill, Fill, Overwrite, Fill].map(Some));
+        assert_eq!(works(8, false), [None, None, Some(Fill), None, Some(Fill)]);
+        assert_eq!(works(8, true), [Overwrite, Overwrite, Fill, Overwrite, Fill].map(Some));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::inventory;
 use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
 use crate::progress::Progress;
-use crate::resume::{Marker, Markers, Origin, Resumption, SourceState};
+use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;
@@ -152,13 +152,16 @@ pub async fn restore_with_report(
     options: &Options,
     progress: &Progress,
 ) -> Result<Report> {
-    let (report, markers) = restore_keyspaces(client, target, start, options, &Resumption::default(), progress).await?;
+    let (report, markers) = restore_keyspaces(client, target, start, options, "", progress).await?;
     markers.finish().await?;
     Ok(report)
 }
 
 /// Returns the backup and the point in time to restore: those of an interrupted restore with the same command, and
 /// otherwise the given ones. A newer backup therefore does not keep a restore of "the latest" from continuing.
+///
+/// With `overwrite` they are always the given ones: the interrupted restore may be long forgotten, and its older backup
+/// must not replace newer values.
 ///
 /// # Errors
 /// If the cluster or the target fails.
@@ -167,12 +170,15 @@ pub async fn starting_point(
     target: &Target,
     found: Manifest,
     options: &Options,
-    resumption: &Resumption,
+    command: &str,
 ) -> Result<(Manifest, At)> {
+    if options.overwrite {
+        return Ok((found, options.at));
+    }
     let all = found.keyspaces.keys().filter(|_| options.keyspaces.is_empty());
     let names = all.chain(&options.keyspaces).map(|from| options.destination(from)).collect();
     let destinations = Destinations::read(client, &names, &mut Markers::new(client)).await?;
-    let Some(origin) = destinations.repeated(resumption) else { return Ok((found, options.at)) };
+    let Some(origin) = destinations.repeated(command) else { return Ok((found, options.at)) };
     let at = origin.moment.map_or(options.at, |moment| At::Moment(Timestamp(moment)));
     match find(target, BackupSelector { id: Some(&origin.backup_id), ..BackupSelector::default() }).await {
         Ok(manifest) => Ok((manifest, at)),
@@ -183,7 +189,7 @@ pub async fn starting_point(
 }
 
 /// Like [`restore_with_report`], but the restore can be resumed until the caller has done its own remaining steps and
-/// calls [`Markers::finish`].
+/// calls [`Markers::finish`]. `command` is the user's command, by which a later attempt recognises this one.
 ///
 /// # Errors
 /// As [`restore`].
@@ -192,7 +198,7 @@ pub async fn restore_keyspaces<'c>(
     target: &Target,
     start: Manifest,
     options: &Options,
-    resumption: &Resumption,
+    command: &str,
     progress: &Progress,
 ) -> Result<(Report, Markers<'c>)> {
     let until = match options.at {
@@ -206,16 +212,16 @@ pub async fn restore_keyspaces<'c>(
     } else {
         inventory::read(target, &request).await?
     };
-    let Selection { keyspaces: mut selected, warnings } = inventory.select(&request)?;
+    let Selection { keyspaces: mut selected, mut warnings } = inventory.select(&request)?;
     let mut markers = Markers::new(client);
     let names = selected.keys().map(|from| options.destination(from)).collect();
     let existing = Destinations::read(client, &names, &mut markers).await?;
     let all: Vec<String> = selected.keys().cloned().collect();
-    if options.at == At::Latest && existing.repeated(resumption).is_some() {
+    if options.at == At::Latest && !options.overwrite && existing.repeated(command).is_some() {
         // The archive has grown since the interruption, so each keyspace returns to the timestamp that it had then.
         for from in &all {
             let interrupted = existing.interrupted(options.destination(from));
-            let Some(interrupted) = interrupted.filter(|found| resumption.repeats(found.origin)) else { continue };
+            let Some(interrupted) = interrupted.filter(|found| found.origin.is_repeated_by(command)) else { continue };
             let until = Some(Timestamp(interrupted.state.at));
             if let Ok(earlier) = inventory.select(&Request { only: std::slice::from_ref(from), until, ..request }) {
                 selected.extend(earlier.keyspaces);
@@ -226,7 +232,7 @@ pub async fn restore_keyspaces<'c>(
     let chosen = choose(&manifest, options)?;
     let tenants = existing.check(client, &manifest, &chosen).await?;
     let work = |from: &str, one: &Selected<'_>| {
-        existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite, resumption)
+        existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite)
     };
     // Refuse before the files are verified, which may take long.
     selected.iter().try_for_each(|(from, one)| work(from, one).map(drop))?;
@@ -265,10 +271,11 @@ pub async fn restore_keyspaces<'c>(
         tenants.recreate_deleted(client).await?;
         create_missing(client, &jobs, options).await?;
         let moment = if let At::Moment(moment) = options.at { Some(moment.0) } else { None };
-        let origin = Origin { command: resumption.command.clone(), backup_id: start.id.clone(), moment };
+        let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), moment };
         mark(&mut markers, &jobs, &origin, &existing).await?;
     }
     let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
+    warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
     let resumed = resumed.map(|job| job.source.to.to_owned()).collect();
     let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
@@ -276,6 +283,14 @@ pub async fn restore_keyspaces<'c>(
     let recreated = chosen.keys().filter(is_recreated).cloned().collect();
     let restorable = selected.iter().map(|(name, one)| (name.clone(), one.restorable)).collect();
     Ok((Report { keyspaces: restored, warnings, recreated, restorable, resumed }, markers))
+}
+
+/// Warns if a restore overwrites the unfinished work of another one, whose other keys then remain.
+fn mixture_warning(job: &Job<'_>, existing: &Destinations) -> Option<String> {
+    let to = job.source.to;
+    let earlier = existing.interrupted(to).filter(|earlier| job.work == Work::Overwrite && !earlier.is_complete)?;
+    let id = &earlier.origin.backup_id;
+    Some(format!("keyspace {to} also keeps the other keys that an interrupted restore of backup {id} wrote"))
 }
 
 fn source_state(from: &str, Selected { backup, at, .. }: &Selected<'_>) -> SourceState {

@@ -23,23 +23,6 @@ use crate::error::{BackupError, ErrorContext as _, Result};
 /// The timeout of a request for a marker, including any leader elections.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a restore treats the keyspaces of an interrupted one.
-#[derive(Clone, Debug, Default)]
-pub struct Resumption {
-    /// The command as the user gave it. If an interrupted restore had the same command, its backup and point in time
-    /// are kept, although "the latest" has moved since. Empty matches no command.
-    pub command: String,
-    /// Treats those keyspaces like any others, instead of continuing or refusing.
-    pub ignores_unfinished: bool,
-}
-
-impl Resumption {
-    /// Returns whether this restore repeats the command that wrote a marker.
-    pub(crate) fn repeats(&self, origin: &Origin) -> bool {
-        !self.ignores_unfinished && !self.command.is_empty() && self.command == origin.command
-    }
-}
-
 /// Identifies the content of a restore: one keyspace of one cluster at one timestamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceState {
@@ -55,6 +38,13 @@ pub(crate) struct Origin {
     pub(crate) backup_id: String,
     /// The requested point in time, if the command named one.
     pub(crate) moment: Option<u64>,
+}
+
+impl Origin {
+    /// Returns whether a command repeats this one. An empty command repeats none.
+    pub(crate) fn is_repeated_by(&self, command: &str) -> bool {
+        !command.is_empty() && self.command == command
+    }
 }
 
 /// The content of a marker row, which is stored as JSON after [`MAGIC`].
@@ -118,7 +108,7 @@ impl<'a> Markers<'a> {
         Ok(())
     }
 
-    /// Call before writing to a keyspace. Confirms this restore's marker, or removes one that it ignores.
+    /// Call before writing to a keyspace. Confirms this restore's marker, or removes the marker of a restore that it overwrites.
     pub(crate) async fn enter(&mut self, name: &str) -> Result<()> {
         let marker = self.own.iter().find(|(own, _)| own == name).map(|(_, marker)| marker.clone());
         self.set(name, marker.as_ref()).await

@@ -9,7 +9,6 @@ use kv_backup::error::BackupError;
 use kv_backup::listing::{BackupSelector, find};
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
-use kv_backup::resume::Resumption;
 use kv_backup::users::{RestoredUsers, Users};
 use kv_proto::timestamp::Timestamp;
 use serde_json::json;
@@ -45,9 +44,6 @@ pub(crate) struct RestoreArgs {
     /// Overwrite existing keys; keys that are not in the backup are kept
     #[arg(long)]
     overwrite: bool,
-    /// Neither continue nor protect an interrupted restore: treat its keyspaces like any others
-    #[arg(long)]
-    ignore_unfinished: bool,
     /// Check all files and names, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -153,7 +149,7 @@ impl Context {
         let wanted =
             BackupSelector { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
         let found = find(&target, wanted).await.map_err(failed)?;
-        let resumption = Resumption { command: args.command(&keyspaces), ignores_unfinished: args.ignore_unfinished };
+        let command = args.command(&keyspaces);
         let mut options = restore::Options {
             keyspaces,
             renamed: args.rename.iter().cloned().collect::<BTreeMap<_, _>>(),
@@ -162,8 +158,7 @@ impl Context {
             is_dry_run: args.dry_run,
             users: None,
         };
-        let (manifest, at) =
-            starting_point(&self.client, &target, found, &options, &resumption).await.map_err(failed)?;
+        let (manifest, at) = starting_point(&self.client, &target, found, &options, &command).await.map_err(failed)?;
         let id = manifest.id.clone();
         options.at = at;
         if args.users {
@@ -172,7 +167,7 @@ impl Context {
         if !args.dry_run {
             self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
         }
-        let done = restore_keyspaces(&self.client, &target, manifest, &options, &resumption, &progress);
+        let done = restore_keyspaces(&self.client, &target, manifest, &options, &command, &progress);
         let (report, markers) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
             let is_refusal = matches!(error, BackupError::Refused { .. });
             let failure = failed(error);
