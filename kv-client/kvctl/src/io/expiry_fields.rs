@@ -42,11 +42,11 @@ pub(crate) type ExpiryField<'a> = (&'a str, ExpiryFormat);
 /// The field that `export` writes.
 pub(crate) const EXPORTED_FIELD: ExpiryField<'static> = (EXPIRES_MS, ExpiryFormat::UnixMilliseconds);
 
-/// The fields that are recognized by name.
+/// The fields that are recognized by name. Those in milliseconds come first, because they take precedence.
 pub(crate) const FIELDS: [ExpiryField<'static>; 4] = [
     EXPORTED_FIELD,
-    ("expires_at", ExpiryFormat::Time),
     ("ttl_ms", ExpiryFormat::Milliseconds),
+    ("expires_at", ExpiryFormat::Time),
     ("ttl", ExpiryFormat::Duration),
 ];
 
@@ -57,9 +57,9 @@ enum Stated {
     AtMs(u64),
 }
 
-/// The expiry that the cells of one row agree on, and the name of the first such cell.
+/// The expiry that the cells of one row agree on, and the first such cell.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RowExpiry<'a>(Option<(&'a str, Stated)>);
+pub(crate) struct RowExpiry<'a>(Option<(ExpiryField<'a>, Stated)>);
 
 impl<'a> RowExpiry<'a> {
     /// Reads these fields of an object. A null field counts as absent.
@@ -76,20 +76,21 @@ impl<'a> RowExpiry<'a> {
         Ok(expiry)
     }
 
-    /// Reads a cell. An empty cell states nothing.
+    /// Reads a cell. An empty cell states nothing, and neither does a readable copy of a cell in milliseconds.
     pub(crate) fn add(&mut self, (name, format): ExpiryField<'a>, text: &str) -> Result<(), String> {
+        if self.0.is_some_and(|((_, first), _)| first.is_in_milliseconds()) && !format.is_in_milliseconds() {
+            return Ok(());
+        }
         let text = text.trim();
         let shown = || values::shorten(&values::show(text.as_bytes()), CELL_CHARS_MAX);
         let Some(stated) = format.parse(text).map_err(|why| format!("{name} is {}: {why}", shown()))? else {
             return Ok(());
         };
-        let (first_name, first) = *self.0.get_or_insert((name, stated));
-        let agrees = match (first, stated) {
-            // A readable copy of a time in milliseconds is often rounded to seconds.
-            (Stated::AtMs(one), Stated::AtMs(other)) => one.abs_diff(other) < 1000,
-            (one, other) => one == other,
-        };
-        if agrees { Ok(()) } else { Err(format!("both {first_name} and {name} are set, and they disagree: keep one")) }
+        let ((first_name, _), first) = *self.0.get_or_insert(((name, format), stated));
+        if first != stated {
+            return Err(format!("both {first_name} and {name} are set, and they disagree: keep one"));
+        }
+        Ok(())
     }
 
     /// Returns the expiry time in Unix milliseconds, which may be in the past. A TTL counts from `now_ms`.
@@ -102,7 +103,7 @@ impl<'a> RowExpiry<'a> {
 
     /// Returns the expiry of a write. Refuses a time in the past, which would delete the key.
     pub(crate) fn for_write(self, now_ms: u64) -> Result<Option<Expiry>, String> {
-        let expiry = |(name, stated): (&str, Stated)| match stated {
+        let expiry = |((name, _), stated): (ExpiryField<'_>, Stated)| match stated {
             Stated::AfterMs(ms) => Ok(Expiry::After(Duration::from_millis(ms))),
             Stated::AtMs(ms) if ms <= now_ms => {
                 Err(format!("{name} has passed: remove the line, or use kvctl import, which skips it"))
@@ -115,6 +116,10 @@ impl<'a> RowExpiry<'a> {
 }
 
 impl ExpiryFormat {
+    fn is_in_milliseconds(self) -> bool {
+        matches!(self, Self::Milliseconds | Self::UnixMilliseconds)
+    }
+
     /// Parses a trimmed cell. Returns `None` if the key does not expire.
     fn parse(self, text: &str) -> Result<Option<Stated>, String> {
         Ok(Some(match self {
@@ -274,13 +279,9 @@ mod tests {
             (r#"{"expires_at": "2100-01-01"}"#, "not a date and time"),
             (r#"{"expires_at": "30-01-01T00:00:00Z"}"#, "not a date and time"),
             (r#"{"expires_ms": "1.7E+12"}"#, "a spreadsheet rounded it"),
-            (r#"{"ttl": "1s", "ttl_ms": 2000}"#, "both ttl_ms and ttl are set"),
             (r#"{"ttl": "1s", "ttl": "2s"}"#, "both ttl and ttl are set"),
             (r#"{"ttl_ms": 7, "expires_ms": 7}"#, "both expires_ms and ttl_ms are set"),
-            (
-                r#"{"expires_at": "2100-01-01T00:00:01Z", "expires_ms": 4102444800000}"#,
-                "both expires_ms and expires_at",
-            ),
+            (r#"{"expires_at": "2100-01-01T00:00:01Z", "ttl": "1s"}"#, "both expires_at and ttl"),
         ] {
             let why = of_line(line).unwrap_err();
             assert!(why.contains(part), "{line}: {why}");

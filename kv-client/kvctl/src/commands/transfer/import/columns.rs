@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::record::Record;
 use super::selection::{ColumnArgs, is_alike, list_names, with_expiry_hint};
 use crate::io::batch_format::Encodings;
-use crate::io::expiry_fields::{ExpiryFormat, RowExpiry};
+use crate::io::expiry_fields::{EXPORTED_FIELD, ExpiryFormat, RowExpiry};
 use crate::io::file_format::{KEY, KEY_BASE64, VALUE, VALUE_BASE64, is_formula, unescape_formula};
 
 /// The columns that can supply a key or a value: one for text and one for base64.
@@ -76,6 +76,10 @@ impl Columns {
                 Some(at) => expiry.push((at, format)),
                 None if chosen.expiry_column.is_some() => return Err(missing(name, &names)),
                 None => {}
+            }
+            // The column that `export` writes is the only one that counts, and the others get a warning.
+            if (name, format) == EXPORTED_FIELD && !expiry.is_empty() {
+                break;
             }
         }
         Ok(Self { names, key, value, expiry })

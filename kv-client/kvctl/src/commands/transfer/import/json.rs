@@ -57,7 +57,11 @@ impl Layout {
 
 /// Reads the whole file into `sink`.
 pub(super) fn read(file: &Path, chosen: &ColumnArgs, encodings: Encodings, sink: &mut Sink) -> Result<(), Failure> {
-    if chosen.key_column.is_none() && chosen.expiry_column.is_none() && is_flat_object(file, &sink.locator)? {
+    let may_be_flat = chosen.key_column.is_none() && chosen.expiry_column.is_none();
+    // A syntax error before `--from-line` must not stop the import of a file with one object per line.
+    let is_flat = may_be_flat
+        && is_flat_object(file, &sink.locator).or_else(|error| if sink.from > 1 { Ok(false) } else { Err(error) })?;
+    if is_flat {
         sink.warn("the file is one JSON object, so each of its fields is read as a key");
         return read_flat(file, sink);
     }

@@ -25,7 +25,11 @@ pub(super) struct ObjectMapper<'a> {
 impl<'a> ObjectMapper<'a> {
     /// Creates a mapper for the fields that the options select.
     pub(super) fn new(chosen: &'a ColumnArgs) -> Result<Self, Failure> {
-        let expiry_fields = chosen.expiry_fields().map_err(Failure::usage)?;
+        let mut expiry_fields = chosen.expiry_fields().map_err(Failure::usage)?;
+        // In the objects of another program, even `expires_ms` may be ordinary data.
+        if chosen.key_column.is_some() && chosen.expiry_column.is_none() {
+            expiry_fields.clear();
+        }
         Ok(Self { chosen, expiry_fields, unused: UnusedNames::new(chosen, "field"), has_expiry_field: false })
     }
 

@@ -56,6 +56,21 @@ async fn an_expiry_time_is_exact_in_every_format() {
 }
 
 #[tokio::test]
+async fn an_expiry_in_milliseconds_takes_precedence_over_its_readable_copies() {
+    let cells = [("key", "a"), ("value", "b"), ("ttl", "300"), ("expires_at", "soon"), ("expires_ms", "4102444800000")];
+    for (name, file) in in_every_format(&cells) {
+        assert_eq!(only_entry(name, &file, "").await.0.2, Some(END_MS), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_field_expires_ms_of_a_foreign_object_is_ordinary_data() {
+    let file = br#"{"id":"a","v":"b","expires_ms":5000}"#;
+    let (entry, warnings) = only_entry("a.jsonl", file, "--key-column id --value-column v").await;
+    assert!(entry.2.is_none() && warnings[0].contains("--expiry-column expires_ms"), "{entry:?} {warnings:?}");
+}
+
+#[tokio::test]
 async fn an_ambiguous_expiry_is_refused_with_its_position_and_column() {
     for (cells, part) in [
         ([("ttl", "300"), ("ttl_ms", "")], ": ttl is 300: a number needs a unit"),
