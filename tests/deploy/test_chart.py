@@ -92,6 +92,8 @@ class Chart(unittest.TestCase):
         output = run("helm", "install", "kv", CHART, "--dry-run=client", "--values=-", stdin="settings: {zone: 007}")
         self.assertIn("--zone=7", output)
         self.assertIn("Check settings.zone (7)", output)
+        upgraded = render("--is-upgrade", values="apply: {keyspaces: {orders: {split_keys: [1000]}}}")
+        self.assertIn("1000", upgraded["ConfigMap/kv-scripts"]["data"]["apply.json"])
 
     def test_off_quoted_text_and_other_spellings_keep_their_meaning(self) -> None:
         settings = 'settings: {compression: off, zone: "no", log: [warn, kv_raft=info], merge_after: 0, config: /a}'

@@ -3,7 +3,8 @@ Checks the values `settings` and `apply` against the generated files in schemas/
 
 Helm reads values as YAML 1.1, so an unquoted `off` or `no` arrives as false, and `007` as 7. The original spelling is
 lost. A field that accepts the word `off` gets it back; a field that takes free text refuses Booleans. It accepts
-numbers, such as `zone: 1`, and NOTES.txt points them out; only split keys, which often have leading zeros, refuse them.
+numbers, such as `zone: 1`, and NOTES.txt points them out; only split keys, which often have leading zeros, refuse them,
+unless the release exists already.
 */}}
 
 {{/* A value as the node and kvctl read it. Only toJson prints a large number without an exponent. */}}
@@ -20,7 +21,7 @@ numbers, such as `zone: 1`, and NOTES.txt points them out; only split keys, whic
 {{- $_ := set .result "errors" (append .result.errors .error) }}
 {{- end }}
 
-{{/* Prints why `value` does not fit `field`, the entry `name` of a schema, or nothing if it fits. */}}
+{{/* Prints why `value` does not fit `field`, an entry of a schema, or nothing if it fits. */}}
 {{- define "kv.valueError" -}}
 {{- $formats := dict
   "count" (dict "pattern" `^\+?[0-9][0-9_]*$` "name" "a whole number, 0 or more")
@@ -33,7 +34,7 @@ numbers, such as `zone: 1`, and NOTES.txt points them out; only split keys, whic
 {{- if has .field.type (list "text" "list") }}
 {{- range $item := ternary .value (list .value) (and (eq .field.type "list") (kindIs "slice" .value)) }}
 {{- /* An int64 comes from --set, which converts only plain digits. */}}
-{{- if or (kindIs "bool" $item) (and (kindIs "float64" $item) (eq $.name "split_keys")) }}
+{{- if or (kindIs "bool" $item) (and (kindIs "float64" $item) $.refusesNumbers) }}
 {{- printf "must be text, but Helm read %s, as it does for an unquoted %s: put the text in quotes, or use --set-string" (toJson $item) (ternary "no, off, yes or on" "007, 0x10 or 1.10" (kindIs "bool" $item)) }}
 {{- break }}
 {{- else if not (has (kindOf $item) (list "string" "int64" "float64")) }}
@@ -65,7 +66,7 @@ Checks the map `values` at `path` against the schema `fields`, and restores `off
 {{- if and (eq $field.type "choice") (has "off" $field.words) (eq (toJson $value) "false") }}
 {{- $_ := set $.values $key "off" }}
 {{- end }}
-{{- $error = include "kv.valueError" (dict "value" (index $.values $key) "field" $field "name" $name) }}
+{{- $error = include "kv.valueError" (dict "value" (index $.values $key) "field" $field "refusesNumbers" (and (eq $name "split_keys") $.result.isInstall)) }}
 {{- range $item := ternary $value (list $value) (kindIs "slice" $value) }}
 {{- if and (has $field.type (list "text" "list")) (kindIs "float64" $item) }}
 {{- $_ := set $.result "numbers" (append $.result.numbers (printf "%s.%s (%s)" $.path $key (toJson $item))) }}
@@ -90,7 +91,7 @@ Checks the map `values` at `path` against the schema `fields`, and restores `off
 
 {{/* JSON with the corrected `settings` and `apply`, the list `errors`, and `numbers`: text fields that hold a number. */}}
 {{- define "kv.checkedValues" -}}
-{{- $result := dict "settings" (deepCopy (.Values.settings | default dict)) "apply" (deepCopy (.Values.apply | default dict)) "errors" list "numbers" list }}
+{{- $result := dict "settings" (deepCopy (.Values.settings | default dict)) "apply" (deepCopy (.Values.apply | default dict)) "errors" list "numbers" list "isInstall" .Release.IsInstall }}
 {{- $settings := .Files.Get "schemas/settings.yaml" | fromYaml }}
 {{- $sections := .Files.Get "schemas/apply.yaml" | fromYaml }}
 
