@@ -29,6 +29,7 @@ pub mod levels;
 mod expiry;
 mod operation;
 mod reply;
+mod tenant;
 mod trace;
 pub mod rpc;
 pub mod timestamp;

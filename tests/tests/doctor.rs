@@ -1,4 +1,4 @@
-//! What doctor says of a cluster in which several things are wrong at once, or whose keyspaces have one replica.
+//! Doctor's findings for a cluster with several faults at once, and for keyspaces with one replica.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -107,9 +107,15 @@ async fn a_removed_secret_opens_the_keys_until_every_node_has_confirmed_the_rota
     reload(cluster.node(1), file, &[&new]).await?;
     await_log(cluster.node(1), "removed cluster secrets still open the key files").await?;
     restart_with(&mut cluster, file, &old).await?;
-    for node in cluster.nodes() {
-        reload(node, file, &[&old, &new]).await?;
+
+    // The same again, undone without a restart of the first node.
+    cluster.node_mut(2).stop().await?;
+    for secrets in [&[&*new, &*old][..], &[&*new], &[&*old, &*new]] {
+        reload(cluster.node(1), file, secrets).await?;
     }
+    cluster.restart(2).await?;
+    ensure!(run(&cluster, "-k orders get order/1").await?.trim() == "paid");
+
     for secrets in [&[&*new, &*old][..], &[&*new]] {
         for node in cluster.nodes() {
             reload(node, file, secrets).await?;

@@ -81,6 +81,7 @@ async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()
     shop.run("backup create DIR/backups --only orders", 0).await?;
     shop.delete_keyspace().await?;
     ensure!(shop.run("tenant delete acme", 0).await?.contains("keeps its encryption keys"));
+    ensure!(shop.doctor_warns().await?, "the backup is now the only copy, and its key was never exported");
     shop.run("tenant delete acme", 1).await?;
     shop.run("keyspace create other --tenant acme", 1).await?;
     ensure!(shop.run("tenant list", 0).await?.contains("deleted, keys kept"));
@@ -98,6 +99,7 @@ async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()
     .await?;
 
     shop.run("tenant create acme", 0).await?;
+    ensure!(shop.run("tenant erase acme --confirm acme", 1).await?.contains("is not encrypted"));
     ensure!(shop.run("backup restore DIR/backups", 1).await?.contains("delete the unencrypted tenant"));
     shop.run("tenant delete acme", 0).await?;
     shop.run("backup restore DIR/backups --dry-run", 0).await?;
@@ -116,6 +118,8 @@ async fn pruning_and_rest_keep_the_keys_too() -> Result<()> {
     shop.run("apply DIR/short.yaml --prune --yes", 0).await?;
     ensure!(shop.deleted_tenants().await?[0]["name"] == "acme");
     ensure!(shop.run("tenant create acme --encrypted", 0).await?.contains("keys of the deleted tenant"));
+    fs::write(shop.directory.path().join("new.yaml"), "tenants: {shop: {encrypted: true}}\n")?;
+    ensure!(shop.run("apply DIR/new.yaml", 0).await?.contains("kvctl tenant keys export shop FILE"));
 
     shop.run("security disable", 0).await?;
     let address = shop.cluster.node(1).http_address();
@@ -219,17 +223,29 @@ async fn verify_decrypts_a_backup_with_key_files_alone_and_names_the_missing_one
     let directory = shop.directory.path();
     fs::copy(shop.cluster.secured().context("no secret")?.file, directory.join("secret"))?;
     fs::write(directory.join("other"), ClusterSecret::generate()?.reveal())?;
+    let both = ["acme.keys", "secret"].map(|name| fs::read_to_string(directory.join(name)));
+    fs::write(directory.join("all"), both.into_iter().collect::<Result<String, _>>()?)?;
+
+    // An incremental backup does not need the keys of an erased tenant in its base.
+    shop.run("keyspace create history --retention 1h", 0).await?;
+    shop.run("backup create DIR/chain", 0).await?;
+    shop.run("tenant erase acme --confirm acme", 0).await?;
+    let incremental: Value =
+        serde_json::from_str(&shop.run("backup create DIR/chain --incremental -o json", 0).await?)?;
+    ensure!(incremental["backup"]["base"].is_string(), "{incremental}");
+    shop.run("backup verify DIR/chain --keys DIR/secret", 0).await?;
     shop.cluster.node_mut(1).stop().await?;
 
     for (options, code, expected) in [
         ("", 0, "repeat this command with --keys"),
         (" --keys DIR/secret --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
         (" --keys DIR/backup.keys --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
+        (" --keys DIR/all --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
         (" --keys DIR/secret", 1, "lack the keys of tenant acme"),
         (" --keys DIR/other --keys DIR/acme.keys --passphrase-file DIR/passphrase", 1, "lack the cluster secret"),
         (" --keys DIR/secret --keys DIR/early.keys --passphrase-file DIR/passphrase", 1, "the export is older"),
         (" --keys DIR/secret --keys DIR/acme.keys --passphrase-file DIR/other", 1, "the passphrase is wrong"),
-        (" --keys DIR/passphrase", 2, "holds no exported keys"),
+        (" --keys DIR/passphrase", 2, "must hold only cluster secrets"),
     ] {
         let arguments = shop.arguments(&format!("backup verify DIR/backups{options}"));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();

@@ -32,17 +32,19 @@ pub async fn verify(
     verify_decrypting(target, chain, wants, |_, _| None, progress).await
 }
 
-/// Like [`verify`], and also decrypts every file with only these keys.
+/// Like [`verify`], and also decrypts the keyspaces of the last backup with only these keys. Its bases may hold other
+/// keyspaces, such as those of an erased tenant, which a restore does not read.
 ///
 /// # Errors
 /// As [`verify`], or [`BackupError::Refused`] if a key is missing.
 pub async fn verify_with_keys(target: &Target, chain: &[Manifest], keys: KeyFiles, progress: &Progress) -> Result<()> {
-    keys.check_complete(chain)?;
+    let Some(last) = chain.last() else { return Ok(()) };
+    keys.check_complete(last)?;
     let keys = Arc::new(keys);
-    let owners = chain.iter().flat_map(Manifest::encrypted_tenants).map(Some).chain([None]);
-    let decryptors: BTreeMap<_, _> =
-        owners.map(|tenant| (tenant.map(str::to_owned), Decryptor::of_files(Arc::clone(&keys), tenant))).collect();
-    verify_decrypting(target, chain, |_| true, |_, keyspace| decryptors.get(&keyspace.sealed_for), progress).await
+    let decryptor = |keyspace: &KeyspaceBackup| Decryptor::of_files(Arc::clone(&keys), keyspace.sealed_for.as_deref());
+    let decryptors: BTreeMap<u32, _> =
+        last.keyspaces.values().map(|keyspace| (keyspace.keyspace_id, decryptor(keyspace))).collect();
+    verify_decrypting(target, chain, |_| true, |_, keyspace| decryptors.get(&keyspace.keyspace_id), progress).await
 }
 
 /// Like [`verify`], and also decrypts the files of each keyspace that has a decryptor.

@@ -123,7 +123,8 @@ pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOption
     }
     Err(MirrorError::refused(
         format!("keyspace {name} was created again on the primary, and the standby has the keys of the deleted one"),
-        "export them if they are needed; kvctl replicate run --overwrite replaces them with the new keyspace",
+        "export them if they are needed; kvctl replicate run --overwrite replaces them with the new keyspace. Then \
+         restart the service, which does not try again",
     ))
 }
 

@@ -74,7 +74,7 @@ pub struct Facts {
     pub balance: Option<GetBalanceResponse>,
     /// The backup schedules.
     pub schedules: Vec<BackupSchedule>,
-    /// The tenants in the catalog.
+    /// The tenants in the catalog, including deleted ones that remain for their keys.
     pub tenants: Vec<Tenant>,
     /// Tenants that have used up their space quota. Nodes of earlier builds report none.
     pub full_tenants: Vec<FullTenant>,

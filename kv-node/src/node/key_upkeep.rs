@@ -1,7 +1,7 @@
 //! A background job that makes the node's key files outlast a rotation of the cluster secret.
 //!
 //! Invariants: a secret that has left the secret file opens the key files until every other member has accepted a new
-//! connection without it. So a rotation that cuts this node off can be undone by putting the old secret back.
+//! connection without it. Keys that are created meanwhile are not wrapped with it, because it may have leaked.
 //!
 //! Not here: which keys of tenants exist (`tenants`); rewriting files, which may take too long for a rotation to wait
 //! (`reencryption`).

@@ -190,8 +190,12 @@ impl AdminService for AdminApi {
         let mut catalog = view.catalog().clone();
         // Credential hashes are shared only between nodes.
         (catalog.users, catalog.roles) = Default::default();
-        catalog.tenants.retain(|tenant| !tenant.is_deleted);
-        Ok(Response::new(GetCatalogResponse { catalog: Some(catalog), full_tenants: self.full_tenants(&view) }))
+        let deleted_tenants = catalog.tenants.extract_if(.., |tenant| tenant.is_deleted).collect();
+        Ok(Response::new(GetCatalogResponse {
+            catalog: Some(catalog),
+            full_tenants: self.full_tenants(&view),
+            deleted_tenants,
+        }))
     }
 
     async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<Response<ListNodesResponse>, Status> {

@@ -184,7 +184,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let grants = vec![Grant { verbs: (1..=5).collect(), ..Default::default() }];
     let answers = [
         answer::<GetCallerRequest>(GetCallerResponse { grants, ..Default::default() }),
-        answer::<pb::GetCatalogRequest>(pb::GetCatalogResponse { catalog: Some(catalog), full_tenants: Vec::new() }),
+        answer::<pb::GetCatalogRequest>(pb::GetCatalogResponse { catalog: Some(catalog), ..Default::default() }),
         answer::<pb::ListNodesRequest>(pb::ListNodesResponse { nodes }),
         answer::<pb::ListShardsRequest>(pb::ListShardsResponse { shards }),
         answer::<pb::GetActivityRequest>(activity(count.into())),

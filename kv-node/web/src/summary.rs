@@ -32,6 +32,7 @@ const BALANCE_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) struct Summary {
     pub(crate) cluster_id: String,
+    pub(crate) feature_level: u32,
     pub(crate) facts: Facts,
     pub(crate) kinds: Kinds,
     pub(crate) findings: Vec<Finding>,
@@ -44,7 +45,7 @@ impl Summary {
     /// Polls all nodes. `before` is the previous summary.
     pub(crate) async fn take(call: &Call, before: Option<&Self>) -> Result<Self, Problem> {
         let changes = call.shared.changes.load(Ordering::Relaxed);
-        let GetCatalogResponse { catalog, full_tenants } = call.ask(GetCatalogRequest {}).await?;
+        let GetCatalogResponse { catalog, full_tenants, deleted_tenants } = call.ask(GetCatalogRequest {}).await?;
         let catalog = catalog.unwrap_or_default();
         let (nodes, shards, balance) = tokio::join!(
             call.ask(ListNodesRequest {}),
@@ -59,7 +60,7 @@ impl Summary {
             keyspaces: catalog.keyspaces,
             actions: catalog.actions,
             schedules: catalog.backup_schedules,
-            tenants: catalog.tenants,
+            tenants: [catalog.tenants, deleted_tenants].concat(),
             full_tenants,
             balance: balance.ok().and_then(Result::ok),
             now_ms: now_ms(),
@@ -78,7 +79,16 @@ impl Summary {
         };
         let since_ms = findings.iter().map(since).collect();
         let kinds = kinds(&facts.keyspaces);
-        Ok(Self { cluster_id: catalog.cluster_id, facts, kinds, findings, since_ms, taken: Instant::now(), changes })
+        Ok(Self {
+            cluster_id: catalog.cluster_id,
+            feature_level: catalog.feature_level,
+            facts,
+            kinds,
+            findings,
+            since_ms,
+            taken: Instant::now(),
+            changes,
+        })
     }
 
     /// Computes the capacity report, for which it also asks for the busiest shards.

@@ -27,7 +27,7 @@ async fn await_line(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>, part: 
 
 /// Waits until every thread of the process is in one of these states of `/proc`.
 async fn await_state(pid: Pid, states: &[char]) -> Result<()> {
-    wait::until("the threads of kvctl to rest", HANG_TIMEOUT, || async {
+    wait::until("the threads of kvctl to be idle", HANG_TIMEOUT, || async {
         for thread in fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()))? {
             let stat = fs::read_to_string(thread?.path().join("stat"))?;
             ensure!(stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(states)), "{stat}");

@@ -18,7 +18,7 @@ use crate::manifest::Manifest;
 pub struct KeyFiles(Vec<(Option<String>, EncryptionKey)>);
 
 impl KeyFiles {
-    /// Returns whether a file's text is an export, and not a list of cluster secrets.
+    /// Returns whether a line of a key file is an export, and not a cluster secret.
     #[must_use]
     pub fn is_export(text: &str) -> bool {
         text.trim_start().starts_with(export::PREFIX)
@@ -34,7 +34,7 @@ impl KeyFiles {
     /// # Errors
     /// If the export is damaged, or the passphrase is wrong.
     pub fn add_export(&mut self, text: &str, passphrase: &str) -> std::result::Result<(), ExportError> {
-        let export = export::read(text.trim_start().lines().next().unwrap_or_default(), passphrase)?;
+        let export = export::read(text, passphrase)?;
         self.add(export.tenant.map(|tenant| tenant.name), export.keys);
         Ok(())
     }
@@ -48,12 +48,11 @@ impl KeyFiles {
         self.0.iter().filter(move |(owner, _)| owner.as_deref() == tenant).map(|(_, key)| key)
     }
 
-    /// Fails with everything that the manifests need and the files lack.
-    pub(crate) fn check_complete(&self, chain: &[Manifest]) -> Result<()> {
-        let backup_keys = chain.iter().flat_map(Manifest::backup_key_ids);
+    /// Fails with everything that a backup needs and the files lack.
+    pub(crate) fn check_complete(&self, manifest: &Manifest) -> Result<()> {
+        let backup_keys = manifest.backup_key_ids().into_iter();
         let backup_keys = backup_keys.filter(|id| !self.of(None).any(|key| key.id() == *id)).map(secret_named);
-        let tenants = chain.iter().flat_map(Manifest::encrypted_tenants);
-        let tenants = tenants.filter(|tenant| self.of(Some(tenant)).next().is_none());
+        let tenants = manifest.encrypted_tenants().into_iter().filter(|tenant| self.of(Some(tenant)).next().is_none());
         let missing: BTreeSet<_> =
             backup_keys.chain(tenants.map(|name| format!("the keys of tenant {name}"))).collect();
         if missing.is_empty() { Ok(()) } else { Err(lacking(&Vec::from_iter(missing).join(" and "))) }

@@ -91,6 +91,9 @@ impl Context {
             count if is_dry => format!("{} planned; nothing was changed", human::count(count, "change")),
             count => format!("{} applied", human::count(count, "change")),
         })?;
+        if !is_dry && changes.iter().any(Change::affects_restore_needs) {
+            self.show_future_restore_needs(&[]).await;
+        }
         Ok(Exit::Ok)
     }
 

@@ -147,8 +147,8 @@ impl Context {
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
         let tenants = manifest.encrypted_tenants();
-        let known = if tenants.is_empty() { Vec::new() } else { self.catalog_or_default().await.tenants };
-        self.show_restore_needs(&RestoreNeeds::of_backup(manifest.backup_key_ids(), tenants, &known));
+        let catalog = if tenants.is_empty() { Catalog::default() } else { self.catalog_or_default().await };
+        self.show_restore_needs(&RestoreNeeds::of_backup(manifest.backup_key_ids(), tenants, &catalog));
         Ok(Exit::Ok)
     }
 
@@ -156,6 +156,11 @@ impl Context {
     async fn catalog_or_default(&self) -> Catalog {
         let response = self.admin().get_catalog(GetCatalogRequest {}).await;
         response.ok().and_then(|response| response.catalog).unwrap_or_default()
+    }
+
+    /// Names the keys that a restore of future backups of these keyspaces needs, or of all if none are named.
+    pub(crate) async fn show_future_restore_needs(&self, keyspaces: &[String]) {
+        self.show_restore_needs(&RestoreNeeds::of_keyspaces(&self.catalog_or_default().await, keyspaces));
     }
 
     fn show_restore_needs(&self, needs: &RestoreNeeds) {

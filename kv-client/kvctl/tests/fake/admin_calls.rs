@@ -35,7 +35,7 @@ admin! {
             feature_level: fake.state.lock().unwrap().administration.feature_level,
             ..admin::Catalog::default()
         };
-        Ok(admin::GetCatalogResponse { catalog: Some(catalog), full_tenants: Vec::new() })
+        Ok(admin::GetCatalogResponse { catalog: Some(catalog), ..Default::default() })
     };
     list_nodes(ListNodesRequest) -> ListNodesResponse = |fake, _input| {
         let listing = admin::NodeListing { node: Some(fake.node()), status: Some(fake.status()), ..Default::default() };

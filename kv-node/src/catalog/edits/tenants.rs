@@ -107,10 +107,15 @@ pub fn record_key_use(records: &Records, request: &RecordTenantKeyUseRequest) ->
 /// (crypto-shredding).
 pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
-    let mut tenant = deleted_by_name(records, name).map_or_else(|| by_name(records, name), Ok)?.clone();
+    let deleted = deleted_by_name(records, name);
+    let mut tenant = by_name(records, name).or_else(|missing| deleted.ok_or(missing))?.clone();
     if !tenant.is_sealed {
-        let why = "the tenant is not encrypted, so there is no key to destroy: delete its keyspaces and their \
-             backups instead";
+        let mut why = "the tenant is not encrypted, so there is no key to destroy: delete its keyspaces and their \
+             backups instead"
+            .to_owned();
+        if deleted.is_some_and(Tenant::has_keys) {
+            why.push_str(". The kept keys of an earlier tenant of this name can be erased once this one is deleted");
+        }
         return Err(refused(why, ""));
     }
     let mut change = Change::default();
@@ -138,17 +143,17 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, bool), ServiceEr
         return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", ")), ""));
     }
     let mut change = Change::default();
-    if has_keys(tenant) {
+    if tenant.has_keys() {
         change.put(Record::Tenant(Tenant { is_deleted: true, ..tenant.clone() }));
     } else {
         change.delete(RecordKey::Tenant(tenant.tenant_id));
     }
-    Ok((change, has_keys(tenant)))
+    Ok((change, tenant.has_keys()))
 }
 
 /// Refuses to delete a tenant while nodes of an earlier build could destroy its keys.
 pub fn check_keys_can_be_kept(tenant: &Tenant, level: u32) -> Result<(), ServiceError> {
-    if has_keys(tenant) && level < KEPT_TENANT_KEYS {
+    if tenant.has_keys() && level < KEPT_TENANT_KEYS {
         let why = format!(
             "at feature level {level}, deleting the tenant would destroy its encryption keys and make its backups \
              unreadable: run `kvctl upgrade finish` first, or `kvctl tenant erase` if you mean to destroy them"
@@ -156,10 +161,6 @@ pub fn check_keys_can_be_kept(tenant: &Tenant, level: u32) -> Result<(), Service
         return Err(refused(why, ""));
     }
     Ok(())
-}
-
-fn has_keys(tenant: &Tenant) -> bool {
-    !tenant.key_ids.is_empty() && !tenant.is_erased
 }
 
 /// Looks up a tenant that is not deleted.

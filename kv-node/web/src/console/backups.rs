@@ -30,7 +30,8 @@ fn with_code(text: &str) -> Markup {
 }
 
 pub(super) fn page(context: &PageContext) -> PageResult {
-    let facts = &context.summary()?.facts;
+    let summary = context.summary()?;
+    let facts = &summary.facts;
     let all = &facts.schedules;
     let may = context.may(Verb::Manage);
     let now_ms = human::now_ms();
@@ -51,7 +52,9 @@ pub(super) fn page(context: &PageContext) -> PageResult {
         .buttons(may, |one| html! { (button("Run now", "schedule/run", &one.name)) (button("Delete", "schedule/delete", &one.name)) });
     let target =
         all.first().map_or_else(|| "TARGET".to_owned(), |one| format!("'{}'", one.target.replace('\'', r"'\''")));
-    let needs = RestoreNeeds::of_cluster(EncryptionView::of(0, &facts.nodes).enabled, &facts.tenants).items();
+    let needs =
+        RestoreNeeds::of_cluster(EncryptionView::of(0, &facts.nodes).enabled, &facts.tenants, summary.feature_level)
+            .items();
     let restore = html! { div.padded {
         p.dim { "kvctl reads backups directly from their target, and restores them into this cluster or another one." }
         @for verb in ["list", "restore"] { (command(&format!("kvctl backup {verb} {target}"))) }

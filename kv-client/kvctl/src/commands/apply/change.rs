@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::schema::ObjectId;
+use super::schema::{Kind, ObjectId};
 use super::value::{Fields, Value};
 use crate::io::style::{Style, Tone};
 use crate::io::values;
@@ -41,6 +41,11 @@ pub(super) struct Change {
 impl Change {
     pub(super) fn new(action: Action, id: &ObjectId, before: Fields, changed: Fields) -> Self {
         Self { action, id: id.clone(), before, changed, losses: Vec::new(), notes: Vec::new() }
+    }
+
+    /// Returns whether the change creates a backup schedule or an encrypted tenant.
+    pub(super) fn affects_restore_needs(&self) -> bool {
+        self.action == Action::Create && (self.id.0 == Kind::Schedule || self.changed.flag("encrypted"))
     }
 
     /// Returns all fields after the change.

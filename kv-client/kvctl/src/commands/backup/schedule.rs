@@ -13,7 +13,6 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_proto::timestamp;
 use kv_view::human;
-use kv_view::restore_needs::RestoreNeeds;
 use kv_view::schedules::{ScheduleView, is_archive_behind, next_backup_ms};
 use serde_json::json;
 
@@ -134,7 +133,7 @@ impl Context {
                         made.name
                     )
                 })?;
-                self.show_restore_needs(&RestoreNeeds::of_schedule(&self.catalog_or_default().await, &made.keyspaces));
+                self.show_future_restore_needs(&made.keyspaces).await;
             }
             ScheduleCommand::List => {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;

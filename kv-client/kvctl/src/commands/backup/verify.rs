@@ -6,7 +6,8 @@ use kv_backup::listing::{BackupSelector, chain, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::verify::{ExportError, KeyFiles, verify, verify_with_keys};
-use kv_client::tls::secret::ClusterSecret;
+use kv_client::latest::admin::Catalog;
+use kv_client::tls::secret::{ClusterSecret, SecretError};
 use kv_view::restore_needs::RestoreNeeds;
 use serde_json::json;
 
@@ -75,7 +76,7 @@ impl Context {
 }
 
 fn needs(manifest: &Manifest) -> Option<String> {
-    RestoreNeeds::of_backup(manifest.backup_key_ids(), manifest.encrypted_tenants(), &[]).text()
+    RestoreNeeds::of_backup(manifest.backup_key_ids(), manifest.encrypted_tenants(), &Catalog::default()).text()
 }
 
 fn read_keys(args: &VerifyArgs) -> Result<KeyFiles, Failure> {
@@ -83,11 +84,17 @@ fn read_keys(args: &VerifyArgs) -> Result<KeyFiles, Failure> {
     let mut keys = KeyFiles::default();
     for path in &args.keys {
         let text = trust::text_of(path)?;
-        if KeyFiles::is_export(&text) {
-            add_export(&mut keys, path, &text, &passphrases)?;
-        } else {
-            let neither = |error| Failure::usage(format!("{} holds no exported keys, and {error}", path.display()));
-            keys.add_secrets(&ClusterSecret::parse_all(&text).map_err(neither)?);
+        let (exports, others): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| KeyFiles::is_export(line));
+        for export in &exports {
+            add_export(&mut keys, path, export, &passphrases)?;
+        }
+        match ClusterSecret::parse_all(&others.join("\n")) {
+            Ok(secrets) => keys.add_secrets(&secrets),
+            Err(SecretError::Empty) if !exports.is_empty() => {}
+            Err(_) => {
+                let why = format!("{} must hold only cluster secrets and exported keys, one per line", path.display());
+                return Err(Failure::usage(why));
+            }
         }
     }
     Ok(keys)

@@ -109,7 +109,7 @@ impl Context {
         facts.schedules = schedules.unwrap_or_default().schedules;
         let catalog = catalog.unwrap_or_default();
         facts.full_tenants = catalog.full_tenants;
-        facts.tenants = catalog.catalog.unwrap_or_default().tenants;
+        facts.tenants = [catalog.catalog.unwrap_or_default().tenants, catalog.deleted_tenants].concat();
         if facts.keyspaces.iter().any(blocks_redis) {
             facts.has_redis_port = self.has_redis_port().await;
         }

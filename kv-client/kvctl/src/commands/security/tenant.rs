@@ -146,7 +146,7 @@ impl Context {
         // Nodes of earlier builds destroy the keys without a warning.
         let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(&doing))?;
         let catalog = catalog.catalog.unwrap_or_default();
-        let has_keys = |tenant: &Tenant| tenant.name == name && !tenant.key_ids.is_empty() && !tenant.is_erased;
+        let has_keys = |tenant: &Tenant| tenant.name == name && tenant.has_keys();
         if catalog.feature_level < KEPT_TENANT_KEYS && catalog.tenants.iter().any(has_keys) {
             let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
             let advice =

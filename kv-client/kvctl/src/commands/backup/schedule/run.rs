@@ -59,7 +59,8 @@ impl Context {
                     run = response.run.unwrap_or_default();
                     answered = Instant::now();
                 }
-                Err(error) if matches!(error.service(), Some(ServiceError::NotFound { what, .. }) if what != "schedule") => {
+                Err(error) if matches!(error.service(), Some(ServiceError::NotFound { what, .. }) if what != "schedule") =>
+                {
                     return Ok(None);
                 }
                 Err(error) if is_transient(&error) && answered.elapsed() < OUTAGE_TIMEOUT => {}
