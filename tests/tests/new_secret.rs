@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use kv_client::Client;
 use kv_client::connection::Credentials;
 use kv_client::latest::access::{GetCallerRequest, SaveTenantRequest, SaveUserRequest};
-use kv_client::latest::admin::CreateKeyspaceRequest;
+use kv_client::latest::admin::{CreateKeyspaceRequest, ListNodesRequest};
 use kv_client::tls::authority::{Authority, Holder};
 use kv_client::tls::connector::{Connector, Trust};
 use kv_client::tls::secret::ClusterSecret;
@@ -97,6 +97,14 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     };
     let (written, ()) = tokio::try_join!(writes, steps)?;
     ensure!(written > 0);
+
+    // The rotation closed the connections between the nodes. Each node must see the others at its first attempt.
+    for node in cluster.nodes() {
+        let client = Client::builder().endpoints([node.address()]).tls(new.operator.clone()).build_lazy()?;
+        let listed = client.admin().latest().list_nodes(ListNodesRequest {}).await?.nodes;
+        let reasons: Vec<_> = listed.iter().map(|listing| &listing.unreachable_reason).collect();
+        ensure!(listed.iter().all(|listing| listing.status.is_some()), "node {}: {reasons:?}", node.number());
+    }
 
     // What was sealed, and the nodes' own keys, do not hang on the old one.
     cluster.endpoints().into_iter().for_each(|address| secured::register(address, new.clone()));

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use kv_client::connection::ConnectionError;
 use kv_client::connection::NodePool;
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
@@ -34,6 +35,12 @@ use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest wait for the replacement of a connection that has ended.
+const RECONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A longer backoff of the pool means that a new connection has failed too.
+const FIRST_BACKOFF_MAX: Duration = Duration::from_millis(20);
 
 /// The client for other nodes. Clones share their connections.
 #[derive(Clone)]
@@ -159,6 +166,20 @@ impl Peers {
         Ok(status)
     }
 
+    /// Waits briefly for a new connection to a member if the last one has ended, as after a restart or a rotation of the
+    /// secret. The pool notices that only at the next call, and fails that call at once, so the member would seem down.
+    pub async fn await_reconnection(&self, node: NodeId) {
+        let Ok(address) = self.address(node) else { return };
+        let connection = self.pool.get(self.dialled(&address));
+        let until = Instant::now() + RECONNECTION_TIMEOUT;
+        while let Err(ConnectionError::CircuitOpen { retry_after, .. }) = connection.channel(until).await {
+            if retry_after > FIRST_BACKOFF_MAX || Instant::now() >= until {
+                return;
+            }
+            tokio::time::sleep(retry_after).await;
+        }
+    }
+
     /// Makes a best-effort call. Returns `None` on an error or timeout.
     pub async fn call<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Option<M::Response> {
         tokio::time::timeout(within, self.request(node, message, within)).await.ok()?.ok()
@@ -171,12 +192,15 @@ impl Peers {
 
     /// Returns a pooled connection to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
-        let unreachable = |error: kv_client::connection::ConnectionError| ServiceError::NotReady {
+        let unreachable = |error: ConnectionError| ServiceError::NotReady {
             why: error.to_string(),
             retry_after: Duration::from_millis(200),
         };
-        let address = if address == self.own.advertised { &self.own.local } else { address };
-        self.pool.get(address).channel(Instant::now() + within).await.map_err(unreachable)
+        self.pool.get(self.dialled(address)).channel(Instant::now() + within).await.map_err(unreachable)
+    }
+
+    fn dialled<'a>(&'a self, address: &'a str) -> &'a str {
+        if address == self.own.advertised { &self.own.local } else { address }
     }
 }
 

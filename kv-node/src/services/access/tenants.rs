@@ -200,7 +200,13 @@ impl AccessApi {
         let shared = self.admin.shared();
         let view = self.admin.shared().view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
-        let done = others.map(|node| run(shared.peers.clone(), node).map(move |done| done.is_err().then_some(node.0)));
+        let done = others.map(|node| {
+            let call = run(shared.peers.clone(), node);
+            async move {
+                shared.peers.await_reconnection(node).await;
+                call.await.is_err().then_some(node.0)
+            }
+        });
         let done: Vec<_> = done.collect();
         join_all(done).await.into_iter().flatten().collect()
     }
