@@ -110,6 +110,19 @@ async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() 
     ensure!(written.len() < expected.len(), "nothing is left to restore");
     ensure!(written.iter().all(|entry| expected.contains_key(&entry.key)), "a scan lists an internal row");
 
+    let diagnosis = kvctl::expect(&site.cluster.endpoints(), &["doctor", "-o", "json"], 5).await?.stdout;
+    ensure!(diagnosis.contains("keyspaces b2 and c2") && diagnosis.contains("--rename c=c2"), "{diagnosis}");
+    let elsewhere = tempfile::tempdir()?;
+    let other_target = elsewhere.path().display().to_string();
+    let back_up = ["backup", "create", &other_target, "--only", "b2"];
+    let partial = kvctl::expect(&site.cluster.endpoints(), &back_up, 0).await?.stderr;
+    ensure!(partial.contains("is running or was interrupted"), "{partial}");
+    site.expect("keyspace create sorted --range", 0).await?;
+    site.expect(&format!("backup create {other_target} --only sorted"), 0).await?;
+    let refusal =
+        site.expect(&format!("backup restore {other_target} --only sorted --rename sorted=redis7"), 1).await?;
+    ensure!(refusal.contains("stores a Redis database"), "{refusal}");
+
     source.put("newer", "1").await?;
     let newer = site.json("backup create @").await?["backup"]["id"].take();
     let other = format!("backup restore @ --backup {} --only b --rename b=b2", newer.as_str().context("an ID")?);

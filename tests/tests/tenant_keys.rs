@@ -10,7 +10,7 @@ use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::{expect, expect_of, kvctl};
+use kv_tests::kvctl::{expect, expect_of, kvctl, start, stop};
 use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
@@ -241,6 +241,7 @@ async fn verify_decrypts_a_backup_with_key_files_alone_and_names_the_missing_one
         (" --keys DIR/secret --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
         (" --keys DIR/backup.keys --keys DIR/acme.keys --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
         (" --keys DIR/all --passphrase-file DIR/passphrase", 0, "decrypt all of it"),
+        (" --keys DIR/secret --only default", 0, "decrypt default"),
         (" --keys DIR/secret", 1, "lack the keys of tenant acme"),
         (" --keys DIR/other --keys DIR/acme.keys --passphrase-file DIR/passphrase", 1, "lack the cluster secret"),
         (" --keys DIR/secret --keys DIR/early.keys --passphrase-file DIR/passphrase", 1, "the export is older"),
@@ -252,5 +253,44 @@ async fn verify_decrypts_a_backup_with_key_files_alone_and_names_the_missing_one
         let output = expect_of(&shop.cluster.endpoints(), &[], &arguments, code).await?;
         ensure!(output.contains(expected), "{options}: {output}");
     }
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_also_needs_the_later_keys_of_the_archive() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().join("backups").display().to_string();
+    let shop = Shop::start(Settings::default().nodes(1)).await?;
+    shop.run("keyspace update orders --retention 1h", 0).await?;
+    shop.run("tenant keys export acme DIR/early.keys --passphrase-file DIR/passphrase", 0).await?;
+    let secret = shop.cluster.secured().context("no secret")?.file.display().to_string();
+    let archive =
+        ["--cluster-secret", &secret, "backup", "archive", &target, "--only", "orders", "--interval", "200ms"];
+    let verify = |keys| format!("backup verify {target} --keys DIR/{keys} --passphrase-file DIR/passphrase");
+
+    let archiver = start(&shop.cluster.endpoints(), &archive)?;
+    wait::until("a backup that the archive continues", HANG_TIMEOUT, async || {
+        if !directory.path().join("backups/backups").exists() {
+            ensure!(directory.path().join("backups/archive").exists());
+            shop.run(&format!("backup create {target} --only orders"), 0).await?;
+        }
+        shop.run("-k orders put order/2 paid", 0).await?;
+        ensure!(shop.run(&verify("early.keys"), 0).await?.contains("with its archive"));
+        Ok(())
+    })
+    .await?;
+    stop(archiver).await?;
+
+    shop.run("tenant rotate acme", 0).await?;
+    shop.run("-k orders put order/3 paid", 0).await?;
+    let archiver = start(&shop.cluster.endpoints(), &archive)?;
+    wait::until("the archive to use the new key", HANG_TIMEOUT, async || {
+        ensure!(shop.run(&verify("early.keys"), 1).await?.contains("the export is older"));
+        Ok(())
+    })
+    .await?;
+    stop(archiver).await?;
+    shop.run("tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
+    ensure!(shop.run(&verify("acme.keys"), 0).await?.contains("with its archive"));
     shop.cluster.finish().await
 }

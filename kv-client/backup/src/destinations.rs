@@ -11,6 +11,7 @@ use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::redis_rows::BlockingSetting;
 
 use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -157,6 +158,11 @@ impl Destinations {
     ) -> Result<DestinationTenants> {
         let tenants = check_tenants(client, manifest, chosen, &self.listed).await?;
         for (from, to) in chosen {
+            if from != to && manifest.keyspaces.get(from).is_some_and(|backup| blocks_redis(to, &backup.settings)) {
+                let why =
+                    format!("{to} stores a Redis database, which cannot be a range keyspace or have a maximum age");
+                return Err(BackupError::refused(why, elsewhere(from)));
+            }
             let both = manifest.keyspaces.get(from).zip(self.existing.get(to));
             if both.is_some_and(|(backup, existing)| backup.settings.is_range != existing.settings.is_range) {
                 let why = format!("keyspace {to} is of a different kind (hash or range) than in the backup");
@@ -167,6 +173,13 @@ impl Destinations {
     }
 }
 
+fn blocks_redis(name: &str, settings: &Settings) -> bool {
+    let kind = settings.create(name).kind;
+    let keyspace =
+        Keyspace { name: name.to_owned(), kind, max_age_seconds: settings.max_age_seconds, ..Keyspace::default() };
+    BlockingSetting::of(&keyspace).is_some()
+}
+
 fn elsewhere(from: &str) -> String {
     format!("--rename {from}=NEW restores it under another name")
 }
@@ -174,7 +187,11 @@ fn elsewhere(from: &str) -> String {
 fn unfinished(name: &str, Origin { command, backup_id, .. }: &Origin) -> BackupError {
     let why =
         format!("keyspace {name} holds an unfinished restore of another backup or point in time (backup {backup_id})");
-    let finish = if command.is_empty() { "repeat that restore".to_owned() } else { format!("run `{command}`") };
+    let finish = if command.is_empty() {
+        "repeat that restore".to_owned()
+    } else {
+        format!("run `{command}`, with --users if it had that option,")
+    };
     let advice = format!("{finish} to finish it, or delete the keyspace; --overwrite keeps the keys of both restores");
     BackupError::refused(why, advice)
 }

@@ -21,6 +21,7 @@ pub mod fuzzing;
 pub mod restore;
 mod destinations;
 pub mod resume;
+pub mod verify_keys;
 mod inventory;
 mod selection;
 pub mod baseline;

@@ -179,7 +179,7 @@ pub async fn starting_point(
     let names = all.chain(&options.keyspaces).map(|from| options.destination(from)).collect();
     let destinations = Destinations::read(client, &names, &mut Markers::new(client)).await?;
     let Some(origin) = destinations.repeated(command) else { return Ok((found, options.at)) };
-    let at = origin.moment.map_or(options.at, |moment| At::Moment(Timestamp(moment)));
+    let at = origin.timestamp.map_or(options.at, |timestamp| At::Moment(Timestamp(timestamp)));
     match find(target, BackupSelector { id: Some(&origin.backup_id), ..BackupSelector::default() }).await {
         Ok(manifest) => Ok((manifest, at)),
         // The backup was deleted. The restore is then refused, with the name of the unfinished keyspace.
@@ -270,8 +270,8 @@ pub async fn restore_keyspaces<'c>(
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
         create_missing(client, &jobs, options).await?;
-        let moment = if let At::Moment(moment) = options.at { Some(moment.0) } else { None };
-        let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), moment };
+        let timestamp = if let At::Moment(at) = options.at { Some(at.0) } else { None };
+        let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
     }
     let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;

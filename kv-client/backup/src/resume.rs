@@ -37,7 +37,7 @@ pub(crate) struct Origin {
     pub(crate) command: String,
     pub(crate) backup_id: String,
     /// The requested point in time, if the command named one.
-    pub(crate) moment: Option<u64>,
+    pub(crate) timestamp: Option<u64>,
 }
 
 impl Origin {
@@ -64,6 +64,16 @@ impl Marker {
     fn decode(value: &[u8]) -> Option<Self> {
         serde_json::from_slice(value.strip_prefix(MAGIC)?).ok()
     }
+}
+
+/// Returns the command of the restore that is running or was interrupted in a keyspace, if there is one. The command is
+/// empty if the restore named none.
+///
+/// # Errors
+/// If the keyspace cannot be read.
+pub async fn unfinished_restore(client: &Client, name: &str) -> kv_client::Result<Option<String>> {
+    let entry = client.keyspace(name).get(RESTORE_MARKER_KEY).await?;
+    Ok(entry.and_then(|entry| Marker::decode(&entry.value)).map(|marker| marker.origin.command))
 }
 
 /// The markers of a restore's keyspaces.
@@ -176,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_marker_keeps_its_stored_form_and_counts_as_an_internal_row() {
-        let json = br#"{"origin":{"command":"c","backup_id":"b","moment":9},"state":{"cluster_id":"x","keyspace_id":2,"at":7},"finished":{"5":{"cluster_id":"x","keyspace_id":3,"at":7}}}"#;
+        let json = br#"{"origin":{"command":"c","backup_id":"b","timestamp":9},"state":{"cluster_id":"x","keyspace_id":2,"at":7},"finished":{"5":{"cluster_id":"x","keyspace_id":3,"at":7}}}"#;
         let stored = [MAGIC, json.as_slice()].concat();
         let marker = Marker::decode(&stored).unwrap();
         assert_eq!((marker.state.at, marker.finished[&5].keyspace_id), (7, 3));

@@ -2,12 +2,8 @@
 //!
 //! Not here: whether the files match the cluster's data, which only a restore shows.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use futures::{StreamExt as _, stream};
 
-pub use crate::encryption::key_files::{ExportError, KeyFiles};
 use crate::encryption::{Decryptor, decrypted};
 use crate::error::{BackupError, Result};
 use crate::listing::file;
@@ -30,21 +26,6 @@ pub async fn verify(
     progress: &Progress,
 ) -> Result<()> {
     verify_decrypting(target, chain, wants, |_, _| None, progress).await
-}
-
-/// Like [`verify`], and also decrypts the keyspaces of the last backup with only these keys. Its bases may hold other
-/// keyspaces, such as those of an erased tenant, which a restore does not read.
-///
-/// # Errors
-/// As [`verify`], or [`BackupError::Refused`] if a key is missing.
-pub async fn verify_with_keys(target: &Target, chain: &[Manifest], keys: KeyFiles, progress: &Progress) -> Result<()> {
-    let Some(last) = chain.last() else { return Ok(()) };
-    keys.check_complete(last)?;
-    let keys = Arc::new(keys);
-    let decryptor = |keyspace: &KeyspaceBackup| Decryptor::of_files(Arc::clone(&keys), keyspace.sealed_for.as_deref());
-    let decryptors: BTreeMap<u32, _> =
-        last.keyspaces.values().map(|keyspace| (keyspace.keyspace_id, decryptor(keyspace))).collect();
-    verify_decrypting(target, chain, |_| true, |_, keyspace| decryptors.get(&keyspace.keyspace_id), progress).await
 }
 
 /// Like [`verify`], and also decrypts the files of each keyspace that has a decryptor.

@@ -32,6 +32,7 @@ mod memory;
 mod nodes;
 pub mod redis_keyspaces;
 pub mod redis_values;
+pub mod restores;
 mod security;
 mod shards;
 mod unreachable;

@@ -75,7 +75,7 @@ fn secret_named(id: u32) -> String {
 
 fn lacking(what: &str) -> BackupError {
     BackupError::refused(
-        format!("these key files would not restore the backup: they lack {what}"),
+        format!("these key files would not suffice for a restore: they lack {what}"),
         "while the cluster runs, `kvctl tenant keys export` and `kvctl encryption export-keys` export its keys",
     )
 }

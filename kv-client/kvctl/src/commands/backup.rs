@@ -146,6 +146,9 @@ impl Context {
             let size = human::size(manifest.bytes());
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
+        for finding in self.unfinished_restores(manifest.keyspaces.keys()).await {
+            self.output.alert(&format!("warning: {}, and so does this backup", finding.what));
+        }
         let tenants = manifest.encrypted_tenants();
         let catalog = if tenants.is_empty() { Catalog::default() } else { self.catalog_or_default().await };
         self.show_restore_needs(&RestoreNeeds::of_backup(manifest.backup_key_ids(), tenants, &catalog));

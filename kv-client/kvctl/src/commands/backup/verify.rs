@@ -1,11 +1,13 @@
 //! `kvctl backup verify`: reads all files of a backup and, with key files, decrypts them. It needs no cluster.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kv_backup::listing::{BackupSelector, chain, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
-use kv_backup::verify::{ExportError, KeyFiles, verify, verify_with_keys};
+use kv_backup::verify::verify;
+use kv_backup::verify_keys::{ExportError, KeyFiles, verify_archive, verify_backup};
 use kv_client::latest::admin::Catalog;
 use kv_client::tls::secret::{ClusterSecret, SecretError};
 use kv_view::restore_needs::RestoreNeeds;
@@ -27,7 +29,7 @@ pub(crate) struct VerifyArgs {
     /// Verify the latest backup that contains these keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
     only: Vec<String>,
-    /// Also decrypt the backup, without the cluster, with a cluster secret or exported keys; repeatable
+    /// Also decrypt the backup and its archive, without the cluster, with a cluster secret or exported keys; repeatable
     #[arg(long, value_name = "FILE")]
     keys: Vec<PathBuf>,
     /// A file that contains the passphrase of exported keys; repeatable. Default: prompt for it
@@ -37,7 +39,7 @@ pub(crate) struct VerifyArgs {
 
 impl Context {
     pub(super) async fn verify_backup(&self, args: &VerifyArgs) -> Result<Exit, Failure> {
-        let keys = (!args.keys.is_empty()).then(|| read_keys(args)).transpose()?;
+        let keys = (!args.keys.is_empty()).then(|| read_keys(args)).transpose()?.map(Arc::new);
         let target = self.open_target(&args.target, false)?;
         let progress = Progress::new(None);
         let keyspaces = self.chosen(&args.only)?;
@@ -50,26 +52,34 @@ impl Context {
         let manifest = find(&target, wanted).await.map_err(failed)?;
         let id = manifest.id.clone();
         let needs = needs(&manifest);
-        let chain = chain(&target, manifest).await.map_err(failed)?;
         let is_decrypted = keys.is_some() && needs.is_some();
         let verified = async {
-            match keys {
-                Some(keys) => verify_with_keys(&target, &chain, keys, &progress).await,
-                None => verify(&target, &chain, |_| true, &progress).await,
-            }
+            let Some(keys) = &keys else {
+                return verify(&target, &chain(&target, manifest).await?, |_| true, &progress).await.map(|()| false);
+            };
+            verify_backup(&target, &manifest, &keyspaces, keys, &progress).await?;
+            // The archive continues the latest backup.
+            if args.backup.is_none() { verify_archive(&target, &manifest, &keyspaces, keys).await } else { Ok(false) }
         };
-        self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
+        let has_archive = self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
         let json = json!({
             "backup": id,
             "is_whole": true,
             "decrypted": is_decrypted,
+            "archive_verified": has_archive,
             "entries": progress.entries(),
             "bytes": progress.bytes(),
         });
-        let opens = if is_decrypted { ", and these key files decrypt all of it" } else { "" };
-        self.output.show(json, |_| format!("backup {id} is intact{opens}"))?;
+        self.output.show(json, |_| {
+            let archive = if has_archive { " with its archive" } else { "" };
+            let part = if keyspaces.is_empty() { "all of it".to_owned() } else { keyspaces.join(", ") };
+            let opens = if is_decrypted { format!(", and these key files decrypt {part}") } else { String::new() };
+            format!("backup {id} is intact{archive}{opens}")
+        })?;
         if let Some(needs) = needs.filter(|_| !is_decrypted) {
-            self.output.note(&format!("{needs}\nTo test them, repeat this command with --keys FILE for each."));
+            self.output.note(&format!(
+                "{needs}\nAn archive may need later keys. To test all, repeat this command with --keys FILE for each."
+            ));
         }
         Ok(Exit::Ok)
     }

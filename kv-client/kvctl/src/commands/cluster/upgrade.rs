@@ -148,7 +148,7 @@ impl FeatureLevels {
             return format!("{at}, the highest that the reachable nodes support; {who} may support a higher one.");
         }
         if newest <= *in_force {
-            return format!("{at}, the highest that its nodes support: there is nothing to finish.");
+            return format!("{at}, the highest that its nodes support.");
         }
         if let Some(who) = nodes_where(&|node| node.levels.is_some_and(|(known, _)| known < newest)) {
             return format!("{at}. Newer builds support {newest}: upgrade {who} too.");

@@ -145,6 +145,7 @@ impl Context {
         let doing = format!("delete tenant {name}");
         // Nodes of earlier builds destroy the keys without a warning.
         let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(&doing))?;
+        let deleted = catalog.deleted_tenants;
         let catalog = catalog.catalog.unwrap_or_default();
         let has_keys = |tenant: &Tenant| tenant.name == name && tenant.has_keys();
         if catalog.feature_level < KEPT_TENANT_KEYS && catalog.tenants.iter().any(has_keys) {
@@ -154,7 +155,11 @@ impl Context {
             return Err(Failure::no("REFUSED", why).advise(advice));
         }
         let request = DeleteTenantRequest { name: name.to_owned() };
-        let deleted = self.write(&doing, self.admin().delete_tenant(request)).await?;
+        let is_deleted = deleted.iter().any(has_keys) && catalog.tenants.iter().all(|tenant| tenant.name != name);
+        let deleted = self.write(&doing, self.admin().delete_tenant(request)).await.map_err(|failure| {
+            let advice = "it is already deleted, and only its keys are kept; `kvctl tenant erase` destroys them";
+            if is_deleted { failure.advise(advice) } else { failure }
+        })?;
         self.note_unreached(&deleted.unreached_node_ids);
         self.output.show(json!({ "tenant": name, "keys_kept": deleted.keeps_keys }), |_| {
             if !deleted.keeps_keys {

@@ -1,6 +1,6 @@
 """Creates, lists and deletes keyspaces.
 
-A deleted keyspace keeps its name for a moment. Listings omit it, and changes wait until the name is free.
+A deleted keyspace keeps its name briefly. Listings omit it, and changes wait until the name is free.
 """
 
 import math

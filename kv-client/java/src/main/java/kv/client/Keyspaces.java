@@ -14,7 +14,7 @@ import java.util.stream.Stream;
 import kv.client.wire.Admin;
 
 /**
- * Creates, lists and deletes keyspaces. A deleted keyspace keeps its name for a moment: listings omit it, and changes
+ * Creates, lists and deletes keyspaces. A deleted keyspace keeps its name briefly: listings omit it, and changes
  * wait until the name is free.
  */
 final class Keyspaces {
