@@ -39,6 +39,9 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait for the replacement of a connection that has ended.
 const RECONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// One call may fail on the dying connection, and another when the pool notices its end.
+const RECONNECTIONS_MAX: usize = 2;
+
 /// A longer backoff of the pool means that a new connection has failed too.
 const FIRST_BACKOFF_MAX: Duration = Duration::from_millis(20);
 
@@ -166,17 +169,36 @@ impl Peers {
         Ok(status)
     }
 
-    /// Waits briefly for a new connection to a member if the last one has ended, as after a restart or a rotation of the
-    /// secret. The pool notices that only at the next call, and fails that call at once, so the member would seem down.
-    pub async fn await_reconnection(&self, node: NodeId) {
-        let Ok(address) = self.address(node) else { return };
-        let connection = self.pool.get(self.dialled(&address));
+    /// Makes an idempotent call, and repeats it if it failed at once. The first call after a connection has ended fails,
+    /// as after a restart or a rotation of the secret, so a healthy member would seem down. Returns the first error.
+    pub async fn reconnecting<T, F>(&self, node: NodeId, call: impl Fn() -> F) -> Result<T, ServiceError>
+    where
+        F: Future<Output = Result<T, ServiceError>>,
+    {
         let until = Instant::now() + RECONNECTION_TIMEOUT;
-        while let Err(ConnectionError::CircuitOpen { retry_after, .. }) = connection.channel(until).await {
-            if retry_after > FIRST_BACKOFF_MAX || Instant::now() >= until {
-                return;
+        let mut result = call().await;
+        for _ in 0..RECONNECTIONS_MAX {
+            if result.is_ok() || Instant::now() >= until || !self.is_connected_by(node, until).await {
+                break;
             }
-            tokio::time::sleep(retry_after).await;
+            result = call().await.or(result);
+        }
+        result
+    }
+
+    /// Waits for a connection to a member, unless an attempt to replace the last one has failed too.
+    async fn is_connected_by(&self, node: NodeId, until: Instant) -> bool {
+        let Ok(address) = self.address(node) else { return false };
+        let connection = self.pool.get(self.dialled(&address));
+        loop {
+            match connection.channel(until).await {
+                Err(ConnectionError::CircuitOpen { retry_after, .. })
+                    if retry_after <= FIRST_BACKOFF_MAX && Instant::now() < until =>
+                {
+                    tokio::time::sleep(retry_after).await;
+                }
+                connected => return connected.is_ok(),
+            }
         }
     }
 

@@ -195,17 +195,15 @@ impl AccessApi {
     /// Runs a call on all other nodes, and returns those on which it failed.
     async fn on_all_peers(
         &self,
-        run: impl Fn(Peers, NodeId) -> BoxFuture<'static, Result<(), ServiceError>>,
+        run: impl Fn(Peers, NodeId) -> BoxFuture<'static, Result<(), ServiceError>> + Sync,
     ) -> Vec<u64> {
         let shared = self.admin.shared();
         let view = self.admin.shared().view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
+        let run = &run;
         let done = others.map(|node| {
-            let call = run(shared.peers.clone(), node);
-            async move {
-                shared.peers.await_reconnection(node).await;
-                call.await.is_err().then_some(node.0)
-            }
+            let call = shared.peers.reconnecting(node, move || run(shared.peers.clone(), node));
+            call.map(move |done| done.is_err().then_some(node.0))
         });
         let done: Vec<_> = done.collect();
         join_all(done).await.into_iter().flatten().collect()

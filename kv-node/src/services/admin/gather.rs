@@ -119,8 +119,8 @@ async fn ask(shared: &Arc<NodeShared>, view: &CatalogView, asked: GetNodeStatusR
     let members: Vec<u64> =
         view.catalog().nodes.iter().filter(|node| is_member(node)).map(|node| node.node_id).collect();
     let ask = |node: u64| async move {
-        shared.peers.await_reconnection(NodeId(node)).await;
-        (node, shared.peers.status(NodeId(node), asked).await)
+        let status = || shared.peers.status(NodeId(node), asked);
+        (node, shared.peers.reconnecting(NodeId(node), status).await)
     };
     stream::iter(members).map(ask).buffer_unordered(CONCURRENT_QUERIES).collect().await
 }
