@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kv_client::{Client, Entry};
 use kv_tests::cluster::Cluster;
+use kv_tests::ran::Ran;
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
@@ -113,6 +114,18 @@ async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() 
     let diagnosis = kvctl::expect(&site.cluster.endpoints(), &["doctor", "-o", "json"], 5).await?.stdout;
     ensure!(diagnosis.contains("keyspaces b2 and c2") && diagnosis.contains("--rename c=c2"), "{diagnosis}");
     let elsewhere = tempfile::tempdir()?;
+    // Doctor must not try to read the keyspaces for a user that may not, because the refusals would be audited.
+    let key = elsewhere.path().join("observer.key").display().to_string();
+    site.expect("role create observer --grant observe", 0).await?;
+    site.expect("user create observer --role observer --no-password", 0).await?;
+    site.expect(&format!("api-key create observer --out {key}"), 0).await?;
+    let ca = site.cluster.secured().context("no secret")?.fingerprint.to_string();
+    let mut doctor = kvctl::command(&site.cluster.endpoints(), &[])?;
+    let observed = Ran::of(doctor.env("KV_TLS_CA", ca).env("KV_TOKEN_FILE", key).arg("doctor")).await?;
+    ensure!(observed.stdout.contains("found (1 node"), "{observed:?}");
+    site.expect("balance resume", 0).await?;
+    let events = site.json("audit query").await?["events"].take();
+    ensure!(events.as_array().context("no events")?.iter().all(|event| event["outcome"] == "ok"), "{events}");
     let other_target = elsewhere.path().display().to_string();
     let back_up = ["backup", "create", &other_target, "--only", "b2"];
     let partial = kvctl::expect(&site.cluster.endpoints(), &back_up, 0).await?.stderr;

@@ -57,6 +57,14 @@ pub fn granted_names(caller: &GetCallerResponse) -> Names {
     caller.keyspaces.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect()
 }
 
+/// Returns whether the caller may read every key of a keyspace.
+#[must_use]
+pub fn may_read_all(caller: &GetCallerResponse, keyspace: &str) -> bool {
+    let id = caller.keyspaces.iter().find(|known| known.name == keyspace).map_or(0, |known| known.keyspace_id);
+    let covers = |grant: &Grant| grant.prefix.is_empty() && [0, id].contains(&grant.keyspace_id);
+    caller.grants.iter().any(|grant| covers(grant) && grant.verbs().any(|verb| verb == Verb::Read))
+}
+
 /// Describes a grant, for example `read, write in orders`.
 pub fn describe(grant: &Grant, names: &Names) -> String {
     let verbs = verbs(grant).join(", ");

@@ -34,6 +34,7 @@ use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::commands::backup::verify::VerifyArgs;
+use crate::commands::diagnose::doctor::restores;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Output, Text, toned};
@@ -146,7 +147,7 @@ impl Context {
             let size = human::size(manifest.bytes());
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
-        for finding in self.unfinished_restores(manifest.keyspaces.keys()).await {
+        for finding in restores::of_keyspaces(&self.client, manifest.keyspaces.keys()).await {
             self.output.alert(&format!("warning: {}, and so does this backup", finding.what));
         }
         let tenants = manifest.encrypted_tenants();

@@ -42,10 +42,10 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         .prose("Permissions", |role| html! { @for grant in &role.grants { p { (describe(grant, &names)) } } })
         .buttons(true, |role| html! { @if role.name != ADMIN { (buttons("role", &role.name)) } });
     let kept: Vec<_> = tenants.deleted_tenants.iter().filter(|one| !one.is_erased).map(|one| &*one.name).collect();
-    let kept = html! { @if !kept.is_empty() { p.padded.dim {
+    let kept = html! { @if !kept.is_empty() { div.padded { p.dim {
         "The cluster keeps the encryption keys of these deleted tenants, so that their backups can be restored: "
         (kept.join(", ")) ". " code { "kvctl tenant erase" } " destroys them."
-    } } };
+    } } } };
     let tenants = Table::new("tenants", tenants.tenants.iter().map(TenantView::of))
         .text("Name", |tenant| tenant.name.clone())
         .prose("Keyspaces", |tenant| tenant.keyspaces.join(", "))

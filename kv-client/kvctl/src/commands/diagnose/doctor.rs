@@ -8,16 +8,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use kv_backup::resume::unfinished_restore;
 use kv_mirror::standby::standbys;
-use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
 };
 use kv_proto::timestamp;
 use kv_view::doctor::redis_keyspaces::blocks_redis;
-use kv_view::doctor::restores;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
 use kv_view::shards::leader_of;
@@ -32,15 +29,13 @@ use crate::io::progress::Progress;
 use crate::io::style::{Style, Tone};
 
 mod redis_values;
+pub(crate) mod restores;
 
 /// Time limit for checking Redis values without `--all-values`.
 const VALUE_CHECK_LIMIT: Duration = Duration::from_secs(5);
 
 /// Interval between the two samples of shard state. A replica that is catching up advances within it.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The number of keyspaces that are checked for an unfinished restore at once.
-const CONCURRENT_MARKER_READS: usize = 16;
 
 /// Arguments of `doctor`.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -61,30 +56,14 @@ impl Context {
         let mut findings = diagnose(&facts);
         let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
         findings.extend(redis_values::findings(&self.client, &facts, limit).await);
-        let is_served = |name: &&String| facts.shards.iter().filter(|listing| listing.keyspace == **name).all(serves);
-        let keyspaces = facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
         if !args.quick {
-            findings.extend(self.unfinished_restores(keyspaces.map(|keyspace| &keyspace.name).filter(is_served)).await);
+            findings.extend(restores::findings(&self.client, &facts).await);
         }
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
         self.output.show(json, |style| render(&facts, &findings, style))?;
         Ok(if problems { Exit::Problems } else { Exit::Ok })
-    }
-
-    /// Returns a finding for each restore that has not completed these keyspaces. Omits those that cannot be read in time.
-    pub(crate) async fn unfinished_restores(&self, keyspaces: impl Iterator<Item = &String>) -> Vec<Finding> {
-        let reads: Vec<_> = keyspaces
-            .map(|name| async move { Some((unfinished_restore(&self.client, name).await.ok()??, name.clone())) })
-            .collect();
-        let found =
-            stream::iter(reads).buffered(CONCURRENT_MARKER_READS).take_until(tokio::time::sleep(VALUE_CHECK_LIMIT));
-        let mut by_command = BTreeMap::<String, Vec<String>>::new();
-        for (command, name) in found.collect::<Vec<_>>().await.into_iter().flatten() {
-            by_command.entry(command).or_default().push(name);
-        }
-        by_command.iter().map(|(command, names)| restores::unfinished(command, names)).collect()
     }
 
     /// Collects the cluster's state. Unless `quick` is set, the shards are sampled twice.

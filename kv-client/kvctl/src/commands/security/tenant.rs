@@ -22,7 +22,7 @@ use crate::io::style::Tone;
 /// Subcommands of `tenant`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// List tenants and their usage, and deleted tenants whose encryption keys are kept
+    /// List tenants, their usage, and the kept keys of deleted ones
     #[command(visible_alias = "ls")]
     List,
     /// Create a tenant; add keyspaces to it with `keyspace create --tenant`

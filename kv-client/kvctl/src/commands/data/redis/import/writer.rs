@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, Grant, Verb};
+use kv_client::latest::access::GetCallerRequest;
 use kv_client::{Outcome, Redis, RedisError, Reply, ServiceError};
 use kv_proto::limits::TIMEOUT_MS_MAX;
+use kv_view::access::may_read_all;
 
 use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, split_command};
 use super::report::Report;
@@ -254,12 +255,6 @@ impl<'a> Writer<'a> {
             None => drop(self.report.miss_some(&why, 1)),
         }
     }
-}
-
-fn may_read_all(caller: &GetCallerResponse, keyspace: &str) -> bool {
-    let id = caller.keyspaces.iter().find(|known| known.name == keyspace).map_or(0, |known| known.keyspace_id);
-    let covers = |grant: &Grant| grant.prefix.is_empty() && [0, id].contains(&grant.keyspace_id);
-    caller.grants.iter().any(|grant| covers(grant) && grant.verbs().any(|verb| verb == Verb::Read))
 }
 
 /// Returns whether the batch was refused without effect, because a command is unknown or the batch changes too many
