@@ -111,6 +111,25 @@ async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deleting_an_unencrypted_tenant_needs_only_the_manage_permission() -> Result<()> {
+    let shop = Shop::start(Settings::default().nodes(1)).await?;
+    for command in [
+        "tenant create plain",
+        "role create manager --grant manage",
+        "user create manager --role manager --no-password",
+        "api-key create manager --out DIR/manager.key",
+    ] {
+        shop.run(command, 0).await?;
+    }
+    let ca = shop.cluster.secured().context("no secret")?.fingerprint.to_string();
+    let key = shop.directory.path().join("manager.key").display().to_string();
+    let variables = [("KV_TLS_CA", ca.as_str()), ("KV_TOKEN_FILE", key.as_str())];
+    expect_of(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "plain"], 0).await?;
+    ensure!(!shop.run("tenant list", 0).await?.contains("plain"));
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pruning_and_rest_keep_the_keys_too() -> Result<()> {
     let shop = Shop::start(Settings::default().nodes(1)).await?;
     shop.run("backup create DIR/backups --only orders", 0).await?;

@@ -143,19 +143,15 @@ impl Context {
 
     async fn delete_tenant(&self, name: &str) -> Result<Exit, Failure> {
         let doing = format!("delete tenant {name}");
-        // Nodes of earlier builds destroy the keys without a warning.
-        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(&doing))?;
-        let deleted = catalog.deleted_tenants;
-        let catalog = catalog.catalog.unwrap_or_default();
-        let has_keys = |tenant: &Tenant| tenant.name == name && tenant.has_keys();
-        if catalog.feature_level < KEPT_TENANT_KEYS && catalog.tenants.iter().any(has_keys) {
-            let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
-            let advice =
-                "upgrade all nodes and run `kvctl upgrade finish`, or `kvctl tenant erase` to destroy the keys";
-            return Err(Failure::no("REFUSED", why).advise(advice));
+        let listed = self.admin().list_tenants(ListTenantsRequest {}).await.map_err(|error| error.read(&doing))?;
+        let mut tenants = listed.tenants.iter().filter_map(|listing| listing.tenant.as_ref());
+        let existing = tenants.find(|tenant| tenant.name == name);
+        if existing.is_some_and(Tenant::has_keys) {
+            self.check_keys_are_kept(name, &doing).await?;
         }
+        let is_deleted =
+            existing.is_none() && listed.deleted_tenants.iter().any(|tenant| tenant.name == name && tenant.has_keys());
         let request = DeleteTenantRequest { name: name.to_owned() };
-        let is_deleted = deleted.iter().any(has_keys) && catalog.tenants.iter().all(|tenant| tenant.name != name);
         let deleted = self.write(&doing, self.admin().delete_tenant(request)).await.map_err(|failure| {
             let advice = "it is already deleted, and only its keys are kept; `kvctl tenant erase` destroys them";
             if is_deleted { failure.advise(advice) } else { failure }
@@ -171,6 +167,17 @@ impl Context {
             )
         })?;
         Ok(Exit::Ok)
+    }
+
+    /// Refuses a cluster whose nodes may destroy a deleted tenant's keys without a warning, as earlier builds do.
+    async fn check_keys_are_kept(&self, name: &str, doing: &str) -> Result<(), Failure> {
+        let response = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(doing))?;
+        if response.catalog.unwrap_or_default().feature_level >= KEPT_TENANT_KEYS {
+            return Ok(());
+        }
+        let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
+        let advice = "upgrade all nodes and run `kvctl upgrade finish`, or `kvctl tenant erase` to destroy the keys";
+        Err(Failure::no("REFUSED", why).advise(advice))
     }
 
     async fn erase(&self, name: &str, confirm: &str) -> Result<Exit, Failure> {
