@@ -131,6 +131,11 @@ fn serves(listing: &ShardListing) -> bool {
     leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len()
 }
 
+/// Returns whether all shards of a keyspace can serve requests.
+fn is_served(facts: &Facts, keyspace: &str) -> bool {
+    facts.shards.iter().filter(|listing| listing.keyspace == keyspace).all(serves)
+}
+
 fn is_unavailable_catalog(listing: &ShardListing) -> bool {
     !serves(listing) && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
 }

@@ -13,7 +13,7 @@ use kv_view::doctor::redis_values::{Unfinished, ValueCheck};
 use kv_view::doctor::{Facts, Finding};
 use tokio::time::timeout;
 
-use super::serves;
+use super::is_served;
 
 /// Checks all databases at the same time, each for at most `limit`.
 pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) -> Vec<Finding> {
@@ -23,9 +23,8 @@ pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) ->
         facts.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
     let checks = checked.filter_map(|keyspace| {
         let database = database(&keyspace.name)?;
-        let is_served = facts.shards.iter().filter(|listing| listing.keyspace == keyspace.name).all(serves);
         Some(async move {
-            if is_served {
+            if is_served(facts, &keyspace.name) {
                 check(client, &keyspace.name, database, limit).await
             } else {
                 ValueCheck { database, damaged: Vec::new(), unfinished: Some(Unfinished::Unavailable) }

@@ -14,7 +14,7 @@ use kv_view::access::may_read_all;
 use kv_view::doctor::{Facts, Finding, restores};
 use tokio::time::sleep;
 
-use super::serves;
+use super::is_served;
 
 /// The number of keyspaces that are checked at once.
 const CONCURRENT_READS: usize = 16;
@@ -24,9 +24,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 
 /// Checks the keyspaces that serve requests and that the caller may read. A denied read would go to the audit log.
 pub(super) async fn findings(client: &Client, facts: &Facts) -> Vec<Finding> {
-    let is_served = |name: &&String| facts.shards.iter().filter(|listing| listing.keyspace == **name).all(serves);
     let keyspaces = facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
-    let mut names: Vec<&String> = keyspaces.map(|keyspace| &keyspace.name).filter(is_served).collect();
+    let mut names: Vec<&String> =
+        keyspaces.map(|keyspace| &keyspace.name).filter(|name| is_served(facts, name)).collect();
     if !names.is_empty()
         && let Ok(caller) = client.admin().latest().get_caller(GetCallerRequest {}).await
     {
