@@ -70,7 +70,7 @@ pub enum At {
     #[default]
     Backup,
     /// This timestamp, reached by applying archived changes.
-    Moment(Timestamp),
+    Timestamp(Timestamp),
     /// For each keyspace, the end of its archive, or the backup's timestamp if it has no archive.
     Latest,
 }
@@ -179,7 +179,7 @@ pub async fn starting_point(
     let names = all.chain(&options.keyspaces).map(|from| options.destination(from)).collect();
     let destinations = Destinations::read(client, &names, &mut Markers::new(client)).await?;
     let Some(origin) = destinations.repeated(command) else { return Ok((found, options.at)) };
-    let at = origin.timestamp.map_or(options.at, |timestamp| At::Moment(Timestamp(timestamp)));
+    let at = origin.timestamp.map_or(options.at, |timestamp| At::Timestamp(Timestamp(timestamp)));
     match find(target, BackupSelector { id: Some(&origin.backup_id), ..BackupSelector::default() }).await {
         Ok(manifest) => Ok((manifest, at)),
         // The backup was deleted. The restore is then refused, with the name of the unfinished keyspace.
@@ -203,7 +203,7 @@ pub async fn restore_keyspaces<'c>(
 ) -> Result<(Report, Markers<'c>)> {
     let until = match options.at {
         At::Backup => Some(start.timestamp()),
-        At::Moment(until) => Some(until),
+        At::Timestamp(until) => Some(until),
         At::Latest => None,
     };
     let request = Request { start: &start, only: &options.keyspaces, renamed: &options.renamed, until };
@@ -270,7 +270,7 @@ pub async fn restore_keyspaces<'c>(
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
         create_missing(client, &jobs, options).await?;
-        let timestamp = if let At::Moment(at) = options.at { Some(at.0) } else { None };
+        let timestamp = if let At::Timestamp(at) = options.at { Some(at.0) } else { None };
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
     }

@@ -84,7 +84,7 @@ struct RestoreTime {
 impl RestoreTime {
     fn parse(text: &str) -> Result<Self, String> {
         let point = parse_restore_time(text)?;
-        let text = if matches!(point, At::Moment(_)) { text.to_owned() } else { text.to_ascii_lowercase() };
+        let text = if matches!(point, At::Timestamp(_)) { text.to_owned() } else { text.to_ascii_lowercase() };
         Ok(Self { point, text })
     }
 }
@@ -111,7 +111,7 @@ fn parse_restore_time(text: &str) -> Result<At, String> {
     }
     let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let next = u64::try_from(ms).unwrap_or_default() + 1;
-    Ok(At::Moment(Timestamp(Timestamp::from_millis(next).0 - 1)))
+    Ok(At::Timestamp(Timestamp(Timestamp::from_millis(next).0 - 1)))
 }
 
 fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
@@ -145,7 +145,7 @@ impl Context {
         let target = self.open_target(&args.target, false)?;
         let progress = Progress::new(args.rate);
         let keyspaces = self.chosen(&args.only)?;
-        let before = if let At::Moment(at) = args.at.point { Some(at) } else { None };
+        let before = if let At::Timestamp(at) = args.at.point { Some(at) } else { None };
         let wanted =
             BackupSelector { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
         let found = find(&target, wanted).await.map_err(failed)?;
@@ -218,9 +218,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_read_as_people_write_it() {
+    fn a_restore_time_is_parsed_in_its_common_spellings() {
         let ms = |text| match parse_restore_time(text) {
-            Ok(At::Moment(at)) => at.millis(),
+            Ok(At::Timestamp(at)) => at.millis(),
             other => panic!("{text}: {other:?}"),
         };
         let second = ms("2026-03-01T14:05:00Z");
