@@ -20,6 +20,7 @@ pub mod positions;
 pub mod key_range;
 
 pub mod address;
+pub mod datetime;
 pub mod duration;
 pub mod glob;
 pub mod limits;

@@ -126,8 +126,7 @@ mod tests {
         ] {
             assert_eq!(containing_scope(file), None, "{file}");
         }
-        for file in
-            [HANDLER, "kv-node/redis/values/src/round.rs", "/rocksdb/registry/src/index/humantime-2.4.0/src/lib.rs"]
+        for file in [HANDLER, "kv-node/redis/values/src/round.rs", "/rocksdb/registry/src/index/jiff-1.1.1/src/lib.rs"]
         {
             assert_eq!(containing_scope(file), Some(Scope::Request), "{file}");
         }

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::latest::changefeed::ChangeFeed;
 use kv_client::{BatchResult, Client};
+use kv_proto::datetime;
 use kv_proto::pb::v1::KeyChange;
 use kv_tests::bank::{Bank, Place};
 use kv_tests::bucket::Bucket;
@@ -264,9 +265,9 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     tokio::time::sleep(Duration::from_millis(20)).await;
     let second = client.put("k1", "second").await?;
     client.put("k2", "second").await?;
-    let at = humantime_of(first.millis() + 10);
+    let at = datetime::format_unix_millis(first.millis() + 10);
     let restore = ["backup", "restore", &target, "--rename", "default=then", "--at"];
-    let later = humantime_of(second.millis() + 1);
+    let later = datetime::format_unix_millis(second.millis() + 1);
     let dry = [&restore[..], &[&later, "--dry-run"]].concat();
     wait::until("the archive to have both", HANG_TIMEOUT, || kvctl::expect(&endpoints, &dry, 0)).await?;
     kvctl::expect(&endpoints, &[&restore[..], &[&at]].concat(), 0).await?;
@@ -289,11 +290,6 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     let now: Vec<_> = now.into_iter().map(|entry| entry.map(|entry| entry.value)).collect();
     ensure!(now == [text("first"), text("again")], "{now:?}");
     cluster.finish().await
-}
-
-/// A moment in milliseconds since 1970 as people write it.
-fn humantime_of(ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Keyspace};
+use kv_proto::datetime;
 use kv_proto::levels::MERGED_JOURNALS;
 use kv_tests::cluster::Cluster;
 use kv_tests::files::files_below;
@@ -163,8 +164,7 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
     // A transaction's journal entries are later than its commit timestamp.
     let batch = (12..20).fold(orders.batch(), |batch, key| batch.put(format!("k{key}"), "value"));
     batch.await?;
-    let between = UNIX_EPOCH + Duration::from_millis(orders.put("k20", "value").await?.millis());
-    let between = humantime::format_rfc3339_millis(between).to_string();
+    let between = datetime::format_unix_millis(orders.put("k20", "value").await?.millis());
     // `--at` has a resolution of one millisecond.
     tokio::time::sleep(Duration::from_millis(2)).await;
     orders.delete("k0").await?;

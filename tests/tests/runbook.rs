@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use kv_proto::datetime;
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl;
 use kv_tests::node::{NodeProcess, binary};
@@ -67,7 +68,7 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
     for (heading, block) in blocks(&page) {
         let mut block = block.replace(TARGET, &target);
         if block.contains(MOMENT) {
-            let moment = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+            let moment = datetime::format_millis(SystemTime::now());
             let dry = ["backup", "restore", &target, "--rename", "default=x", "--at", &moment, "--dry-run"];
             wait::until("the archive to reach this moment", Duration::from_secs(60), || async {
                 kvctl::expect(&cluster.endpoints(), &dry, 0).await.map(drop)

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use kv_proto::datetime;
 use kv_tests::bucket::Bucket;
 use kv_tests::kvctl;
 use kv_tests::ports::free_port;
@@ -55,7 +56,7 @@ async fn issue(
     let mut issued = issued.lock();
     issued.push(service);
     let id = format!("{service}-{}", issued.len());
-    let expiry = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(3600)).to_string();
+    let expiry = datetime::format_seconds(SystemTime::now() + Duration::from_secs(3600));
     let action = if service == "web" { "AssumeRoleWithWebIdentity" } else { "AssumeRole" };
     let document = if method == Method::POST {
         format!(

@@ -13,6 +13,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kv_client::Client;
+use kv_proto::datetime;
 use kv_tests::cluster::Cluster;
 use kv_tests::ports::{free_port, free_ports};
 use kv_tests::ran::Ran;
@@ -167,7 +168,7 @@ async fn cluster_with_retention(settings: Settings) -> Result<Cluster> {
 
 /// Waits until everything that is committed by now can be restored from a target.
 async fn archived(server: &Server, cluster: &Cluster, target: &str) -> Result<()> {
-    let now = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    let now = datetime::format_millis(SystemTime::now());
     let arguments = ["restore", target, "--at", &now, "--rename", "default=trial", "--dry-run"];
     wait::until("the archive to catch up", 2 * HANG_TIMEOUT, || async {
         sleep(Duration::from_secs(1)).await;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use kv_proto::datetime;
 use kv_tests::bucket::{Bucket, Quirk};
 use kv_tests::cluster::Cluster;
 use kv_tests::ports::free_port;
@@ -100,7 +101,7 @@ async fn an_archive_is_restored_from_a_store_with_nonstandard_ranges() -> Result
     StdRng::seed_from_u64(seed()).fill(random.as_mut_slice());
     for value in [vec![1], random.clone()] {
         client.put("key", value).await?;
-        let now = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let now = datetime::format_millis(SystemTime::now());
         let restore = ["restore", TARGET, "--at", &now, "--rename", "default=copy", "--overwrite"];
         wait::until("the archive", HANG_TIMEOUT, || backup(&endpoints, &bucket, &[], &restore, 0)).await?;
     }

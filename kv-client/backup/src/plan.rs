@@ -3,13 +3,11 @@
 //!
 //! Not here: finding the files that are already written (`copy`).
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kv_client::{Timestamp, WatchPosition};
+use kv_proto::datetime;
 use kv_proto::key_range::KeyRange;
-use kv_proto::limits::EXPIRES_MS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result};
@@ -94,7 +92,7 @@ pub(crate) fn position(text: Option<&str>, key_names: &KeyNameCipher) -> Result<
 
 /// Formats the millisecond of a timestamp as `--at` reads it.
 pub(crate) fn format_time(at: Timestamp) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.millis().min(EXPIRES_MS_MAX))).to_string()
+    datetime::format_unix_millis(at.millis())
 }
 
 /// The end of the millisecond before that of `at`. `--at` includes its whole millisecond, so an archive that ends at
@@ -105,8 +103,7 @@ pub(crate) fn last_complete_millisecond(at: Timestamp) -> Timestamp {
 
 /// Returns the ID of a backup that starts now. IDs sort by time and are valid names in every store.
 pub(crate) fn id(now_ms: u64) -> String {
-    let now = UNIX_EPOCH + Duration::from_millis(now_ms);
-    humantime::format_rfc3339_millis(now).to_string().replace([':', '.'], "-")
+    datetime::format_unix_millis(now_ms).replace([':', '.'], "-")
 }
 
 /// Returns whether a name has the form of a backup ID.

@@ -314,8 +314,7 @@ async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_may_expire_at_a_moment() {
     let fake = Fake::start().await;
-    let moment =
-        humantime::format_rfc3339(std::time::SystemTime::now() + std::time::Duration::from_secs(7200)).to_string();
+    let moment = kv_proto::datetime::format_exact(std::time::SystemTime::now() + std::time::Duration::from_secs(7200));
     for arguments in [
         &["put", "a", "1", "--until", &moment][..],
         &["expire", "a", "--until", &moment],

@@ -75,7 +75,7 @@ fn requests(stats: &GetQueryStatsResponse) -> u64 {
 }
 
 fn examined(stats: &GetQueryStatsResponse) -> String {
-    let window = humantime::format_duration(Duration::from_secs(stats.window_seconds.into()));
+    let window = kv_proto::duration::format(Duration::from_secs(stats.window_seconds.into()));
     // The total is sampled, whereas every costly request is counted. A request can belong to several groups.
     let costly = stats.groups.iter().filter(|group| group.kind() != QueryKind::Key);
     let counted = costly.map(|group| group.requests).max().unwrap_or(0);

@@ -128,8 +128,7 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
 /// A time in milliseconds since the epoch, in UTC. RFC 3339 ends with the year 9999, and later times are shown as its
 /// end.
 pub fn moment(ms: u64) -> String {
-    let time = std::time::UNIX_EPOCH.checked_add(Duration::from_millis(ms.min(kv_proto::limits::EXPIRES_MS_MAX)));
-    time.map_or_else(|| NOTHING.to_owned(), |time| humantime::format_rfc3339_millis(time).to_string())
+    kv_proto::datetime::format_unix_millis(ms)
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ pub(super) mod duration {
     }
 
     pub(in super::super) fn show(value: &Duration) -> String {
-        humantime::format_duration(*value).to_string()
+        kv_proto::duration::format(*value)
     }
 }
 

@@ -371,7 +371,7 @@ impl Scaling {
 
 impl Run {
     pub(crate) fn starting_now(benchmark: &str, machine: &Machine) -> Self {
-        let date = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
+        let date = kv_proto::datetime::format_seconds(std::time::SystemTime::now());
         Self { benchmark: benchmark.to_owned(), date, machine: machine.clone(), ..Self::default() }
     }
 

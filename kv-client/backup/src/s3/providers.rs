@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use chrono::DateTime;
+use kv_proto::datetime;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use serde::Deserialize;
@@ -202,10 +202,9 @@ fn validate(document: Option<Document>) -> Result<Issued, Failure> {
         secret_key: checked(&document.secret_access_key)?,
         token: document.session_token.as_deref().filter(|token| !token.is_empty()).map(checked).transpose()?,
     };
-    let expires_at = document.expiration.map(|time| DateTime::parse_from_rfc3339(time.trim())).transpose();
-    let expires_at =
-        expires_at.map_err(|_| Failure::permanent("Expiration in the response is not an RFC 3339 time"))?;
-    Ok(Issued { keys: Arc::new(keys), expires_at: expires_at.map(SystemTime::from) })
+    let invalid = || Failure::permanent("Expiration in the response is not an RFC 3339 time");
+    let expires_at = document.expiration.map(|time| datetime::parse_rfc3339(time.trim()).ok_or_else(invalid));
+    Ok(Issued { keys: Arc::new(keys), expires_at: expires_at.transpose()? })
 }
 
 #[cfg(test)]

@@ -227,7 +227,7 @@ pub(crate) enum ConsistencyArg {
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration::parse(text)?;
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
-        return Err(format!("must be more than 0 and at most {}", humantime::format_duration(TIMEOUT_MAX)));
+        return Err(format!("must be more than 0 and at most {}", kv_proto::duration::format(TIMEOUT_MAX)));
     }
     Ok(timeout)
 }

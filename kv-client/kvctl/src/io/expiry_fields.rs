@@ -6,7 +6,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use chrono::{DateTime, FixedOffset};
+use kv_proto::datetime;
 use kv_proto::limits::{EXPIRES_MS_MAX, TTL_MS_MAX};
 
 use crate::io::file_format::EXPIRES_MS;
@@ -163,13 +163,7 @@ fn counted_ttl_ms(text: &str, unit_ms: u64) -> Result<u64, String> {
 
 /// Parses RFC 3339, and the form `2030-12-31 00:00:00+00` of PostgreSQL. A time before 1970 is 0.
 fn time_ms(text: &str) -> Option<u64> {
-    // chrono would read a year of two digits as one of the first century.
-    if text.find('-') != Some(4) {
-        return None;
-    }
-    let time = text.parse::<DateTime<FixedOffset>>();
-    let time = time.or_else(|_| DateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S%.f%#z")).ok()?;
-    Some(u64::try_from(time.timestamp_millis()).unwrap_or(0))
+    datetime::parse_exported(text).map(|time| millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
 }
 
 fn utc_time_ms(text: &str) -> Option<u64> {

@@ -5,8 +5,8 @@
 use std::time::{Duration, SystemTime};
 
 use kv_client::{LeaseId, TimeToLive};
-use kv_proto::duration;
 use kv_proto::limits::TTL_MS_MAX;
+use kv_proto::{datetime, duration};
 use kv_view::human;
 use serde_json::{Map, Value};
 
@@ -73,8 +73,8 @@ pub(crate) fn parse_lease(text: &str) -> Result<Duration, String> {
 
 /// Parses an expiry time. Refuses a time in the past, which would delete the key.
 pub(crate) fn parse_expiry_time(text: &str) -> Result<SystemTime, String> {
-    let time = humantime::parse_rfc3339(text)
-        .map_err(|_| "expected a date and time in UTC, as in 2030-12-31T00:00:00Z".to_owned())?;
+    let time = datetime::parse_utc(text)
+        .ok_or_else(|| "expected a date and time in UTC, as in 2030-12-31T00:00:00Z".to_owned())?;
     match time.duration_since(SystemTime::now()) {
         Ok(left) if left > TTL_MAX => Err("must be within a century".to_owned()),
         Ok(_) => Ok(time),
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn a_moment_lies_ahead_and_names_its_zone() {
         let next_year = SystemTime::now() + Duration::from_secs(365 * 86_400);
-        let text = humantime::format_rfc3339(next_year).to_string();
+        let text = datetime::format_exact(next_year);
         assert_eq!(parse_expiry_time(&text), Ok(next_year));
         for (text, part) in [
             ("2020-01-01T00:00:00Z", "has passed"),

@@ -300,8 +300,7 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
                 .fixed("operations.0.lease", LeaseId(entry.lease_id).to_string()),
         ),
         "edit" => {
-            let left =
-                entry.ttl_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms.div_ceil(1000))).to_string());
+            let left = entry.ttl_ms.map(|ms| kv_proto::duration::format(Duration::from_secs(ms.div_ceil(1000))));
             let ttl = html! {
                 input name="operations.0.ttl" value=[left] placeholder="never, or a TTL such as 30m" data-empty="never"
                     data-kept=[(entry.expires_ms != 0).then_some(entry.expires_ms)] data-kept-as="operations.0.expires_ms";

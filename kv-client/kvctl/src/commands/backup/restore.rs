@@ -10,6 +10,7 @@ use kv_backup::listing::{BackupSelector, find};
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
 use kv_backup::users::{RestoredUsers, Users};
+use kv_proto::datetime;
 use kv_proto::timestamp::Timestamp;
 use serde_json::json;
 
@@ -103,7 +104,7 @@ fn parse_restore_time(text: &str) -> Result<At, String> {
             .to_owned()
     })?;
     if time > now + Duration::from_secs(1) {
-        let now = humantime::format_rfc3339_seconds(now);
+        let now = datetime::format_seconds(now);
         return Err(format!(
             "that time is in the future: it is now {now}. Times are in UTC unless they have an offset such as \
              +01:00"
@@ -128,7 +129,7 @@ fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
         }
         Some(_) | None => (text, 0),
     };
-    let time = humantime::parse_rfc3339_weak(text).ok()?;
+    let time = datetime::parse_assuming_utc(text)?;
     let time = if text.contains('.') { time } else { time + Duration::from_millis(999) };
     let shift = Duration::from_secs(ahead.unsigned_abs() * 60);
     if ahead > 0 { time.checked_sub(shift) } else { time.checked_add(shift) }

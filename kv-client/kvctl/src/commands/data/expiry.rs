@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use kv_client::Expire;
+use kv_proto::datetime;
 use kv_view::human;
 use serde_json::{Map, Value};
 
@@ -65,7 +66,7 @@ impl Context {
         let (change, ttl, message) = match args.end {
             NewExpiry { until: Some(time), .. } => {
                 let ttl = time.duration_since(SystemTime::now()).unwrap_or_default();
-                let message = format!("expires at {}", humantime::format_rfc3339(time));
+                let message = format!("expires at {}", datetime::format_exact(time));
                 (here.expire_at(key.clone(), time), ttl, message)
             }
             NewExpiry { ttl, until: None } => {

@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
 use kv_client::latest::access::{NodeAudit, QueryAuditRequest, VerifyAuditRequest};
+use kv_proto::datetime;
 use kv_proto::timestamp;
 use kv_view::access::AuditView;
 use kv_view::human;
@@ -93,7 +94,7 @@ fn table(lines: &[Value]) -> Grid {
             Some(_) | None => human::NOTHING.to_owned(),
         };
         let time = line.get("time_ms").and_then(Value::as_u64).unwrap_or_default();
-        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time));
+        let time = datetime::format_seconds(UNIX_EPOCH + Duration::from_millis(time));
         let outcome = text("outcome");
         let tone = if outcome == "ok" { Tone::Good } else { Tone::Warn };
         let about = match line.get("keyspace").and_then(Value::as_str) {
