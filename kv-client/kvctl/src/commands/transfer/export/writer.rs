@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kv_client::Entry;
 use rusqlite::Connection;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use serde::Serialize;
 
 use crate::io::file_format::{
@@ -176,9 +176,8 @@ fn insert(database: &Connection, entries: &[ExportEntry]) -> rusqlite::Result<()
 }
 
 /// Stores UTF-8 as TEXT, which users can read and search, and other bytes as a BLOB.
-fn stored(bytes: &Bytes) -> ToSqlOutput<'_> {
-    let is_text = std::str::from_utf8(bytes).is_ok();
-    ToSqlOutput::Borrowed(if is_text { ValueRef::Text(bytes) } else { ValueRef::Blob(bytes) })
+fn stored(bytes: &Bytes) -> ValueRef<'_> {
+    if std::str::from_utf8(bytes).is_ok() { ValueRef::Text(bytes) } else { ValueRef::Blob(bytes) }
 }
 
 #[cfg(test)]

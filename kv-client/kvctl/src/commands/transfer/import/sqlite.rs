@@ -1,12 +1,13 @@
 //! Reads entries for `kvctl import` from a table or view in a SQLite file.
 //!
-//! Invariants: the file is opened read-only.
+//! Invariants: the file is opened read-only, and its schema and pages are not trusted.
 //!
 //! Not here: mapping columns to entries (`columns`).
 
 use std::path::Path;
 
 use kv_view::human;
+use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
@@ -32,14 +33,14 @@ pub(super) fn read(
     // Open the file first, because SQLite's own error does not say why it failed.
     std::fs::File::open(file).map_err(|error| Failure::local("read", file, &error))?;
     let failed = |error: rusqlite::Error| Failure::usage(format!("cannot read {name}: {error}"));
-    let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(failed)?;
+    let database = open_untrusted(file).map_err(failed)?;
     let table = match table {
         Some(table) => table.to_owned(),
         None => only_table(&database, &name, failed)?,
     };
     let quoted = table.replace('"', "\"\"");
     let mut query = database.prepare(&format!("SELECT * FROM \"{quoted}\"")).map_err(failed)?;
-    let columns = Columns::find(&query.column_names(), chosen).map_err(|why| {
+    let columns = Columns::find(&query.column_names().collect::<Vec<_>>(), chosen).map_err(|why| {
         Failure::usage(format!("table {table} of {name}: {why}")).advise("choose the key column with --key-column NAME")
     })?;
     UnusedNames::new(chosen, "column").report(columns.unused(), sink);
@@ -52,6 +53,19 @@ pub(super) fn read(
         }
     }
     Ok(())
+}
+
+/// Opens a file of unknown origin with the defences that SQLite recommends.
+///
+/// Views and virtual tables stay enabled, because users import them.
+fn open_untrusted(file: &Path) -> rusqlite::Result<Connection> {
+    let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    database.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    // Views and generated columns may use only the functions and virtual tables that SQLite marks as harmless.
+    database.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
+    // Detects a malformed page when it is loaded. Memory mapping is off by default.
+    database.pragma_update(None, "cell_size_check", true)?;
+    Ok(database)
 }
 
 /// Returns the default table: the one that `export` writes, or the only one.
