@@ -271,7 +271,7 @@ mod tests {
             })
     }
 
-    fn payloads() -> impl Strategy<Value = EntryPayload<CommandBatch, u64, Member>> {
+    fn payloads() -> impl Strategy<Value = EntryPayload<CommandBatch, Membership>> {
         let batches = (any::<u64>(), proptest::collection::vec((any::<[u8; 3]>(), any::<Vec<u8>>()), 0..4)).prop_map(
             |(stamp, writes)| {
                 let commands: Vec<_> = writes

@@ -230,7 +230,7 @@ mod tests {
     use openraft::async_runtime::WatchReceiver;
     use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
     use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-    use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+    use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
     use openraft::{Config, OptionalSend, Raft, SnapshotPolicy};
 
     use super::*;
@@ -266,7 +266,7 @@ mod tests {
             &mut self,
             _rpc: AppendEntriesRequest<ShardRaft>,
             _option: RPCOption,
-        ) -> Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>> {
+        ) -> Result<AppendResult<ShardRaft>, RPCError<ShardRaft>> {
             Err(gone())
         }
 

@@ -10,11 +10,16 @@ use std::time::Duration;
 /// openraft's time resolution.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// The lower bound of the heartbeat timeout: a round trip to the other side of the Earth.
-const ANSWER_MIN: Duration = Duration::from_millis(300);
+/// The syncs that a write to a log may wait for: the one in progress, its own, and one more for variation.
+const SYNCS_AWAITED: u32 = 3;
 
-/// The upper bound of the heartbeat timeout, enough for a satellite link.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// The longest sync time that timeouts follow. A slower disk counts as failed, so that no replica waits for it for long.
+pub(crate) const SYNC_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the time to allow for one durable write on a node whose log takes `sync_time` to sync.
+pub(crate) fn sync_allowance(sync_time: Duration) -> Duration {
+    sync_time.min(SYNC_TIME_MAX) * SYNCS_AWAITED
+}
 
 /// The timeouts, intervals and size limits of a node's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,8 +28,7 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
-    /// The maximum election timeout. It is also the leader lease, and the time after startup in which a process grants
-    /// no vote.
+    /// The maximum election timeout. It is also the leader lease.
     pub election_max: Duration,
     /// How long a shard must be idle to hibernate; None never hibernates.
     pub hibernate_after: Option<Duration>,
@@ -101,18 +105,11 @@ impl Timing {
         Ok(())
     }
 
-    /// Returns the timeout of a heartbeat round trip. It matches that of a vote, or a replica could be elected at a
-    /// latency at which it cannot lead.
+    /// Returns the timeout of a Raft message to a node whose log takes `sync_time` to sync. It is generous, because a
+    /// late response is still useful, and the link detects a dead peer sooner.
     #[must_use]
-    pub fn heartbeat_answer(&self) -> Duration {
-        (self.election_min / 2).clamp(ANSWER_MIN.min(self.election_min - MILLISECOND), ANSWER_MAX)
-    }
-
-    /// Returns the timeout of an append. It is long because a follower's fsync may be slow, and the link detects a dead
-    /// peer sooner.
-    #[must_use]
-    pub fn append_answer(&self) -> Duration {
-        self.election_max * 3
+    pub fn call_timeout(&self, sync_time: Duration) -> Duration {
+        self.election_max * 3 + sync_allowance(sync_time)
     }
 
     /// Returns the time without messages after which a peer counts as unreachable.

@@ -26,6 +26,7 @@ use super::read::Files;
 use super::replay;
 use super::shard::{ShardLog, State};
 use super::store::LogStore;
+use super::sync_time::SyncTime;
 use super::writer::{self, Writer, WriterHandle};
 use crate::encryption::BytesByKey;
 use crate::failpoint;
@@ -65,6 +66,7 @@ pub(super) struct Shared {
     pub(super) cached: CacheBudget,
     /// Sequence of the last record that is durable.
     pub(super) position: Arc<AtomicU64>,
+    pub(super) sync_time: Arc<SyncTime>,
     shards: Mutex<BTreeMap<ShardId, Arc<ShardLog>>>,
     pub(super) files: Arc<Files>,
     failure: Failure,
@@ -181,6 +183,7 @@ impl LogEngine {
             queue: Queue::new(),
             metrics: options.metrics,
             position: Arc::new(AtomicU64::new(disk.position())),
+            sync_time: Arc::default(),
             cached: CacheBudget { bytes: AtomicUsize::new(0), budget: cache_budget },
             shards: Mutex::new(shards.into_iter().map(log).collect()),
             files,
@@ -323,6 +326,11 @@ impl LogEngine {
     /// Also records fsync times in the metrics of request stages.
     pub(crate) fn share_metrics(&self, metrics: &Arc<RaftMetrics>) {
         self.0.shared.metrics.share(metrics);
+    }
+
+    /// Returns the measurement of the log's sync time.
+    pub(crate) fn sync_time(&self) -> Arc<SyncTime> {
+        Arc::clone(&self.0.shared.sync_time)
     }
 
     /// Completes once storage has failed, with the reason: the process must end.

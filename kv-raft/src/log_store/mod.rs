@@ -30,6 +30,7 @@ mod queue;
 mod shard;
 mod store;
 mod writer;
+mod sync_time;
 
 mod disk;
 mod shard_index;
@@ -57,3 +58,4 @@ pub use engine::{LogEngine, LogOptions, LogWait};
 pub use error::{LogError, OpenError};
 pub use metrics::LogMetrics;
 pub use store::{LogReader, LogStore, READ_BYTES_MAX};
+pub(crate) use sync_time::SyncTime;

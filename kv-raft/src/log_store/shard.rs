@@ -13,6 +13,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
 use kv_proto::ids::{ReplicaId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
@@ -106,6 +107,8 @@ pub(super) struct ShardLog {
 pub(super) struct State {
     pub(super) owner: Option<ReplicaId>,
     pub(super) vote: Option<Vote>,
+    /// When the vote became durable, if this process saved it.
+    pub(super) voted_at: Option<Instant>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
     /// The last entry's log id, or the purged one.

@@ -13,6 +13,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::stream::{self, Stream};
 use kv_proto::ids::ShardId;
@@ -70,6 +71,12 @@ impl LogStore {
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.log.lock().vote
+    }
+
+    /// Returns the durable vote and the time since it became durable, if this process saved it.
+    pub(crate) fn recent_vote(&self) -> Option<(Vote, Duration)> {
+        let state = self.log.lock();
+        state.vote.zip(state.voted_at.map(|at| at.elapsed()))
     }
 
     fn shared(&self) -> &Arc<Shared> {
@@ -135,7 +142,9 @@ impl LogStore {
         saved.await?;
         failpoint!("log.voted");
         // Expose the vote only once it is durable, so that no message is sent in a term that a crash could undo.
-        self.log.lock_live()?.vote = Some(vote);
+        let mut state = self.log.lock_live()?;
+        state.vote = Some(vote);
+        state.voted_at = Some(Instant::now());
         Ok(())
     }
 

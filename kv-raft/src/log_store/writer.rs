@@ -110,7 +110,9 @@ impl Writer {
         loop {
             match shared.queue.gather() {
                 WriterTask::Batch(changes) => {
+                    let timed = shared.sync_time.begin();
                     let result = self.write_all(&changes);
+                    drop(timed);
                     self.answer_all(changes, &result);
                 }
                 WriterTask::Idle => self.sync_note(),
@@ -129,9 +131,11 @@ impl Writer {
         loop {
             match shared.queue.gather().await {
                 WriterTask::Batch(changes) => {
+                    let timed = shared.sync_time.begin();
                     disk(Disk::BeforeWrite).await;
                     let result = self.write_all(&changes);
                     disk(Disk::BeforeAnswer).await;
+                    drop(timed);
                     self.answer_all(changes, &result);
                 }
                 WriterTask::Idle => self.sync_note(),
@@ -142,6 +146,7 @@ impl Writer {
     }
 
     fn sync_note(&mut self) {
+        let _timed = self.shared.sync_time.begin();
         if let Err(failure) = self.disk.lock().sync_note() {
             self.shared.poison(&failure);
         }

@@ -102,6 +102,7 @@ impl RaftContext {
         parts.timing.check()?;
         let ContextParts { log, data, transport, clock, metrics, timing } = parts;
         log.share_metrics(&metrics);
+        transport.report_sync_time(log.sync_time());
         let shared = Arc::new(Shared {
             log,
             data,
@@ -372,36 +373,30 @@ impl Shared {
     }
 
     /// Returns openraft's configuration. Unlisted settings keep their defaults.
-    pub(super) fn raft_config(&self, shard: ShardId, stand: bool) -> Result<Config, String> {
+    pub(super) fn raft_config(&self, shard: ShardId) -> Result<Config, String> {
         let timing = &self.timing;
         let config = Config {
             cluster_name: format!("shard {shard}"),
-            // openraft uses this as both the timeout and the interval, so `replica::quorum` sends the heartbeats
-            // instead.
-            heartbeat_interval: millis(timing.heartbeat_answer()),
+            // `replica::quorum` triggers the heartbeats of all shards together, so that they share messages.
             enable_heartbeat: false,
+            heartbeat_interval: millis(timing.heartbeat),
+            // Appends also serve as heartbeats. With half the interval, a late heartbeat does not suppress the next.
+            heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
             election_timeout_min: millis(timing.election_min),
             election_timeout_max: millis(timing.election_max),
             enable_pre_vote: Some(true),
-            enable_elect: stand,
             // Without probing, a partial partition can block elections. `replica::quorum` does it instead, and allows
             // for hibernation.
             quorum_loss_probe_interval: None,
-            // With applied data that may lag the log, a leader restored without an election serves stale reads.
+            // A restarted leader would campaign at once, and its higher term would depose the leader that replaced it.
             enable_leader_restore: Some(false),
             // Only the flush task decides how far the log may be purged, and only `purge` triggers it.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: timing.log_entries_kept,
-            // The feature that records stages is not compiled in, but openraft allocates its slots anyway.
-            log_stage_capacity: Some(1),
-            backoff: "50ms 100ms 200ms ..400ms".to_owned(),
+            backoff: Some("50ms 100ms 200ms ..400ms".to_owned()),
             ..Config::default()
         };
-        let mut config = config.validate().map_err(|e| e.to_string())?;
-        // Appends also serve as heartbeats. Use half the interval, so that a late heartbeat does not suppress the next.
-        // Set it after validation, which mistakes the heartbeat timeout for the interval.
-        config.heartbeat_min_interval = Some(millis(timing.heartbeat / 2));
-        Ok(config)
+        config.validate().map_err(|e| e.to_string())
     }
 }

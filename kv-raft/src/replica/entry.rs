@@ -1,10 +1,9 @@
 //! Proposes one log entry to openraft, waits until it is applied, and classifies a failure as "not applied" or "outcome
 //! unknown".
 //!
-//! The classification relies on openraft 0.10.0-alpha.37. It sends `ClientWriteError::ForwardToLeader` only before
-//! appending: in `write_entries` before `leader_append_entries`, or before `write_entries` for an unexpected leader
-//! (core/raft_core.rs 659, 1771). Such an entry was never in the log. An entry that is truncated, or purged below a
-//! snapshot, gets `LogEntryDiscarded` (2476, 2498), and its outcome is unknown.
+//! The classification relies on openraft 0.10.2 (`core/raft_core.rs`). It sends `ClientWriteError::ForwardToLeader` only
+//! before appending, so such an entry was never in the log. An entry that is truncated, or purged below a snapshot,
+//! gets `LogEntryDiscarded`, and its outcome is unknown.
 //!
 //! Not here: batching commands into entries (`proposals`).
 

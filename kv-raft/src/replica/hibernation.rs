@@ -127,7 +127,8 @@ impl Replica {
         self.sleep.last_used.store(self.context.now_ms(), Ordering::SeqCst);
     }
 
-    /// Wakes the replica. Returns whether it was hibernated.
+    /// Wakes the replica. Returns whether it was hibernated. Its election timer expired long ago, so it first gives the
+    /// leader an election timeout to resume its heartbeats.
     pub(super) fn wake(&self) -> bool {
         if !self.is_hibernated() {
             return false;
@@ -137,9 +138,9 @@ impl Replica {
             let Some(slept) = slot.take() else { return false };
             // Hold the lock throughout, so that waking cannot interleave with hibernating again.
             self.begins_to_ask();
+            self.delay_campaign(self.context.timing.election_min);
             self.sleep.hibernated.store(false, Ordering::SeqCst);
             self.touch();
-            self.resume();
             slept
         };
         self.context.metrics.wakes.inc();
@@ -155,11 +156,6 @@ impl Replica {
         true
     }
 
-    fn resume(&self) {
-        self.raft.runtime_config().tick(true);
-        self.set_elections();
-    }
-
     /// Hibernates the replica unless it was used after `used_before`. Returns whether it hibernated.
     fn sleep(&self, asleep: HibernatedRole, used_before: u64) -> bool {
         let mut slot = self.sleep.asleep.lock();
@@ -168,9 +164,8 @@ impl Replica {
             self.sleep.hibernated.store(false, Ordering::SeqCst);
             return false;
         }
-        self.raft.runtime_config().elect(false);
-        self.raft.runtime_config().tick(false);
         self.candidacy.leaderless.store(0, Ordering::Release);
+        self.set_elections();
         *slot = Some(asleep);
         true
     }
@@ -201,7 +196,6 @@ impl Replica {
             tracing::debug!(shard = %self.shard, "shard hibernated");
         } else if agreed == Some(false) {
             self.begins_to_ask();
-            self.resume();
             // Wake the followers that already agreed. This fails only if the replica is stopping.
             let _ = self.raft.trigger().heartbeat().await;
             // Do not retry at the next poll.
@@ -283,29 +277,33 @@ impl Replica {
         Ok(transport::encode_agreement(agreed))
     }
 
-    /// Returns whether the replica is hibernated and its leader's node is alive.
+    /// Returns whether the replica is hibernated and its leader's process is alive.
     pub(super) fn sleeps_under_living_leader(&self) -> bool {
         match &*self.sleep.asleep.lock() {
             None => false,
             Some(HibernatedRole::Leads(_)) => true,
-            Some(HibernatedRole::Follows { leader_node, .. }) => self.context.transport.alive(*leader_node),
+            Some(HibernatedRole::Follows { leader_node, incarnation }) => {
+                let transport = &self.context.transport;
+                transport.alive(*leader_node) && transport.watch_alive().borrow().get(leader_node) == Some(incarnation)
+            }
         }
     }
 
-    /// Asks the leader to wake.
-    pub(super) fn wake_leader(&self) {
+    /// Asks the leader to wake. If that fails, this replica may campaign at once.
+    pub(super) fn wake_leader(self: Arc<Self>) {
         let Some(leader) = self.leader().filter(|leader| leader.replica != self.replica) else { return };
         let within = self.context.timing.election_min;
-        let told = self.send(leader.node, leader.replica.0, FrameKind::Wake, Bytes::new(), within);
-        self.tasks.spawn_boxed(async move {
-            if let Err(error) = told.await {
+        let woken = self.send(leader.node, leader.replica.0, FrameKind::Wake, Bytes::new(), within);
+        self.tasks.clone().spawn_boxed(async move {
+            if let Err(error) = woken.await {
                 tracing::debug!(%error, "cannot wake the leader");
+                self.delay_campaign(Duration::ZERO);
             }
         });
     }
 
     /// Wakes a hibernated leader when a follower's node returns, and a hibernated follower when its leader's node fails
-    /// or restarts. Followers wake at staggered times, to avoid a split vote.
+    /// or restarts. Followers campaign at staggered times, to avoid a split vote.
     pub(super) fn nodes_changed(&self, alive: &Alive) {
         if !self.is_hibernated() {
             return;
@@ -323,18 +321,10 @@ impl Replica {
             }
             HibernatedRole::Follows { leader_node, .. } => leader_node,
         };
-        let rank = self.rank_without(leader_node);
-        if rank == 0 {
-            self.wake();
-            return;
+        let delay = self.context.timing.election_min * self.rank_without(leader_node);
+        if self.wake() {
+            self.delay_campaign(delay);
         }
-        let Some(replica) = self.arc() else { return };
-        let wait = self.context.timing.election_min * rank;
-        self.tasks.spawn_boxed(async move {
-            if replica.stopping.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
-                replica.wake();
-            }
-        });
     }
 
     /// Returns the number of voters with a lower id on live nodes other than `lost`.

@@ -1,8 +1,7 @@
 //! Handles the messages that a replica receives from the other replicas of its shard.
 //!
-//! Invariants: any Raft message wakes a hibernated replica, but a leadership confirmation for a read does not; a
-//! replica grants no vote for one election timeout after its process starts, because the previous process may have
-//! granted a leader lease; with a full disk, it persists nothing but votes.
+//! Invariants: any Raft message wakes a hibernated replica, but a leadership confirmation for a read does not; with a
+//! full disk, a replica persists nothing but votes.
 //!
 //! Not here: decoding (`transport::messages`); the Raft protocol (openraft).
 
@@ -16,7 +15,6 @@ use kv_proto::pb::raft::v1::FrameKind;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::storage::Snapshot;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Replica;
@@ -38,8 +36,8 @@ impl Inbound for Replica {
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         match kind {
             FrameKind::Append => async move { self.append(body).await }.boxed(),
-            FrameKind::Vote => async move { self.vote(&body, false).await }.boxed(),
-            FrameKind::PreVote => async move { self.vote(&body, true).await }.boxed(),
+            FrameKind::Vote => async move { self.vote(&body).await }.boxed(),
+            FrameKind::PreVote => async move { self.pre_vote(&body).await }.boxed(),
             FrameKind::TransferLeader => async move { self.transferred(&body).await }.boxed(),
             FrameKind::Hibernate => async move { self.handle_hibernate(from.node, &body) }.boxed(),
             FrameKind::Wake => async move {
@@ -73,9 +71,6 @@ impl Inbound for Replica {
             self.wake();
             let snapshot = Snapshot { meta, snapshot: data };
             let installed = self.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
-            // openraft skips a snapshot of entries that it knows to be committed, and responds even if they are not yet
-            // on this disk. The leader counts the response as a durable match.
-            self.context.log.flush(self.shard).await.map_err(|e| e.to_string())?;
             Ok(installed.vote)
         }
         .boxed()
@@ -94,31 +89,38 @@ impl Replica {
             self.touch();
         }
         failpoint!("replica.append");
-        let appended = self.raft.append_entries(request);
         self.wake();
-        let response = appended.await.map_err(|e| e.to_string())?;
+        let response = self.raft.append_entries(request).await.map_err(|e| e.to_string())?;
         failpoint!("replica.appended");
         Ok(transport::encode_appended(&response))
     }
 
-    async fn vote(&self, body: &[u8], pre_vote: bool) -> Result<Bytes, String> {
+    async fn vote(self: Arc<Self>, body: &[u8]) -> Result<Bytes, String> {
         let request: VoteRequest<ShardRaft> = transport::decode_vote_request(body).map_err(|e| e.to_string())?;
-        let too_early = self.candidacy.votes_from.is_some_and(|from| Instant::now() < from);
+        if self.wake() {
+            Arc::clone(&self).wake_leader();
+        }
+        let response = self.raft.vote(request).await.map_err(|e| e.to_string())?;
+        failpoint!("replica.voted");
+        Ok(transport::encode_vote_response(&response))
+    }
+
+    async fn pre_vote(self: Arc<Self>, body: &[u8]) -> Result<Bytes, String> {
+        let request: VoteRequest<ShardRaft> = transport::decode_vote_request(body).map_err(|e| e.to_string())?;
         // A hibernated leader sends no heartbeats, but needs no replacement while its node is alive. Neither does a
         // leader that has just woken and has not yet renewed its lease.
         let asks_again = self.is_leader() && self.asks_for() < self.context.timing.election_max;
-        let leader_lives = pre_vote && (self.sleeps_under_living_leader() || asks_again);
+        let leader_lives = self.sleeps_under_living_leader() || asks_again;
         if self.wake() {
-            self.wake_leader();
+            Arc::clone(&self).wake_leader();
         }
-        let response = if too_early || leader_lives {
-            let vote = self.raft.server_metrics().borrow_watched().vote;
-            VoteResponse::new(vote, None, false)
-        } else if pre_vote {
-            self.raft.pre_vote(request).await.map_err(|e| e.to_string())?
+        let mut response = if leader_lives {
+            VoteResponse::new(self.raft.server_metrics().borrow_watched().vote, None, false)
         } else {
-            self.raft.vote(request).await.map_err(|e| e.to_string())?
+            self.raft.pre_vote(request).await.map_err(|e| e.to_string())?
         };
+        // Check this last, because openraft responds only after it has saved a vote that was in progress.
+        response.vote_granted &= !self.is_election_pending();
         failpoint!("replica.voted");
         Ok(transport::encode_vote_response(&response))
     }

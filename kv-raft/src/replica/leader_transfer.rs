@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::{MembershipError, Replica};
 use crate::failpoint;
+use crate::timing::sync_allowance;
 use crate::transport::{self, CallError};
 use crate::types::Vote;
 
@@ -60,7 +61,7 @@ impl Replica {
         }
         tracing::info!(shard = %self.shard, %to, "transferring leadership");
         failpoint!("membership.transfer_leader");
-        let handed_over = timeout(self.transfer_timeout(), self.hand_over(to, node));
+        let handed_over = timeout(self.transfer_timeout(node), self.hand_over(to, node));
         let result = self.without_proposals(handed_over).await.unwrap_or(Err(MembershipError::OutcomeUnknown));
         if let Err(error) = &result {
             tracing::info!(shard = %self.shard, %to, %error, leads = self.is_leader(), "leader transfer failed");
@@ -68,9 +69,11 @@ impl Replica {
         result
     }
 
-    /// Returns the transfer timeout, which covers the entries in flight, the successor's fsync and an election.
-    fn transfer_timeout(&self) -> Duration {
-        (self.context.timing.election_max + self.context.transport.farthest().min(ROUND_TRIP_MAX)) * 2
+    /// Returns the timeout of a transfer to a replica on `node`. It covers the entries in flight and an election.
+    fn transfer_timeout(&self, node: NodeId) -> Duration {
+        let transport = &self.context.transport;
+        let sync_time = transport.sync_time(node).max(transport.sync_time(transport.node())).unwrap_or_default();
+        (self.context.timing.election_max + transport.farthest().min(ROUND_TRIP_MAX) + sync_allowance(sync_time)) * 2
     }
 
     async fn hand_over(&self, to: ReplicaId, node: NodeId) -> Result<(), MembershipError> {
@@ -85,7 +88,7 @@ impl Replica {
         self.outbound.hurry(to);
         let given_up_before = self.handover.lease_given_up.swap(true, Ordering::SeqCst);
         let body = transport::encode_transfer(&request);
-        let answer = self.send(node, to.0, FrameKind::TransferLeader, body, self.transfer_timeout()).await;
+        let answer = self.send(node, to.0, FrameKind::TransferLeader, body, self.transfer_timeout(node)).await;
         let refusal = match answer.map(|answer| transport::decode_transferred(&answer)) {
             Ok(Ok(Ok(()))) => None,
             Ok(Ok(Err(refusal))) => Some(refusal.to_string()),

@@ -70,7 +70,6 @@ use kv_proto::key_range::KeyRange;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::ForwardToLeader;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -177,7 +176,6 @@ impl Replica {
         failpoint!("replica.start");
         let (record, created) = open_data(&shared.data, &spec).await?;
         failpoint!("replica.data_opened");
-        // A new replica has never voted or granted a leader lease.
         let is_new = created || (record.is_new_split_child() && !shared.log.shards().contains_key(&shard));
         let store = open_log(&shared.log, &record).await?;
         let wait = Arc::new(shared.log.log_wait(shard)?);
@@ -194,10 +192,7 @@ impl Replica {
         let leased = Arc::clone(&replica_state.leased);
         let locks = Arc::clone(&replica_state.locks);
 
-        // A restarted process does not know whether it granted a leader lease, so it waits for any lease to expire.
-        let votes_from = (!is_new).then(|| Instant::from(shared.started) + shared.timing.election_max);
-        let votes_from = votes_from.filter(|from| *from > Instant::now());
-        let config = shared.raft_config(shard, votes_from.is_none()).map_err(StartError::Consensus)?;
+        let config = shared.raft_config(shard).map_err(StartError::Consensus)?;
         let outbound = Arc::<Outbound>::default();
         let address = ReplicaAddress { shard, replica };
         let network = Network::new(Arc::clone(shared.transport.inner()), address, Arc::clone(&outbound));
@@ -222,7 +217,7 @@ impl Replica {
             leads: AtomicBool::new(false),
             sleep: Hibernation::new(shared.now_ms()),
             silence: QuorumMonitor::default(),
-            candidacy: Candidacy::new(votes_from),
+            candidacy: Candidacy::default(),
             handover: LeaderTransfer::default(),
             expiries,
             leased,
@@ -249,9 +244,6 @@ impl Replica {
         started.tasks.spawn_boxed(Arc::clone(&started).observe());
         started.tasks.spawn_boxed(Arc::clone(&started).take_checks(views));
         started.tasks.spawn_boxed(Arc::clone(&started).follow_quarantine());
-        if let Some(from) = votes_from {
-            started.tasks.spawn_boxed(Arc::clone(&started).stand_from(from));
-        }
         if let Some(voters) = spec.initialize {
             started.initialize(voters).await?;
         }
@@ -400,19 +392,20 @@ impl Replica {
 
     fn leader_is(&self, leader: Option<LeaderInfo>) {
         let leads = |info: Option<LeaderInfo>| info.is_some_and(|info| info.replica == self.replica);
-        // Reset this state before the new leadership becomes visible.
-        if leads(leader) && self.leader() != leader {
-            self.handover.lease_given_up.store(false, Ordering::SeqCst);
-            self.begins_to_ask();
-        }
-        let mut before = None;
-        self.leader.send_modify(|current| {
-            before = std::mem::replace(current, leader);
-            self.leads.store(leads(leader), Ordering::SeqCst);
-        });
+        // Only the observing task changes the leader.
+        let before = self.leader();
         if before == leader {
             return;
         }
+        // Reset this state before the new leadership becomes visible.
+        if leads(leader) {
+            self.handover.lease_given_up.store(false, Ordering::SeqCst);
+            self.begins_to_ask();
+        }
+        self.leader.send_modify(|current| {
+            *current = leader;
+            self.leads.store(leads(leader), Ordering::SeqCst);
+        });
         if leads(leader) {
             self.context.metrics.elections_won.inc();
             self.context.metrics.timeline.elected(self.shard);

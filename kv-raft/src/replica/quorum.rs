@@ -1,7 +1,7 @@
 //! Leader heartbeats, and the detection and handling of a lost quorum.
 //!
-//! A node sends the heartbeats of all its shards together. openraft's own timer is disabled, because it also uses the
-//! interval as the response timeout, so no leader could be confirmed over a longer round trip.
+//! A node sends the heartbeats of all its shards together. openraft's own timers are disabled, because
+//! each shard's would send a message of its own.
 //!
 //! A partitioned leader does not step down until it hears of a newer term, so its role does not show whether the shard
 //! is available. Followers that still hear it also refuse to vote for a replacement, which may need their votes. A
@@ -42,8 +42,9 @@ pub(super) struct QuorumMonitor {
 }
 
 impl Replica {
-    /// Sends heartbeats if this replica leads and is not about to hibernate.
+    /// Sends heartbeats if this replica leads and is not about to hibernate. Called once per heartbeat interval.
     pub(super) fn beat(&self) {
+        self.end_campaign_delay();
         if self.is_leader() && !self.sleep.is_dozing() {
             // Never wait: a Raft core with a full queue is stalled anyway. Unconstrained, or tokio's task budget would
             // skip some shards.
@@ -75,7 +76,8 @@ impl Replica {
             return;
         }
         let since = self.silence.asking_since.load(Ordering::Acquire);
-        let unanswered = !self.was_answered() && self.is_unanswered();
+        // The followers of a new leader respond only after they have saved its vote.
+        let unanswered = !self.was_answered() && self.is_unanswered() && !self.is_election_pending();
         let polls = if unanswered { self.silence.unanswered.load(Ordering::Acquire).saturating_add(1) } else { 0 };
         self.silence.unanswered.store(polls, Ordering::Release);
         self.outbound.set_silent(is_silent_at(polls));

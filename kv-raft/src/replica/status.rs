@@ -67,7 +67,7 @@ impl Replica {
             purged: index(&metrics.purged),
             followers: followers.collect(),
             voters: membership.voter_ids().map(named).collect(),
-            learners: membership.learner_ids().map(named).collect(),
+            learners: membership.non_write_voter_ids().map(named).collect(),
             joint: membership.get_joint_config().len() > 1,
             no_quorum: self.lacks_quorum(metrics),
             hibernated: self.is_hibernated(),

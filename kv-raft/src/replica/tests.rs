@@ -102,14 +102,17 @@ async fn grants(replica: &Arc<Replica>, kind: FrameKind, term: u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_just_began_grants_no_votes_until_an_earlier_lease_must_have_ended() {
+async fn a_restarted_follower_grants_no_votes_until_the_lease_of_its_leader_has_expired() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let timing = Timing { election_max: Duration::from_secs(2), hibernate_after: None, ..Timing::default() };
 
     let first = context(&engines, &timing);
     let replica = start(&first).await;
-    assert!(grants(&replica, FrameKind::Vote, 1000).await, "a replica created now gave no lease away");
+    assert!(grants(&replica, FrameKind::Vote, 1000).await, "a new replica has granted no lease");
+    let vote = Vote::new_committed(1000, 3);
+    let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    assert!(replica.raft.append_entries(heartbeat).await.unwrap().is_ok());
     end(first, replica).await;
 
     let second = context(&engines, &Timing { election_max: HOUR, ..timing.clone() });
@@ -146,7 +149,7 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_dura
             leader_commit: Some(log_id(index)),
         })
     };
-    assert!(append(0).await.unwrap().is_success());
+    assert!(append(0).await.unwrap().is_ok());
 
     let stalled_disk = engines.0.fault().hold();
     assert!(append(1).now_or_never().is_none());
@@ -155,9 +158,10 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_dura
     let meta = SnapshotMeta { last_log_id: Some(log_id(1)), ..SnapshotMeta::default() };
     let mut installed = Arc::clone(&replica).install_snapshot(vote, meta.clone(), SnapshotData::Durable);
     assert!((&mut installed).now_or_never().is_none());
-    // openraft responds in order, so its response to a second snapshot shows that it has responded to the first.
-    let second = replica.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: SnapshotData::Durable });
-    tokio::time::timeout(HANG_TIMEOUT, second).await.expect("openraft does not wait for the disk").unwrap();
+    // openraft handles snapshots in order, so its rejection of a deposed leader's shows that it has handled the first.
+    let deposed = Vote::new_committed(4, 3);
+    let second = replica.raft.install_full_snapshot(deposed, Snapshot { meta, snapshot: SnapshotData::Durable });
+    tokio::time::timeout(HANG_TIMEOUT, second).await.expect("a rejection does not wait for the disk").unwrap();
     assert!((&mut installed).now_or_never().is_none(), "entry 1 is not durable");
 
     drop(stalled_disk);

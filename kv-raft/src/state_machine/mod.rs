@@ -60,7 +60,7 @@ use crate::log_store;
 use crate::metrics::{RaftMetrics, Stage};
 use crate::pins::PinSet;
 use crate::transaction::UnresolvedTransaction;
-use crate::types::{LeaderId, LogId, Member, ShardRaft, SnapshotMeta, StoredMembership};
+use crate::types::{LeaderId, LogId, Membership, ShardRaft, SnapshotMeta, StoredMembership};
 
 /// The maximum entries per chunk: enough to amortize a write, and few enough not to delay replies.
 const CHUNK_ENTRIES: usize = 256;
@@ -91,7 +91,7 @@ impl LogWait for log_store::LogWait {
 }
 
 /// The snapshot type of [`RaftStateMachine`].
-pub type ShardSnapshot = Snapshot<LeaderId, u64, Member, SnapshotData>;
+pub type ShardSnapshot = Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// A replica's state machine.
 pub struct StateMachine {

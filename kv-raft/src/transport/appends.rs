@@ -16,8 +16,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, Stream, StreamExt as _};
 use openraft::EntryPayload;
-use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::errors::RPCError;
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -58,12 +58,11 @@ const SMALL_BYTES_MAX: usize = 32 << 10;
 const DELAYED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) type Request = AppendEntriesRequest<ShardRaft>;
-pub(super) type AppendResult = Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>>;
-pub(super) type Appended = Result<StreamAppendResult<ShardRaft>, RPCError<ShardRaft>>;
+pub(super) type Appended = Result<AppendResult<ShardRaft>, RPCError<ShardRaft>>;
 
 /// A request in flight.
 pub(super) struct Append {
-    pub(super) answer: BoxFuture<'static, AppendResult>,
+    pub(super) answer: BoxFuture<'static, Appended>,
     /// Its size.
     pub(super) bytes: usize,
 }
@@ -94,7 +93,7 @@ pub(super) struct Appends<S, F> {
     /// The requests from openraft. `None` after their end or an error.
     input: Option<S>,
     send: F,
-    in_flight: FuturesOrdered<BoxFuture<'static, AppendResult>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, Appended>>,
     sent: VecDeque<InFlightRequest>,
     bytes: usize,
     delayed: Option<DelayedRequest>,
@@ -107,7 +106,6 @@ pub(super) struct Appends<S, F> {
 /// The metadata of a request in flight.
 #[derive(Clone, Copy)]
 struct InFlightRequest {
-    prev: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
     /// Whether the response shows if the follower is late: the request is small, was not delayed and is not known to be
@@ -226,11 +224,10 @@ where
 
     fn send_now(&mut self, request: &Request, shows: bool) {
         let Append { answer, bytes } = (self.send)(request);
-        let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
         let shows = shows && last > request.leader_commit;
         self.bytes += bytes;
-        self.sent.push_back(InFlightRequest { prev, last: last.or(prev), bytes, shows });
+        self.sent.push_back(InFlightRequest { last: last.or(request.prev_log_id), bytes, shows });
         self.in_flight.push_back(answer);
     }
 
@@ -241,19 +238,13 @@ where
         }
     }
 
-    fn appended(&mut self, answer: AppendResult) -> Appended {
+    fn appended(&mut self, answer: Appended) -> Appended {
         let sent = self.sent.pop_front().expect("there is one sent request per call in flight");
         self.bytes -= sent.bytes;
-        let response = answer?;
-        if sent.shows {
+        if sent.shows && answer.is_ok() {
             self.deferral.was_in_time();
         }
-        if response.is_conflict() && sent.prev.is_none() {
-            return Err(RPCError::Network(NetworkError::from_string(
-                "the follower reported a conflict at the start of the log",
-            )));
-        }
-        Ok(response.into_stream_result(sent.prev, sent.last))
+        answer
     }
 }
 

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use super::peers::PeerStreamGuard;
 use super::starts::check_starts;
 use super::{Inner, TRANSPORT_FORMAT, Transport};
+use crate::clock::millis;
 
 /// How often the peers' log positions are persisted. Losing an update matters only if a peer is restored from a copy
 /// made since the last save.
@@ -124,6 +125,7 @@ impl Inner {
             confirmed_ms: self.clock.confirmed_millis(reading.elapsed_ms).unwrap_or(0),
             incarnation: self.config.incarnation,
             full: self.is_full(),
+            sync_ms: millis(self.own_sync_time()),
             position: self.starts.position(),
             sent_us: self.peers.now_us(),
             echo_us,
@@ -189,6 +191,7 @@ impl Inner {
     pub(super) fn note(&self, hello: &Hello, presence: &PeerStreamGuard) {
         presence.cell().heard();
         presence.cell().set_full(hello.full);
+        presence.cell().set_sync_ms(hello.sync_ms);
         self.starts.advance(NodeId(hello.from_node_id), presence.incarnation(), hello.position);
     }
 

@@ -1,15 +1,16 @@
 //! The wire encoding of Raft messages between replicas.
 //!
-//! Invariants: encoding round-trips, except for a commit index from a later term than the sender's
-//! ([`commit_within_term`]); invalid input is a typed error; entries use the log's encoding, including the checksum.
+//! Invariants: the format is that of every release, whatever openraft's types look like; encoding round-trips, except
+//! for a commit index from a later term than the sender's ([`commit_within_term`]) and for conflict hints; invalid input
+//! is a typed error; entries use the log's encoding, including the checksum.
 //!
 //! Not here: the encoding of entries (`codec`); sending messages (`link`).
 
 use bincode::{Decode, Encode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 use crate::codec::{decode_entry, encode_entry};
@@ -86,13 +87,10 @@ fn decode_whole<T: Decode<()>>(message: &'static str, bytes: &[u8]) -> Result<T,
 
 /// Drops a commit index that a later leader than the sender of this vote established.
 ///
-/// openraft 0.10.0-alpha.37 checks that a replication task's leader is still current and then reads the commit index
-/// from a channel that all terms share (`next_request` in `replication/stream_state.rs`; upstream issue 2245). A task
-/// that stalls between the two sends its old vote with the commit index of a later term. A follower that still accepts
-/// the old vote would then commit its whole log, including entries that the later leader replaced. A leader commits
-/// only entries of its own term, so the log id reveals the mismatch.
-///
-/// Both sides check, because either may run an older build.
+/// The releases 583d185 and 10bc577 can send one: in their version of openraft, a stalled replication task reads the
+/// commit index of a later term and sends it with its old vote (upstream issue 2245). A follower that still accepts the
+/// old vote would then commit its whole log, including entries that the later leader replaced. A leader commits only
+/// entries of its own term, so the log id reveals the mismatch.
 fn commit_within_term(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
     commit.filter(|commit| commit.leader_id <= vote.leader_id)
 }
@@ -102,7 +100,7 @@ pub fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes {
     let head = (
         WireVote::from(&request.vote),
         request.prev_log_id.as_ref().map(WireLogId::from),
-        commit_within_term(&request.vote, request.leader_commit).as_ref().map(WireLogId::from),
+        request.leader_commit.as_ref().map(WireLogId::from),
         u32::try_from(request.entries.len()).expect("a request is bounded far below u32"),
     );
     let head = encode_part(&head);
@@ -161,34 +159,45 @@ enum WireAppended {
     HigherVote(WireVote),
 }
 
-pub fn encode_appended(response: &AppendEntriesResponse<ShardRaft>) -> Bytes {
+/// Encodes the response to an append, without the log ids that the leader knows from its request.
+pub fn encode_appended(response: &AppendResult<ShardRaft>) -> Bytes {
     encode_part(&match response {
-        AppendEntriesResponse::Success => WireAppended::Success,
-        AppendEntriesResponse::PartialSuccess(id) => WireAppended::PartialSuccess(id.as_ref().map(WireLogId::from)),
-        AppendEntriesResponse::Conflict => WireAppended::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => WireAppended::HigherVote(vote.into()),
+        Ok(_) => WireAppended::Success,
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => WireAppended::Conflict,
+        Err(AppendError::HigherVote(vote)) => WireAppended::HigherVote(vote.into()),
     })
 }
 
-pub fn decode_appended(body: &[u8]) -> Result<AppendEntriesResponse<ShardRaft>, MessageError> {
-    Ok(match decode_whole("append response", body)? {
-        WireAppended::Success => AppendEntriesResponse::Success,
-        WireAppended::PartialSuccess(id) => AppendEntriesResponse::PartialSuccess(id.map(LogId::from)),
-        WireAppended::Conflict => AppendEntriesResponse::Conflict,
-        WireAppended::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+/// Decodes the response to the append of the entries after `prev`, up to and including `last`.
+pub fn decode_appended(
+    body: &[u8],
+    prev: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<ShardRaft>, MessageError> {
+    const MESSAGE: &str = "append response";
+    Ok(match decode_whole(MESSAGE, body)? {
+        WireAppended::Success => Ok(last),
+        WireAppended::PartialSuccess(id) => Ok(id.map(LogId::from)),
+        WireAppended::Conflict => {
+            let invalid = || MessageError { message: MESSAGE, reason: "a conflict at the start of the log".to_owned() };
+            Err(AppendError::Conflict { log_id: prev.ok_or_else(invalid)?, hint: None })
+        }
+        WireAppended::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
     })
 }
 
+/// Encodes a vote request. A flag stands for the leader that authorized a leader transfer.
 pub fn encode_vote_request(request: &VoteRequest<ShardRaft>) -> Bytes {
     let last = request.last_log_id.as_ref().map(WireLogId::from);
-    encode_part(&(WireVote::from(&request.vote), last, request.leadership_transfer))
+    encode_part(&(WireVote::from(&request.vote), last, request.leadership_transfer_from.is_some()))
 }
 
+/// Decodes a vote request. The leader that authorized a transfer is the one that wrote the candidate's last entry: a
+/// leader's log ends in its own term, and a successor campaigns only once it has all of that log.
 pub fn decode_vote_request(body: &[u8]) -> Result<VoteRequest<ShardRaft>, MessageError> {
-    let (vote, last, transfer): (WireVote, Option<WireLogId>, bool) = decode_whole("vote request", body)?;
-    let mut request = VoteRequest::new(vote.into(), last.map(LogId::from));
-    request.leadership_transfer = transfer;
-    Ok(request)
+    let (vote, last, is_transfer): (WireVote, Option<WireLogId>, bool) = decode_whole("vote request", body)?;
+    let from = last.filter(|_| is_transfer).map(|last| Vote::new_committed(last.term, last.replica));
+    Ok(VoteRequest { vote: vote.into(), last_log_id: last.map(LogId::from), leadership_transfer_from: from })
 }
 
 pub fn encode_vote_response(response: &VoteResponse<ShardRaft>) -> Bytes {
@@ -353,7 +362,8 @@ mod tests {
             to in any::<u64>(),
         ) {
             let mut request = VoteRequest::<ShardRaft>::new(vote, last);
-            request.leadership_transfer = flag;
+            let last_leader = last.map(|last| Vote { leader_id: last.leader_id, committed: true });
+            request.leadership_transfer_from = last_leader.filter(|_| flag);
             prop_assert_eq!(&decode_vote_request(&encode_vote_request(&request)).unwrap(), &request);
             let response = VoteResponse::<ShardRaft>::new(vote, last, flag);
             prop_assert_eq!(&decode_vote_response(&encode_vote_response(&response)).unwrap(), &response);
@@ -366,7 +376,7 @@ mod tests {
         #[test]
         fn bytes_that_are_no_message_are_refused_not_fatal(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_append(Bytes::from(bytes.clone()));
-            let _ = decode_appended(&bytes);
+            let _ = decode_appended(&bytes, None, None);
             let _ = decode_vote_request(&bytes);
             let _ = decode_vote_response(&bytes);
             let _ = decode_transfer(&bytes);
@@ -377,40 +387,29 @@ mod tests {
     }
 
     #[test]
-    fn the_commit_index_of_a_later_leader_is_neither_sent_nor_accepted_with_an_old_vote() {
+    fn the_commit_index_of_a_later_leader_is_not_accepted_with_an_old_vote() {
         let vote = Vote::new_committed(5, 2);
         for (term, replica, is_kept) in [(4, 3, true), (5, 1, true), (5, 2, true), (5, 3, false), (6, 2, false)] {
             let commit = WireLogId { term, replica, index: 9 };
-            let head =
-                |commit: Option<WireLogId>| encode_part(&(WireVote::from(&vote), None::<WireLogId>, commit, 0_u32));
-            let expected = is_kept.then_some(commit);
-            let request = AppendEntriesRequest::<ShardRaft> {
-                vote,
-                prev_log_id: None,
-                entries: Vec::new(),
-                leader_commit: Some(commit.into()),
-            };
-            assert_eq!(encode_append(&request), head(expected), "sent with term {term}, replica {replica}");
-            let received = decode_append(head(Some(commit))).unwrap();
-            assert_eq!(
-                received.leader_commit,
-                expected.map(LogId::from),
-                "received with term {term}, replica {replica}"
-            );
+            let head = encode_part(&(WireVote::from(&vote), None::<WireLogId>, Some(commit), 0_u32));
+            let received = decode_append(head).unwrap().leader_commit;
+            assert_eq!(received, is_kept.then(|| commit.into()), "term {term}, replica {replica}");
         }
     }
 
     #[test]
     fn every_append_answer_survives_the_wire() {
         let id = LogId::from(WireLogId { term: 3, replica: 2, index: 9 });
-        for answer in [
-            AppendEntriesResponse::<ShardRaft>::Success,
-            AppendEntriesResponse::PartialSuccess(Some(id)),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(Vote::new(4, 1)),
-        ] {
-            assert_eq!(decode_appended(&encode_appended(&answer)).unwrap(), answer);
+        let last = Some(LogId::new(id.leader_id, 12));
+        let conflict = Err(AppendError::Conflict { log_id: id, hint: None });
+        let higher_vote = Err(AppendError::HigherVote(Vote::new(4, 1)));
+        // These bytes are those of the releases.
+        for (answer, bytes) in [(Ok(last), &[0][..]), (conflict.clone(), &[2]), (higher_vote, &[3, 4, 1, 0])] {
+            assert_eq!(encode_appended(&answer), bytes);
+            assert_eq!(decode_appended(bytes, Some(id), last), Ok(answer));
         }
+        assert_eq!(decode_appended(&[1, 1, 3, 2, 9], None, last), Ok(Ok(Some(id))), "a partial success");
+        assert!(decode_appended(&encode_appended(&conflict), None, last).is_err(), "a conflict without a log id");
         for answer in [
             Ok(()),
             Err(TransferLeaderError::VoteChanged { expected: Vote::new(1, 1), actual: Vote::new_committed(2, 2) }),

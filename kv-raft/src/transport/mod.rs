@@ -39,8 +39,8 @@ mod starts;
 pub mod messages;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kv_net::compression::Compression;
@@ -79,6 +79,7 @@ use self::starts::Starts;
 use crate::clock::{Clock, ClockSample};
 use crate::commit_groups::CommitGroups;
 use crate::failure::Failure;
+use crate::log_store::SyncTime;
 use crate::metrics::RaftMetrics;
 use crate::tasks::SpawnBoxed as _;
 use crate::timing::Timing;
@@ -157,6 +158,8 @@ pub(crate) struct Inner {
     pub(crate) commit_groups: Arc<CommitGroups>,
     /// Whether this node's disk is nearly full. Heartbeats report it to peers.
     full: AtomicBool,
+    /// The sync time of this node's log. Heartbeats report it to peers.
+    sync_time: OnceLock<Arc<SyncTime>>,
     /// The cluster's feature level, as far as this node knows.
     level: AtomicU32,
     tasks: TaskTracker,
@@ -188,6 +191,7 @@ impl Transport {
             links: Mutex::default(),
             commit_groups: Arc::default(),
             full: AtomicBool::new(false),
+            sync_time: OnceLock::new(),
             level: AtomicU32::new(FIRST),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
@@ -269,6 +273,19 @@ impl Transport {
         !is_full && self.alive(node)
     }
 
+    /// Returns how long a node's log currently takes to sync, or `None` if the node is not alive.
+    pub(crate) fn sync_time(&self, node: NodeId) -> Option<Duration> {
+        if node == self.node() {
+            return Some(self.inner.own_sync_time());
+        }
+        self.inner.peers.sync_time(node).filter(|_| self.alive(node))
+    }
+
+    /// Reports this sync time to peers from now on. Only the first call has an effect.
+    pub(crate) fn report_sync_time(&self, sync_time: Arc<SyncTime>) {
+        self.inner.sync_time.get_or_init(|| sync_time);
+    }
+
     /// Returns whether a node's clock offset is too large for a leader, unless most live nodes indicate that our clock
     /// is the wrong one.
     pub(crate) fn is_clock_off(&self, node: NodeId) -> bool {
@@ -339,6 +356,10 @@ impl Inner {
         links.insert(node, Arc::clone(&link));
         self.tasks.spawn_boxed(link::run(Arc::clone(self), Arc::clone(&link), queue));
         link
+    }
+
+    fn own_sync_time(&self) -> Duration {
+        self.sync_time.get().map_or(Duration::ZERO, |sync_time| sync_time.get())
     }
 
     fn is_full(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Implements openraft's network traits on top of the shared links between nodes.
 //!
-//! Invariants: every call has a timeout; a pre-vote is always sent, never assumed to be granted.
+//! Invariants: every call has a timeout, which is longer than openraft suggests because openraft accepts late
+//! responses; a pre-vote is always sent, never assumed to be granted.
 //!
 //! Not here: sending frames (`link`); pipelining appends (`appends`); snapshot transfer (`snapshot`).
 
@@ -21,8 +22,7 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -34,6 +34,7 @@ use super::messages::{self, MessageError};
 use super::{Inner, snapshot};
 use crate::metrics::Stage;
 use crate::state_machine::SnapshotData;
+use crate::timing::SYNC_TIME_MAX;
 use crate::types::{Member, ShardRaft, SnapshotMeta, Vote};
 
 /// The shard and replica that send a message.
@@ -179,7 +180,7 @@ impl Connection {
     }
 
     /// The call is queued now; the future waits for the response.
-    fn append(&self, request: &Request, within: Duration) -> Append {
+    fn append(&self, request: &Request) -> Append {
         let error = self.error(RPCTypes::AppendEntries);
         if self.outbound.is_too_late(request) {
             // openraft does not purge while it replicates to a responsive follower. An error makes it reconsider.
@@ -199,7 +200,10 @@ impl Connection {
         let observed = (!request.entries.is_empty()).then(|| Arc::clone(&self.inner.metrics));
         let sent = Instant::now();
         let node = self.link.node();
-        let answer = self.call(FrameKind::Append, body, within);
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let sync_time = self.inner.peers.sync_time(node).unwrap_or_default();
+        let answer = self.call(FrameKind::Append, body, self.inner.config.timing.call_timeout(sync_time));
         let answer = async move {
             let answer = answer.await.map_err(error)?;
             if let Some(metrics) = observed {
@@ -207,7 +211,7 @@ impl Connection {
                 metrics.observe_duration(Stage::Replicate, taken);
                 metrics.timeline.took(EventKind::SlowFollower, node.0, taken);
             }
-            decoded(messages::decode_appended(&answer))
+            decoded(messages::decode_appended(&answer, prev, last))
         };
         Append { answer: Box::pin(answer), bytes }
     }
@@ -228,27 +232,21 @@ impl Connection {
 impl RaftNetworkV2<ShardRaft> for Connection {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<ShardRaft>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<ShardRaft>, RPCError<ShardRaft>> {
-        self.append(&request, option.soft_ttl()).answer.await
+    async fn append_entries(&mut self, request: AppendEntriesRequest<ShardRaft>, _option: RPCOption) -> Appended {
+        self.append(&request).answer.await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RaftFuture<'s, Result<BoxStream<'s, Appended>, RPCError<ShardRaft>>>
     where
         S: Stream<Item = AppendEntriesRequest<ShardRaft>> + OptionalSend + Unpin + 'static,
     {
-        // The option's timeout is meant for heartbeats, but entries also wait for an fsync.
-        let within = option.soft_ttl().max(self.inner.config.timing.append_answer());
         Box::pin(async move {
             let this = &*self;
-            let send = move |request: &Request| this.append(request, within);
+            let send = move |request: &Request| this.append(request);
             let appends = Appends::new(
                 input,
                 send,
@@ -261,21 +259,22 @@ impl RaftNetworkV2<ShardRaft> for Connection {
     async fn vote(
         &mut self,
         request: VoteRequest<ShardRaft>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<ShardRaft>, RPCError<ShardRaft>> {
         let body = messages::encode_vote_request(&request);
-        let answer = self.call(FrameKind::Vote, body, option.soft_ttl()).await;
+        // An idle voter has not yet noticed that its disk has become slow.
+        let answer = self.call(FrameKind::Vote, body, self.inner.config.timing.call_timeout(SYNC_TIME_MAX)).await;
         decoded(messages::decode_vote_response(&answer.map_err(self.error(RPCTypes::Vote))?))
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<ShardRaft>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<ShardRaft>, RPCError<ShardRaft>> {
         let body = messages::encode_vote_request(&request);
-        let answer = self.call(FrameKind::PreVote, body, option.soft_ttl()).await;
-        decoded(messages::decode_vote_response(&answer.map_err(self.error(RPCTypes::Vote))?))
+        let answer = self.call(FrameKind::PreVote, body, self.inner.config.timing.call_timeout(Duration::ZERO)).await;
+        decoded(messages::decode_vote_response(&answer.map_err(self.error(RPCTypes::PreVote))?))
     }
 
     async fn full_snapshot(

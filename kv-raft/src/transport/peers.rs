@@ -1,5 +1,5 @@
-//! Tracks each peer node's liveness, round trip time and clock offset. Hibernated shards rely on this instead of their
-//! own heartbeats.
+//! Tracks each peer node's liveness, round trip time, sync time and clock offset. Hibernated shards rely on this
+//! instead of their own heartbeats.
 //!
 //! Invariants: a node is alive only if it sent a message within the liveness timeout; each process has its own
 //! incarnation number, so even a quick restart is detected; one process at a time represents a node, and others are
@@ -60,6 +60,8 @@ pub(super) struct PeerCell {
     streams: Mutex<usize>,
     connected: AtomicBool,
     full: AtomicBool,
+    /// The sync time of its log, as it last reported it.
+    sync_ms: AtomicU64,
     /// The highest feature level that the peer supports, or 0 if unknown.
     known_level: AtomicU32,
 }
@@ -183,6 +185,10 @@ impl PeerCell {
         self.full.store(full, Ordering::Relaxed);
     }
 
+    pub(super) fn set_sync_ms(&self, sync_ms: u64) {
+        self.sync_ms.store(sync_ms, Ordering::Relaxed);
+    }
+
     pub(super) fn set_known_level(&self, level: u32) {
         self.known_level.store(level, Ordering::Relaxed);
     }
@@ -237,6 +243,7 @@ impl Peers {
             streams: Mutex::new(0),
             connected: AtomicBool::new(false),
             full: AtomicBool::new(false),
+            sync_ms: AtomicU64::new(0),
             known_level: AtomicU32::new(0),
         };
         Arc::clone(self.cells.write().entry(node).or_insert_with(|| Arc::new(new())))
@@ -263,6 +270,10 @@ impl Peers {
     /// Returns whether the node last reported a nearly full disk.
     pub(super) fn is_full(&self, node: NodeId) -> bool {
         self.cells.read().get(&node).is_some_and(|cell| cell.full.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn sync_time(&self, node: NodeId) -> Option<Duration> {
+        self.cells.read().get(&node).map(|cell| Duration::from_millis(cell.sync_ms.load(Ordering::Relaxed)))
     }
 
     /// All nodes, in order of their id.

@@ -16,7 +16,7 @@ const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
 /// Held until something else has it sent.
 const LONG: Duration = Duration::from_secs(3600);
 
-type Sends = Arc<Mutex<VecDeque<(Request, oneshot::Sender<AppendResult>)>>>;
+type Sends = Arc<Mutex<VecDeque<(Request, oneshot::Sender<Appended>)>>>;
 type Send = Box<dyn Fn(&Request) -> Append + std::marker::Send>;
 
 fn log_id(index: u64) -> LogId {
@@ -87,7 +87,8 @@ impl Steps {
 
     /// It answers the oldest request; through which index.
     fn answers(&mut self) -> Option<u64> {
-        let appended = self.appends.appended(Ok(AppendEntriesResponse::Success));
+        let last = self.appends.sent.front().unwrap().last;
+        let appended = self.appends.appended(Ok(Ok(last)));
         appended.unwrap().unwrap().map(|id| id.index)
     }
 
@@ -215,7 +216,7 @@ async fn the_stream_ends_with_what_was_held_or_with_an_error_and_hurries_when_to
                 continue;
             };
             indexes.push(request.leader_commit.map_or(0, |id| id.index));
-            let _ = answer.send(Ok(AppendEntriesResponse::Success));
+            let _ = answer.send(Ok(Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id))));
         }
         indexes
     });
@@ -238,7 +239,8 @@ async fn the_stream_ends_with_what_was_held_or_with_an_error_and_hurries_when_to
     requests.send(request(&mut None, vec![entry(0, 1, 100)], None)).await.unwrap();
     assert!(answers.next().now_or_never().is_none());
     let (_, answer) = sends.lock().pop_front().unwrap();
-    answer.send(Ok(AppendEntriesResponse::Conflict)).unwrap();
-    assert!(answers.next().await.unwrap().is_err(), "a conflict with the very beginning");
-    assert!(answers.next().await.is_none());
+    let rejection = Err(openraft::raft::AppendError::HigherVote(Vote::new(2, 2)));
+    answer.send(Ok(rejection.clone())).unwrap();
+    assert_eq!(answers.next().await.unwrap().unwrap(), rejection);
+    assert!(answers.next().await.is_none(), "a rejection ends the stream");
 }

@@ -174,6 +174,7 @@ impl Node {
         let directory: Arc<dyn Directory> = Arc::<Other>::clone(&other);
         let inner = Arc::new(Inner {
             level: std::sync::atomic::AtomicU32::new(kv_proto::levels::FIRST),
+            sync_time: std::sync::OnceLock::new(),
             snapshots: Transfers { resume_within, keep_for, ..Transfers::new(&timing) },
             config: TransportConfig {
                 compression: kv_net::compression::Compression::Auto,

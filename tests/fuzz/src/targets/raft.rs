@@ -9,7 +9,7 @@ use kv_raft::command::{CommandBatch, EncodedCommand};
 use kv_raft::transport::{compression, messages};
 use kv_raft::types::{Entry, Vote};
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use prost::Message as _;
 
 use crate::entries::{log, log_id, repair_checksum};
@@ -50,7 +50,11 @@ fn round_trip<T, E>(input: &[u8], decode: fn(&[u8]) -> Result<T, E>, encode: fn(
 fn message(input: &[u8]) -> Option<()> {
     let accepted = [
         round_trip(input, |body| messages::decode_append(Bytes::copy_from_slice(body)), messages::encode_append),
-        round_trip(input, messages::decode_appended, messages::encode_appended),
+        round_trip(
+            input,
+            |body| messages::decode_appended(body, Some(log_id(1)), Some(log_id(2))),
+            messages::encode_appended,
+        ),
         round_trip(input, messages::decode_vote_request, messages::encode_vote_request),
         round_trip(input, messages::decode_vote_response, messages::encode_vote_response),
         round_trip(input, messages::decode_transfer, messages::encode_transfer),
@@ -78,7 +82,7 @@ fn message_seeds() -> Seeds {
     let last = Some(log_id(1));
     let bodies = [
         messages::encode_append(&AppendEntriesRequest { vote, prev_log_id: last, entries: log(), leader_commit: last }),
-        messages::encode_appended(&AppendEntriesResponse::HigherVote(vote)),
+        messages::encode_appended(&Err(AppendError::HigherVote(vote))),
         messages::encode_vote_request(&VoteRequest::new(vote, last)),
         messages::encode_transfer(&TransferLeaderRequest::new(vote, 2, last)),
     ];
