@@ -328,12 +328,15 @@ impl Cluster {
     pub async fn counted(&self, name: &str) -> Result<u64> {
         let mut sum = 0;
         for node in self.nodes().filter(|node| node.is_started()) {
-            let (_, metrics) = http::get(&node.http_address(), "/metrics").await?;
-            let counts =
-                metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());
-            sum += counts.sum::<u64>();
+            sum += self.counted_on(node.number(), name).await?;
         }
         Ok(sum)
+    }
+
+    /// Returns a counter without labels of node `number`. Counters begin at 0 with each start.
+    pub async fn counted_on(&self, number: usize, name: &str) -> Result<u64> {
+        let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;
+        Ok(metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok()).sum())
     }
 
     /// A client of its own that knows all nodes.

@@ -10,7 +10,13 @@ use anyhow::{Result, ensure};
 /// 0.1.0: the first release. Its builds know no feature levels.
 pub const FIRST: &str = "583d185";
 
-/// What a load of such nodes notes among its faults.
+/// The second release, which supports feature level 10.
+pub const SECOND: &str = "10bc577";
+
+/// The third release, which supports feature level 15.
+pub const THIRD: &str = "07e7b54f";
+
+/// The fault that a load records if it runs on nodes of [`FIRST`], so that causality across shards is not checked.
 pub const NO_TIME: &str = "clocks: nodes of the first release do not tell what time a client has seen";
 
 /// The folder of a released commit's programs; None, reported as a skip, where the clone does not hold the commit.

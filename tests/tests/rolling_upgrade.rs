@@ -63,8 +63,18 @@ async fn the_upgrade_stops_at_the_first_problem() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 10bc577"]
-async fn a_released_cluster_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
-    let Some(old) = released::binaries("10bc577")? else { return Ok(()) };
+async fn release_10bc577_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
+    upgrade_under_load(released::SECOND).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 07e7b54f"]
+async fn release_07e7b54f_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
+    upgrade_under_load(released::THIRD).await
+}
+
+async fn upgrade_under_load(release: &str) -> Result<()> {
+    let Some(old) = released::binaries(release)? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings { binaries: Some(old), ..Settings::default() }).await?;
     cluster.voters(3).await?;
     kvctl::expect(&cluster.endpoints(), &["keyspace", "create", "idle"], 0).await?;

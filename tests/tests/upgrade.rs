@@ -1,72 +1,118 @@
-//! Nodes of one build become nodes of another, one at a time, while clients write.
+//! Rolling upgrades under load: nodes of one build are replaced by nodes of another, one at a time.
+//!
+//! Not here: `kvctl upgrade run` (`rolling_upgrade`).
 
+mod mixed_builds;
+
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kv_checkers::verdict;
-use kv_proto::levels::NEWEST;
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, FinishUpgradeRequest, KeyspaceKind};
-use kv_tests::admin::patient;
+use kv_checkers::verdict::{self, Verdict};
+use kv_proto::levels::{self, NEWEST};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, FinishUpgradeRequest, KeyspaceKind, ReplicaStatus};
+use kv_tests::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
-use kv_tests::load::Load;
+use kv_tests::load::{Load, Running};
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{released, replicas, wait};
-use kv_tier::choose;
+use kv_tier::{HANG_TIMEOUT, choose};
 
-const WITHIN: Duration = Duration::from_secs(60);
-
-/// Old versions and changes are kept here: what replicas compare differs most between builds.
+/// A keyspace that keeps old versions and changes, whose rows differ most between builds.
 const HISTORY: &str = "history";
 
-/// What a build says that meets a folder of a later one.
-const REFUSED: &str = "has format 2, this program reads format 1";
+/// The error with which a node of the first release exits if a snapshot arrives during a flush. Its data stays intact.
+const FLUSH_CRASH: &str = "Inconsistent memtable state";
+const STARTS_MAX: usize = 20;
 
-/// Every follower that was away for a moment gets a snapshot.
-fn with_short_logs() -> Settings {
-    let settings = Settings::default().shards(1).line("flush_interval = \"200ms\"").line("log_entries_kept = 50");
-    settings.expect(REFUSED)
+/// A release that clusters are upgraded from.
+struct Release {
+    commit: &'static str,
+    /// The feature level of its clusters until the upgrade is finished.
+    level: u32,
+    /// Part of the error with which it refuses a data directory after the upgrade.
+    refusal: &'static str,
 }
 
-/// Has node `number` be away until the others purged what it needs, so that it takes a snapshot when it comes back.
-async fn away(cluster: &mut Cluster, number: usize, loads: &[kv_tests::load::Running]) -> Result<()> {
-    let last = |status: kv_proto::pb::admin::v1::NodeStatus| {
-        let replicas = status.replicas.into_iter().filter(|replica| replica.shard_id > 1);
-        replicas.map(|replica| (replica.shard_id, replica.last_index, replica.purged_index)).collect::<Vec<_>>()
-    };
-    let had = last(kv_tests::admin::Admin::to(&cluster.node(number).address()).await?.node_status().await?);
-    cluster.node_mut(number).stop().await?;
-    for load in loads {
-        load.progress(choose(100, 200)).await?;
-    }
-    wait::until("the log that it needs to be purged", WITHIN, || async {
-        let has = last(cluster.admin().await?.node_status().await?);
-        for (shard, last, _) in &had {
-            let purged = has.iter().find(|(id, ..)| id == shard).context("held")?.2;
-            ensure!(purged > *last, "shard {shard} is purged to {purged}, it has {last}");
+const FIRST: Release =
+    Release { commit: released::FIRST, level: levels::BY_ITSELF, refusal: "has format 2, this program reads format 1" };
+const SECOND: Release = Release { commit: released::SECOND, level: 10, refusal: "this build knows levels up to 10" };
+const THIRD: Release = Release { commit: released::THIRD, level: 15, refusal: "this build supports levels up to 15" };
+
+/// Settings with which a follower needs a snapshot after a short outage.
+fn with_short_logs() -> Settings {
+    Settings::default().shards(1).line("flush_interval = \"200ms\"").line("log_entries_kept = 50")
+}
+
+async fn admin_of(cluster: &Cluster, number: usize) -> Result<Admin> {
+    Admin::to(&cluster.node(number).address()).await
+}
+
+/// Returns the status of all replicas on node `number`, as that node reports it.
+async fn replicas_on(cluster: &Cluster, number: usize) -> Result<Vec<ReplicaStatus>> {
+    Ok(admin_of(cluster, number).await?.node_status().await?.replicas)
+}
+
+async fn replica_on(cluster: &Cluster, number: usize, shard: u64) -> Result<ReplicaStatus> {
+    let replica = replicas_on(cluster, number).await?.into_iter().find(|replica| replica.shard_id == shard);
+    replica.with_context(|| format!("node {number} has no replica of shard {shard}"))
+}
+
+/// Waits until all running nodes have purged the entry after `index` from the log of a shard.
+async fn wait_for_purge(cluster: &Cluster, shard: u64, index: u64) -> Result<()> {
+    wait::until(&format!("the log of shard {shard} to be purged beyond {index}"), HANG_TIMEOUT, || async {
+        for node in cluster.nodes().filter(|node| node.is_started()) {
+            let purged = replica_on(cluster, node.number(), shard).await?.purged_index;
+            ensure!(purged > index, "node {} has purged it up to {purged}", node.number());
         }
         Ok(())
     })
     .await
 }
 
+/// Stops node `number`, and waits until it needs a snapshot of every shard except the catalog.
+async fn stop_until_purged(cluster: &mut Cluster, number: usize, loads: &[Running]) -> Result<()> {
+    let replicas = replicas_on(cluster, number).await?;
+    cluster.node_mut(number).stop().await?;
+    for load in loads {
+        load.progress(choose(100, 200)).await?;
+    }
+    for replica in replicas.iter().filter(|replica| replica.shard_id > 1) {
+        wait_for_purge(cluster, replica.shard_id, replica.last_index).await?;
+    }
+    Ok(())
+}
+
+/// Restarts a stopped node with the programs in `binaries`, or with this build.
+async fn restart_with(cluster: &mut Cluster, number: usize, binaries: Option<PathBuf>) -> Result<()> {
+    cluster.node_mut(number).set_binaries(binaries);
+    cluster.restart(number).await
+}
+
 async fn feature_level(cluster: &Cluster, level: u32) -> Result<()> {
-    wait::until(&format!("feature level {level} to be in force"), WITHIN, || async {
+    wait::until(&format!("feature level {level} to be active"), HANG_TIMEOUT, || async {
         let catalog = cluster.admin().await?.catalog().await?;
-        ensure!(catalog.feature_level == level, "it is {}", catalog.feature_level);
+        ensure!(catalog.feature_level == level, "the level is {}", catalog.feature_level);
         Ok(())
     })
     .await
 }
 
-/// What a node of the first release says that is flushing when a snapshot comes: it ends, and is whole when it is started again.
-const FLUSHED: &str = "Inconsistent memtable state";
-const STARTS_MAX: usize = 20;
+/// Fails if the verdict has a violation, or if one of `properties` had nothing to check.
+fn ensure_holds(verdict: &Verdict, properties: &[&str]) -> Result<()> {
+    ensure!(verdict.violations.is_empty(), "{verdict}");
+    for property in properties {
+        let is_checked = verdict.judged.iter().any(|(name, count)| name == property && *count > 0);
+        ensure!(is_checked, "{property} checked nothing: {verdict}");
+    }
+    Ok(())
+}
 
-/// Starts a node of the first release that has to take a snapshot, until it has.
-async fn old_catches_up(cluster: &mut Cluster, number: usize, recorder: &Recorder) -> Result<()> {
+/// Restarts a released node that needs a snapshot, and compares the replicas. Repeats both after a [`FLUSH_CRASH`].
+async fn catch_up_released_node(cluster: &mut Cluster, number: usize, recorder: &Recorder) -> Result<()> {
     let log = cluster.node(number).log();
-    let crashes = || anyhow::Ok(std::fs::read_to_string(&log)?.matches(FLUSHED).count());
+    let crashes = || anyhow::Ok(std::fs::read_to_string(&log)?.matches(FLUSH_CRASH).count());
     for _ in 0..STARTS_MAX {
         let before = crashes()?;
         let crashed = async {
@@ -75,7 +121,7 @@ async fn old_catches_up(cluster: &mut Cluster, number: usize, recorder: &Recorde
             }
             Ok(())
         };
-        // The snapshot may come before it has ever answered a probe.
+        // The snapshot may arrive before the node has answered a probe.
         let checked = async {
             cluster.restart(number).await?;
             replicas::check_all(cluster, recorder).await
@@ -84,21 +130,18 @@ async fn old_catches_up(cluster: &mut Cluster, number: usize, recorder: &Recorde
         if crashes()? == before {
             return ended;
         }
-        println!("node {number} ended of a flush, and is started again");
+        println!("node {number} crashed during a flush, and is restarted");
         if cluster.node(number).is_started() {
             cluster.node_mut(number).kill().await?;
         }
     }
-    bail!("node {number} ended of a flush {STARTS_MAX} times")
+    bail!("node {number} crashed during a flush {STARTS_MAX} times")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds the first release"]
-async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_new_ones_meanwhile() -> Result<()> {
-    let Some(old) = released::binaries(released::FIRST)? else { return Ok(()) };
-    let mut settings = with_short_logs().expect(FLUSHED);
-    settings.binaries = Some(old.clone());
-    let mut cluster = Cluster::start(settings).await?;
+/// Replaces the three nodes of a release under load, with snapshots in both directions, and finishes the upgrade.
+async fn upgrade_from(release: &Release) -> Result<()> {
+    let Some(old) = released::binaries(release.commit)? else { return Ok(()) };
+    let mut cluster = Cluster::start(Settings { binaries: Some(old.clone()), ..with_short_logs() }).await?;
     let history = CreateKeyspaceRequest {
         name: HISTORY.to_owned(),
         kind: KeyspaceKind::Range.into(),
@@ -110,48 +153,66 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
     let client = cluster.client().await?;
     let load = |keyspace: &str| Load { keyspace: keyspace.to_owned(), ..Load::default() }.start(&client);
     let loads = ["default", HISTORY].map(load);
-    loads.iter().for_each(|load| load.fault(released::NO_TIME));
+    if release.commit == released::FIRST {
+        cluster.expect(FLUSH_CRASH);
+        loads.iter().for_each(|load| load.fault(released::NO_TIME));
+    }
 
     let recorder = Recorder::new(0);
     for number in 1..=3 {
-        away(&mut cluster, number, &loads).await?;
-        cluster.node_mut(number).set_binaries(None);
-        cluster.restart(number).await?;
+        stop_until_purged(&mut cluster, number, &loads).await?;
+        restart_with(&mut cluster, number, None).await?;
         replicas::check_all(&cluster, &recorder).await?;
         if number < 3 {
-            // A node of the old build takes a snapshot of a new one.
-            away(&mut cluster, 3, &loads).await?;
-            old_catches_up(&mut cluster, 3, &recorder).await?;
+            stop_until_purged(&mut cluster, 3, &loads).await?;
+            catch_up_released_node(&mut cluster, 3, &recorder).await?;
         }
     }
-    feature_level(&cluster, 2).await?;
-    // What a later level brings is refused until the upgrade is finished, and says so.
-    let refused = client.put("brief", "v").ttl(Duration::from_secs(60)).await;
-    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("kvctl upgrade finish")), "{refused:?}");
+    feature_level(&cluster, release.level).await?;
+    if release.level < levels::EXPIRY {
+        let refused = client.put("brief", "v").ttl(Duration::from_secs(60)).await;
+        ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("kvctl upgrade finish")), "{refused:?}");
+    }
     kv_tests::kvctl::expect(&cluster.endpoints(), &["--timeout", "60s", "upgrade", "finish"], 0).await?;
     feature_level(&cluster, NEWEST).await?;
     client.put("brief", "v").ttl(Duration::from_secs(60)).await?;
-    away(&mut cluster, 2, &loads).await?;
+    stop_until_purged(&mut cluster, 2, &loads).await?;
     cluster.restart(2).await?;
     replicas::check_all(&cluster, &recorder).await?;
     for load in loads {
         load.verify_unnoticed().await?;
     }
-    let compared = verdict::judge(&recorder.take());
-    let replicas = compared.judged.iter().find(|(property, _)| *property == "equal_replicas");
-    ensure!(replicas.is_some_and(|(_, judged)| *judged > 0) && compared.violations.is_empty(), "{compared}");
+    ensure_holds(&verdict::judge(&recorder.take()), &["equal_replicas"])?;
 
-    // No way back, and it says so.
+    // The release now refuses the data directory, and leaves it intact.
+    cluster.expect(release.refusal);
     cluster.node_mut(3).stop().await?;
     cluster.node_mut(3).set_binaries(Some(old));
-    let (_, said) = cluster.node_mut(3).start_refused().await?;
-    ensure!(said.contains(REFUSED), "{said}");
-    cluster.node_mut(3).set_binaries(None);
-    cluster.restart(3).await?;
+    let (_, output) = cluster.node_mut(3).start_refused().await?;
+    ensure!(output.contains(release.refusal), "{output}");
+    restart_with(&mut cluster, 3, None).await?;
     cluster.finish().await
 }
 
-/// The next build knows a level more, which nothing uses yet: what is shown is that nothing else keeps a node from going back.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 583d185"]
+async fn nodes_of_release_583d185_are_replaced_one_by_one_under_load() -> Result<()> {
+    upgrade_from(&FIRST).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 10bc577"]
+async fn nodes_of_release_10bc577_are_replaced_one_by_one_under_load() -> Result<()> {
+    upgrade_from(&SECOND).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 07e7b54f"]
+async fn nodes_of_release_07e7b54f_are_replaced_one_by_one_under_load() -> Result<()> {
+    upgrade_from(&THIRD).await
+}
+
+/// The next build supports one more level, which no feature uses. Only that level may prevent a rollback.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() -> Result<()> {
     let next = NEWEST + 1;
@@ -161,9 +222,9 @@ async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() 
     feature_level(&cluster, NEWEST).await?;
     let loads = [Load { writers: choose(3, 12), ..Load::default() }.start(&cluster.client().await?)];
     let recorder = Recorder::new(0);
-    // Forth, one of them back, and forth again.
+    // Node 2 is upgraded, rolled back, and upgraded again.
     for (number, level) in [(1, Some(next)), (2, Some(next)), (2, None), (3, Some(next)), (2, Some(next))] {
-        away(&mut cluster, number, &loads).await?;
+        stop_until_purged(&mut cluster, number, &loads).await?;
         cluster.node_mut(number).set_known_level(level);
         cluster.restart(number).await?;
         replicas::check_all(&cluster, &recorder).await?;
@@ -176,8 +237,8 @@ async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() 
     }
     cluster.node_mut(2).stop().await?;
     cluster.node_mut(2).set_known_level(None);
-    let (_, said) = cluster.node_mut(2).start_refused().await?;
-    ensure!(said.contains(&refused), "{said}");
+    let (_, output) = cluster.node_mut(2).start_refused().await?;
+    ensure!(output.contains(&refused), "{output}");
     cluster.node_mut(2).set_known_level(Some(next));
     cluster.restart(2).await?;
     cluster.finish().await

@@ -111,7 +111,7 @@ async fn the_first_release_works_beside_compressing_nodes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 10bc577"]
 async fn release_10bc577_works_beside_compressing_nodes_also_after_a_rollback() -> Result<()> {
-    upgrade_two_nodes("10bc577", true).await
+    upgrade_two_nodes(released::SECOND, true).await
 }
 
 async fn upgrade_two_nodes(release: &str, rolls_back: bool) -> Result<()> {
@@ -136,7 +136,7 @@ async fn upgrade_two_nodes(release: &str, rolls_back: bool) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 10bc577"]
 async fn a_released_node_installs_a_snapshot_of_zstd_files() -> Result<()> {
-    let Some(old) = released::binaries("10bc577")? else { return Ok(()) };
+    let Some(old) = released::binaries(released::SECOND)? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings { binaries: Some(old), ..with_short_log() }).await?;
     cluster.voters(3).await?;
     for number in [1, 2] {
