@@ -414,7 +414,7 @@ impl AccessService for AccessApi {
         if mode == SecurityMode::Unspecified {
             return Err(ServiceError::invalid("mode", "must be OPEN, STARTED or REQUIRED").into());
         }
-        self.admin.check_security(&request).await?;
+        self.admin.audit_refusal(&request, self.admin.check_security(&request).await).await?;
         let decide = |records: &Records, message: &SetSecurityRequest| {
             Ok((
                 access::set_security(records, message.mode())?,

@@ -120,7 +120,9 @@ impl AdminApi {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         if needs_settings_check(&request) {
-            keyspaces::check_create(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref())?;
+            let checked =
+                keyspaces::check_create(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref());
+            self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node), now_ms())?;
@@ -313,7 +315,9 @@ impl AdminService for AdminApi {
         request: Request<UpdateKeyspaceRequest>,
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
         if needs_settings_check(&request) {
-            keyspaces::check_update(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref())?;
+            let checked =
+                keyspaces::check_update(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref());
+            self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
             let (change, keyspace) = keyspaces::update(records, message, now_ms())?;

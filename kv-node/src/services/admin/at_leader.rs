@@ -19,7 +19,7 @@ use kv_proto::limits::HOPS_MAX;
 use kv_proto::rpc::Rpc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Extensions, Request, Response, Status};
 
 use super::subjects::AuditSubject;
 use super::{AdminApi, RETRY_DELAY};
@@ -182,7 +182,7 @@ impl AdminApi {
         decide: impl Decide<M>,
     ) -> Result<Response<M::Response>, Status> {
         let (metadata, extensions, message) = request.into_parts();
-        let call = AuditedCall { method: M::CALL, fields: message.about(self.shared.encryption.is_enabled()) };
+        let call = self.audited_call(&message);
         let request = Request::from_parts(metadata, extensions, ());
         let (metadata, response, extensions) =
             self.commit(request, &TypedEdit { message, decide }, call).await?.into_parts();
@@ -198,22 +198,9 @@ impl AdminApi {
     ) -> Result<Response<Bytes>, Status> {
         refuse_dry(&request)?;
         let context = ForwardContext::of(&request)?;
-        let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let from = Peer::origin(request.extensions().get());
         let made = self.decided(edit, context).await;
-        // The node that the client contacted audits the change, not the node that it was forwarded to.
-        if caller != Caller::Node {
-            let event = Event {
-                time_ms: now_ms(),
-                who: caller.name(self.shared.view.load().access()),
-                from,
-                does: call.method.to_owned(),
-                on: call.fields,
-                outcome: made.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned()),
-                ..Event::default()
-            };
-            self.shared.audit.record_durably(event).await;
-        }
+        let outcome = made.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
+        self.audit_change(request.extensions(), call, outcome).await;
         let (answer, version) = made.map_err(|error| self.explained(error))?;
         let response = self.await_visible(Response::new(answer), version, context.until).await;
         if context.hops == 0 {
@@ -221,6 +208,41 @@ impl AdminApi {
             self.behind(version, context.until.min(Instant::now() + PEER_VIEW_TIMEOUT), false).await;
         }
         Ok(response)
+    }
+
+    /// Passes on the result of a check that precedes a change. A refusal is audited like one by the catalog leader.
+    pub(in crate::services) async fn audit_refusal<M: AuditSubject + Sync, T: Send>(
+        &self,
+        request: &Request<M>,
+        checked: Result<T, ServiceError>,
+    ) -> Result<T, ServiceError> {
+        let Some(outcome) = checked.as_ref().err().map(ToString::to_string) else { return checked };
+        if !request.metadata().contains_key(DRY_RUN) {
+            self.audit_change(request.extensions(), self.audited_call(request.get_ref()), outcome).await;
+        }
+        checked
+    }
+
+    fn audited_call<M: AuditSubject>(&self, message: &M) -> AuditedCall {
+        AuditedCall { method: M::CALL, fields: message.about(self.shared.encryption.is_enabled()) }
+    }
+
+    async fn audit_change(&self, extensions: &Extensions, call: AuditedCall, outcome: String) {
+        let caller = extensions.get::<Caller>().cloned().unwrap_or_default();
+        // The node that the client contacted audits the change, not the node that it was forwarded to.
+        if caller == Caller::Node {
+            return;
+        }
+        let event = Event {
+            time_ms: now_ms(),
+            who: caller.name(self.shared.view.load().access()),
+            from: Peer::origin(extensions.get()),
+            does: call.method.to_owned(),
+            on: call.fields,
+            outcome,
+            ..Event::default()
+        };
+        self.shared.audit.record_durably(event).await;
     }
 
     /// Returns the catalog leader's response, and a catalog version that includes the change.

@@ -26,7 +26,7 @@ impl SettingsService for AdminApi {
         &self,
         request: Request<UpdateSettingsRequest>,
     ) -> Result<Response<UpdateSettingsResponse>, Status> {
-        self.check_encryption(request.get_ref()).await?;
+        self.audit_refusal(&request, self.check_encryption(request.get_ref()).await).await?;
         let decide = |records: &Records, message: &UpdateSettingsRequest| {
             settings::update(records, message, &self.shared.config)
         };
