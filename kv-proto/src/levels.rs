@@ -92,3 +92,12 @@ const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST);
+
+impl crate::pb::access::v1::ListTenantsResponse {
+    /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release
+    /// sends no feature level, and destroys the keys without a warning.
+    #[must_use]
+    pub fn keeps_deleted_keys(&self) -> bool {
+        self.feature_level >= KEPT_TENANT_KEYS
+    }
+}

@@ -47,6 +47,7 @@ impl AccessApi {
         ListTenantsResponse {
             tenants: view.policies().tenants().map(listing).collect(),
             deleted_tenants: view.catalog().tenants.iter().filter(|tenant| tenant.is_deleted).cloned().collect(),
+            feature_level: view.feature_levels().0,
         }
     }
 
@@ -59,7 +60,7 @@ impl AccessApi {
         let is_new = request.get_ref().create && request.get_ref().sealed;
         let name = request.get_ref().name.clone();
         if is_new {
-            self.check_secrets()?;
+            self.admin.audit_refusal(&request, self.check_secrets()).await?;
         }
         let caller = request.extensions().get().cloned();
         let peer = request.extensions().get().cloned();
@@ -98,7 +99,8 @@ impl AccessApi {
         // Checked here too, because the catalog's leader may run an earlier build.
         let view = self.admin.shared().view.load_full();
         if let Some(tenant) = view.policies().tenants().find(|tenant| tenant.name == request.get_ref().name) {
-            tenants::check_keys_can_be_kept(tenant, view.feature_levels().0)?;
+            let checked = tenants::check_keys_can_be_kept(tenant, view.feature_levels().0);
+            self.admin.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &DeleteTenantRequest| {
             let (change, keeps_keys) = tenants::delete(records, &message.name)?;
@@ -114,17 +116,29 @@ impl AccessApi {
     ) -> Result<Response<RotateTenantKeyResponse>, Status> {
         refuse_dry(&request)?;
         let mut message = request.get_ref().clone();
+        let stored = self.store_key(&mut message).await;
+        self.admin.audit_refusal(&request, stored).await?;
+        let decide = |records: &Records, message: &RotateTenantKeyRequest| {
+            let tenant_id = tenants::by_name(records, &message.name)?.tenant_id;
+            let (change, tenant) = tenants::add_key(records, tenant_id, (message.key_id, message.only_opens))?;
+            Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
+        };
+        self.propagate(with(request, message), decide).await
+    }
+
+    /// Generates a key, stores it on every node and sets `key_id`, unless the node that forwarded the request has done so.
+    async fn store_key(&self, message: &mut RotateTenantKeyRequest) -> Result<(), ServiceError> {
         let shared = self.admin.shared();
         let view = shared.view.load_full();
         let found = view.policies().tenants().find(|tenant| tenant.name == message.name).cloned();
         let missing = || ServiceError::NotFound { what: "tenant".into(), name: message.name.clone() };
         let tenant = found.ok_or_else(missing)?;
         if message.key_id != 0 && !shared.key_store.has(tenant.tenant_id, &[message.key_id]) {
-            return Err(refused("only nodes set key_id, after every node has stored that key".to_owned()).into());
+            return Err(refused("only nodes set key_id, after every node has stored that key".to_owned()));
         }
         if message.key_id == 0 {
             if !tenant.is_sealed || tenant.is_erased {
-                return Err(refused(format!("tenant {:?} has no encryption key to rotate", tenant.name)).into());
+                return Err(refused(format!("tenant {:?} has no encryption key to rotate", tenant.name)));
             }
             // The id is random, so that two partly distributed attempts do not give different keys the same id.
             let mut id = [0; 4];
@@ -133,12 +147,7 @@ impl AccessApi {
             message.key_id = u32::from_be_bytes(id).max(1);
             self.keep(vec![TenantKey { tenant_id: tenant.tenant_id, key_id: message.key_id, key: key.into() }]).await?;
         }
-        let decide = |records: &Records, message: &RotateTenantKeyRequest| {
-            let tenant_id = tenants::by_name(records, &message.name)?.tenant_id;
-            let (change, tenant) = tenants::add_key(records, tenant_id, (message.key_id, message.only_opens))?;
-            Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
-        };
-        self.propagate(with(request, message), decide).await
+        Ok(())
     }
 
     /// Stores keys on every node.

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, ListRolesRequest, Role, Tenant, User};
+use kv_client::latest::access::{
+    GetCallerRequest, GetCallerResponse, ListRolesRequest, ListTenantsRequest, Role, Tenant, User,
+};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
-use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, Catalog, GetCatalogRequest, GetNodeStatusRequest, Keyspace, KeyspaceListing, KeyspaceState, Node,
 };
@@ -50,7 +51,13 @@ impl Context {
         let caller = admin.get_caller(GetCallerRequest {}).await.map_err(failed)?;
         let request = GetNodeStatusRequest { brief: true, without_sizes: true };
         let status = admin.get_node_status(request).await.map_err(failed)?.status.unwrap_or_default();
-        Ok(ClusterState { caller, has_cluster_secret: status.is_secured, ..ClusterState::of(&catalog) })
+        let keeps_tenant_keys = admin.list_tenants(ListTenantsRequest {}).await.map_err(failed)?.keeps_deleted_keys();
+        Ok(ClusterState {
+            caller,
+            has_cluster_secret: status.is_secured,
+            keeps_tenant_keys,
+            ..ClusterState::of(&catalog)
+        })
     }
 }
 
@@ -91,7 +98,6 @@ impl ClusterState {
         Self {
             objects,
             protected,
-            keeps_tenant_keys: catalog.feature_level >= KEPT_TENANT_KEYS,
             erased_tenants: erased.map(|tenant| tenant.name.clone()).collect(),
             nodes: catalog.nodes.clone(),
             ..Self::default()

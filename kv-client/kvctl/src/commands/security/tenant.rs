@@ -7,8 +7,6 @@ use kv_client::latest::access::{
     DeleteTenantRequest, EraseTenantRequest, EraseTenantResponse, ListTenantsRequest, RotateTenantKeyRequest,
     SaveTenantRequest, Tenant, TenantListing,
 };
-use kv_client::latest::admin::GetCatalogRequest;
-use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_view::access::{DeletedTenantView, ErasureView, TenantView};
 use kv_view::human;
 use serde_json::json;
@@ -146,8 +144,11 @@ impl Context {
         let listed = self.admin().list_tenants(ListTenantsRequest {}).await.map_err(|error| error.read(&doing))?;
         let mut tenants = listed.tenants.iter().filter_map(|listing| listing.tenant.as_ref());
         let existing = tenants.find(|tenant| tenant.name == name);
-        if existing.is_some_and(Tenant::has_keys) {
-            self.check_keys_are_kept(name, &doing).await?;
+        if existing.is_some_and(Tenant::has_keys) && !listed.keeps_deleted_keys() {
+            let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
+            let advice =
+                "upgrade all nodes and run `kvctl upgrade finish`, or `kvctl tenant erase` to destroy the keys";
+            return Err(Failure::no("REFUSED", why).advise(advice));
         }
         let is_deleted =
             existing.is_none() && listed.deleted_tenants.iter().any(|tenant| tenant.name == name && tenant.has_keys());
@@ -167,17 +168,6 @@ impl Context {
             )
         })?;
         Ok(Exit::Ok)
-    }
-
-    /// Refuses a cluster whose nodes may destroy a deleted tenant's keys without a warning, as earlier builds do.
-    async fn check_keys_are_kept(&self, name: &str, doing: &str) -> Result<(), Failure> {
-        let response = self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read(doing))?;
-        if response.catalog.unwrap_or_default().feature_level >= KEPT_TENANT_KEYS {
-            return Ok(());
-        }
-        let why = format!("this cluster would destroy the encryption keys of tenant {name}, and so its backups");
-        let advice = "upgrade all nodes and run `kvctl upgrade finish`, or `kvctl tenant erase` to destroy the keys";
-        Err(Failure::no("REFUSED", why).advise(advice))
     }
 
     async fn erase(&self, name: &str, confirm: &str) -> Result<Exit, Failure> {
