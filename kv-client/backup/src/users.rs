@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kv_client::latest::Latest;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
-    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, Tenant, User,
+    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, Tenant, User,
 };
 use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
@@ -125,14 +125,7 @@ impl Users {
             if known.is_some_and(|known| !overwrite || known.is_erased) {
                 continue;
             }
-            let request = SaveTenantRequest {
-                name: tenant.name.clone(),
-                create: known.is_none(),
-                operations_per_second: Some(tenant.operations_per_second),
-                bytes: Some(tenant.bytes),
-                connections: Some(tenant.connections),
-                sealed: known.is_none() && tenant.is_sealed,
-            };
+            let request = if known.is_some() { tenant.update_request() } else { tenant.create_request() };
             admin.save_tenant(request).await.doing(|| format!("restore tenant {}", tenant.name))?;
         }
         Ok(())

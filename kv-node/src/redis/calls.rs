@@ -31,6 +31,7 @@ use tokio_util::task::TaskTracker;
 
 use super::large_rounds::LargeRoundClaim;
 use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
+use crate::catalog::edits::keyspaces::default_replicas;
 use crate::errors::internal;
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::validate::grpc_timeout;
@@ -134,9 +135,9 @@ impl Redis {
     /// because the default of earlier releases is 1 while one of three nodes is down.
     pub(super) fn replicas(&self) -> Option<u32> {
         let view = self.shared().view.load();
-        let members = view.members().count() as u32;
+        let replicas = default_replicas(view.members().count());
         // The keyspace `default` is created once the initial nodes have joined.
-        if members >= 3 { Some(3) } else { (view.catalog().keyspaces.len() > 1).then_some(1) }
+        (replicas > 1 || view.catalog().keyspaces.len() > 1).then_some(replicas)
     }
 
     pub(super) fn check_level(&self) -> Result<(), ServiceError> {

@@ -106,7 +106,7 @@ pub fn create(
         cluster.next_keyspace_id - 1
     };
     // In a smaller cluster there is no choice, so `kvctl doctor` reports the keyspace once the cluster has grown.
-    let is_few_by_choice = replicas < REPLICAS_DEFAULT && has_default_size(records);
+    let is_few_by_choice = replicas < default_replicas(member_count(records));
     let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
@@ -299,17 +299,21 @@ impl Plan<'_> {
     }
 }
 
-/// Whether the cluster has enough nodes for the default replication factor. All members count, so that an outage or a
-/// drain cannot lower the default.
-fn has_default_size(records: &Records) -> bool {
-    records.nodes.values().filter(|node| is_member(node)).count() >= REPLICAS_DEFAULT as usize
+/// Returns the replication factor of a keyspace that asks for none. All members count, so that an outage or a drain
+/// cannot lower it.
+#[must_use]
+pub fn default_replicas(members: usize) -> u32 {
+    if members >= REPLICAS_DEFAULT as usize { REPLICAS_DEFAULT } else { 1 }
+}
+
+fn member_count(records: &Records) -> usize {
+    records.nodes.values().filter(|node| is_member(node)).count()
 }
 
 /// Returns the replication factor.
 fn replicas(records: &Records, request: &CreateKeyspaceRequest) -> u32 {
     match request.replicas {
-        0 if has_default_size(records) => REPLICAS_DEFAULT,
-        0 => 1,
+        0 => default_replicas(member_count(records)),
         asked => asked,
     }
 }

@@ -14,7 +14,7 @@ use kv_proto::levels::{KEPT_TENANT_KEYS, SCHEDULES};
 use kv_proto::pb::access::v1::{
     CreateDataKeyRequest, CreateDataKeyResponse, ExportTenantKeysRequest, ExportTenantKeysResponse,
     ImportTenantKeysRequest, ImportTenantKeysResponse, OpenDataKeyRequest, OpenDataKeyResponse, RotateTenantKeyRequest,
-    SaveTenantRequest, Tenant,
+    Tenant,
 };
 use kv_proto::pb::raft::v1::TenantKey;
 use tonic::{Request, Response, Status};
@@ -164,15 +164,7 @@ impl AccessApi {
         request: &Request<ImportTenantKeysRequest>,
         old: &Tenant,
     ) -> Result<Tenant, Status> {
-        let message = SaveTenantRequest {
-            name: old.name.clone(),
-            create: true,
-            operations_per_second: Some(old.operations_per_second),
-            bytes: Some(old.bytes),
-            connections: Some(old.connections),
-            sealed: true,
-        };
-        let made = self.upsert_tenant(with_same_caller(request, message)).boxed().await?;
+        let made = self.upsert_tenant(with_same_caller(request, old.create_request())).boxed().await?;
         Ok(made.into_inner().tenant.unwrap_or_default())
     }
 

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The prefix that makes a secret recognizable wherever it appears.
-const PREFIX: &str = "kvsecret-";
+pub const PREFIX: &str = "kvsecret-";
 
 const BYTES: usize = 32;
 

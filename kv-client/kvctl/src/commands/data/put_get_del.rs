@@ -9,6 +9,8 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use kv_backup::redis_values::release_pages;
+use kv_backup::verify_keys::KeyFiles;
+use kv_client::tls::secret;
 use kv_client::{Entry, TimeToLive};
 use kv_proto::redis_rows::database;
 use kv_view::human;
@@ -23,10 +25,7 @@ use crate::io::lifetime::{self, Lifetime};
 use crate::io::output::{Format, Grid, Text};
 use crate::io::values::{self, Encoding, ValueSource};
 
-/// How a line of a cluster secret file begins, and how an export of tenant keys or backup keys begins.
-const KEY_FILE_PREFIXES: [&str; 2] = ["kvsecret-", "kvtenant"];
-
-/// How much of a file is searched for [`KEY_FILE_PREFIXES`].
+/// How much of a file is searched for cluster secrets and exported keys.
 const KEY_FILE_HEAD_BYTES: u64 = 4096;
 
 /// Arguments of `put`.
@@ -78,8 +77,8 @@ async fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 fn holds_keys(content: &[u8]) -> bool {
-    let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_start);
-    lines.any(|line| KEY_FILE_PREFIXES.iter().any(|prefix| line.starts_with(prefix.as_bytes())))
+    let is_key = |line: &str| line.trim_start().starts_with(secret::PREFIX) || KeyFiles::is_export(line);
+    String::from_utf8_lossy(content).lines().any(is_key)
 }
 
 /// Returns whether a file holds cluster secrets or exported keys. Pipes and devices are not read.
