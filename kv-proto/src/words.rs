@@ -13,6 +13,16 @@ pub fn list<T: ToString>(items: &[T]) -> String {
     }
 }
 
+/// Like [`list`], but names at most `named_max` items and counts the others, as in `1, 2 and 7 more`.
+#[must_use]
+pub fn short_list<T: ToString>(items: &[T], named_max: usize) -> String {
+    let mut words: Vec<String> = items.iter().take(named_max).map(ToString::to_string).collect();
+    if items.len() > named_max {
+        words.push(format!("{} more", items.len() - named_max));
+    }
+    list(&words)
+}
+
 /// Formats node ids as `node 7` or `nodes 2 and 4`; `no node` if there are none.
 #[must_use]
 pub fn nodes<T: ToString>(ids: &[T]) -> String {
@@ -51,6 +61,7 @@ mod tests {
     fn a_list_reads_as_a_person_would_write_it() {
         let lists: [&[u64]; 4] = [&[], &[7], &[1, 2], &[1, 2, 3]];
         assert_eq!(lists.map(list), ["none", "7", "1 and 2", "1, 2 and 3"]);
+        assert_eq!(lists.map(|items| short_list(items, 2)), ["none", "7", "1 and 2", "1, 2 and 1 more"]);
         let nodes: [String; 3] = [nodes::<u64>(&[]), nodes(&[7]), nodes(&[2, 4])];
         assert_eq!(nodes, ["no node", "node 7", "nodes 2 and 4"]);
     }

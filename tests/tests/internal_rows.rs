@@ -21,7 +21,11 @@ struct Site {
 
 impl Site {
     async fn start() -> Result<Self> {
-        let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+        Self::start_with(Settings::default()).await
+    }
+
+    async fn start_with(settings: Settings) -> Result<Self> {
+        let cluster = Cluster::start(settings.nodes(1).shards(1)).await?;
         Ok(Self { client: cluster.client().await?, cluster, directory: tempfile::tempdir()? })
     }
 
@@ -34,6 +38,18 @@ impl Site {
         let directory = self.directory.path().display().to_string();
         let words: Vec<String> = line.split(' ').map(|word| word.replace('@', &directory)).collect();
         kvctl::expect(&self.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>(), code).await
+    }
+
+    /// Returns the method of each refused request in the audit log, in alphabetical order.
+    async fn audited_refusals(&self) -> Result<Vec<String>> {
+        // A change is acknowledged only when its line, and so every earlier line, is on disk.
+        self.run("balance resume").await?;
+        let log: serde_json::Value = serde_json::from_str(&self.run("-o json audit query").await?.stdout)?;
+        let events = log.get("events").and_then(serde_json::Value::as_array).context("no events")?;
+        let refused = events.iter().filter(|event| event["outcome"] != "ok");
+        let mut methods: Vec<String> = refused.map(|event| event["does"].as_str().unwrap_or_default().into()).collect();
+        methods.sort();
+        Ok(methods)
     }
 
     /// Creates three keys in `redis0`, of which the list has pages.
@@ -220,5 +236,38 @@ async fn a_blocked_redis_database_is_copied_whole_and_doctor_reports_it() -> Res
     ensure!(found.stdout.contains(remedy), "{found:?}");
     site.run(remedy).await?;
     ensure!(site.run("redis -n 1 GET key").await?.stdout.contains("value"));
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_the_contacted_node_refuses_is_audited_unless_it_is_a_dry_run() -> Result<()> {
+    let site = Site::start_with(Settings::default().closed()).await?;
+    site.fill_database().await?;
+    site.run("tenant create plain").await?;
+    site.expect("keyspace update redis0 --max-age 1d", 2).await?;
+    site.expect("keyspace create redis1 --range", 2).await?;
+    site.expect("tenant rotate plain", 1).await?;
+    std::fs::write(site.directory.path().join("range.yaml"), "keyspaces: {redis2: {kind: range}}")?;
+    site.expect("apply @/range.yaml --dry-run", 2).await?;
+    let refusals = site.audited_refusals().await?;
+    ensure!(refusals == ["CreateKeyspace", "RotateTenantKey", "UpdateKeyspace"], "{refusals:?}");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_does_not_read_a_redis_database_that_its_user_may_not_read() -> Result<()> {
+    let site = Site::start_with(Settings::default().closed()).await?;
+    site.fill_database().await?;
+    // With a grant for some keys the client gets the routes, so a scan would reach the node and be denied there.
+    site.run("role create observer --grant observe --grant read:redis0:shop:").await?;
+    site.run("user create observer --role observer --no-password").await?;
+    site.run("api-key create observer --out @/observer.key").await?;
+    let mut doctor = kvctl::command(&site.cluster.endpoints(), &[])?;
+    doctor.env("KV_TLS_CA", site.cluster.secured().context("no secret")?.fingerprint.to_string());
+    doctor.env("KV_TOKEN_FILE", site.directory.path().join("observer.key"));
+    let diagnosis = Ran::of(doctor.args(["doctor", "--quick", "-o", "json"])).await?;
+    ensure!(diagnosis.stdout.contains("redis-values-unchecked"), "{diagnosis:?}");
+    let refusals = site.audited_refusals().await?;
+    ensure!(refusals.is_empty(), "{refusals:?}");
     site.cluster.finish().await
 }

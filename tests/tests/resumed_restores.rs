@@ -10,7 +10,7 @@ use kv_client::{Client, Entry};
 use kv_tests::cluster::Cluster;
 use kv_tests::ran::Ran;
 use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::{http, kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -232,5 +232,56 @@ async fn a_resumed_restore_writes_the_missing_redis_values_whole() -> Result<()>
     }
     let now = site.entries("redis1").await?;
     ensure!(written.iter().all(|entry| now.contains(entry)), "a restored value was written again");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_warns_when_it_backs_up_an_unfinished_restore() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let settings = Settings::default().line(format!("backup_folder = {:?}", folder.path()));
+    let site = Site::start(settings.expect("a backup has copied an unfinished restore")).await?;
+    site.fill("b", LARGE_KEYS).await?;
+    site.expect("backup create @", 0).await?;
+    let restore = "backup restore @ --only b --rename b=b2";
+    site.interrupt(restore, "b2", Signal::KILL).await?;
+    site.expect(&format!("backup schedule create nightly {}", folder.path().display()), 0).await?;
+    let (endpoints, address) = (site.cluster.endpoints(), site.cluster.node(1).http_address());
+
+    let warning = "a restore into b2 was running or had been interrupted";
+    let run = kvctl::expect(&endpoints, &["backup", "schedule", "run", "nightly"], 0).await?;
+    ensure!(run.stderr.contains(warning), "{run:?}");
+    wait::until("the catalog to have the warning", HANG_TIMEOUT, || async {
+        ensure!(site.json("backup schedule list").await?["schedules"][0]["warning"].to_string().contains(warning));
+        Ok(())
+    })
+    .await?;
+    let diagnosis = kvctl::expect(&endpoints, &["doctor", "--quick", "-o", "json"], 5).await?.stdout;
+    ensure!(diagnosis.contains("backup-incomplete"), "{diagnosis}");
+    let (_, page) = http::get(&address, "/console/backups").await?;
+    ensure!(page.contains(warning), "{page}");
+
+    site.expect(restore, 0).await?;
+    ensure!(site.json("backup schedule run nightly").await?["warning"] == "");
+    wait::until("the next backup to clear the warning", HANG_TIMEOUT, || async {
+        ensure!(site.json("backup schedule list").await?["schedules"][0]["warning"] == "");
+        Ok(())
+    })
+    .await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_reports_an_unfinished_restore() -> Result<()> {
+    let site = Site::start(Settings::default()).await?;
+    site.fill("b", LARGE_KEYS).await?;
+    site.expect("backup create @", 0).await?;
+    site.interrupt("backup restore @ --only b --rename b=b2", "b2", Signal::KILL).await?;
+    let address = site.cluster.node(1).http_address();
+    wait::until("the alert", HANG_TIMEOUT, || async {
+        let (_, page) = http::get(&address, "/console/alerts").await?;
+        ensure!(page.contains("restore-unfinished") && page.contains("a restore into keyspace b2 is"), "{page}");
+        Ok(())
+    })
+    .await?;
     site.cluster.finish().await
 }

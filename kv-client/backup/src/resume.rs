@@ -14,14 +14,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use kv_client::{CasResult, Client, Timestamp};
 use kv_proto::bookmark::{MAGIC, RESTORE_MARKER_KEY};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 
 /// The timeout of a request for a marker, including any leader elections.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The number of keyspaces that [`unfinished_restores`] reads at once.
+const CONCURRENT_READS: usize = 16;
+
+/// The time limit of [`unfinished_restores`] for all keyspaces together.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies the content of a restore: one keyspace of one cluster at one timestamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +82,18 @@ impl Marker {
 pub async fn unfinished_restore(client: &Client, name: &str) -> kv_client::Result<Option<String>> {
     let entry = client.keyspace(name).get(RESTORE_MARKER_KEY).await?;
     Ok(entry.and_then(|entry| Marker::decode(&entry.value)).map(|marker| marker.origin.command))
+}
+
+/// Returns the result of [`unfinished_restore`] for each of these keyspaces that has one, by name. Omits the keyspaces
+/// that cannot be read in time.
+pub async fn unfinished_restores(client: &Client, names: Vec<String>) -> BTreeMap<String, String> {
+    let read = |name: String| async move {
+        let command = unfinished_restore(client, &name).await.ok()??;
+        Some((name, command))
+    };
+    let reads: Vec<_> = names.into_iter().map(read).collect();
+    let found = stream::iter(reads).buffer_unordered(CONCURRENT_READS).take_until(sleep(SEARCH_TIMEOUT));
+    found.collect::<Vec<_>>().await.into_iter().flatten().collect()
 }
 
 /// The markers of a restore's keyspaces.

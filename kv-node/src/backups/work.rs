@@ -23,10 +23,12 @@ use kv_backup::listing::{self, BackupSelector, Listed};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
+use kv_backup::resume::unfinished_restores;
 use kv_backup::target::Target;
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Timestamp};
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
+use kv_proto::words::short_list;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{self, Scope, contain_future};
 use tokio::runtime::{Builder, Handle};
@@ -56,6 +58,9 @@ const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Timeout for saving a schedule's state in the catalog.
 const SAVE_STATE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The most keyspaces that the warning about a backup names. The catalog stores the warning.
+const KEYSPACES_NAMED_MAX: usize = 10;
 
 /// Runs the worker on the calling thread until cancelled.
 pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &CancellationToken) {
@@ -87,6 +92,29 @@ async fn contained<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 async fn wait_for_store(target: &str) -> Result<()> {
     if target.starts_with("s3://") { Target::open(target, true)?.wait_until_available().await } else { Ok(()) }
+}
+
+/// A finished backup.
+struct Completed {
+    manifest: Manifest,
+    /// Why the backup may lack keys; usually empty.
+    warning: String,
+}
+
+fn restore_warning(backup_id: &str, unfinished: &[&String]) -> String {
+    if unfinished.is_empty() {
+        return String::new();
+    }
+    let names = short_list(unfinished, KEYSPACES_NAMED_MAX);
+    format!("backup {backup_id} may lack keys, because a restore into {names} was running or had been interrupted")
+}
+
+/// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the
+/// backup fails.
+fn remaining_keyspaces(schedule: &BackupSchedule, existing: &[String]) -> Vec<String> {
+    let (remaining, deleted): (Vec<String>, Vec<String>) =
+        schedule.keyspaces.iter().cloned().partition(|name| existing.contains(name));
+    if remaining.is_empty() { deleted } else { remaining }
 }
 
 struct Worker {
@@ -195,7 +223,12 @@ impl Worker {
             Err(error) => Err(error),
         };
         match &made {
-            Ok(manifest) => tracing::info!(schedule = schedule.name, backup = manifest.id, "a backup is done"),
+            Ok(Completed { manifest, warning }) => {
+                tracing::info!(schedule = schedule.name, backup = manifest.id, "a backup is done");
+                if !warning.is_empty() {
+                    tracing::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
+                }
+            }
             Err(error) => tracing::warn!(schedule = schedule.name, %error, "a backup failed"),
         }
         let node_id = self.shared.node().0;
@@ -203,8 +236,9 @@ impl Worker {
             state.tried_ms = begun_ms;
             state.node_id = node_id;
             match &made {
-                Ok(manifest) => {
+                Ok(Completed { manifest, warning }) => {
                     state.done_ms = begun_ms;
+                    state.warning.clone_from(warning);
                     state.failure = String::new();
                     state.done_id.clone_from(&manifest.id);
                     if manifest.base.is_none() {
@@ -216,7 +250,7 @@ impl Worker {
         };
         self.note(&schedule, edit).await;
         match &made {
-            Ok(manifest) => running.succeed(&manifest.id, manifest.base.as_deref()),
+            Ok(Completed { manifest, warning }) => running.succeed(&manifest.id, manifest.base.as_deref(), warning),
             Err(error) => running.fail(error.to_string()),
         }
         let mut state = schedule.state.unwrap_or_default();
@@ -224,7 +258,7 @@ impl Worker {
         state
     }
 
-    async fn make(&self, schedule: &BackupSchedule, is_incremental: bool) -> Result<Manifest> {
+    async fn make(&self, schedule: &BackupSchedule, is_incremental: bool) -> Result<Completed> {
         let target = self.open(schedule).await?;
         // A clock that is ahead would delete backups that are still wanted.
         if schedule.keep_seconds > 0 && self.shared.clock.sample().confirmed.is_some() {
@@ -234,24 +268,19 @@ impl Worker {
                 tracing::warn!(schedule = schedule.name, %error, "cannot delete old backups");
             }
         }
-        let options = Options {
-            keyspaces: self.remaining_keyspaces(schedule).await?,
-            is_incremental,
-            users: schedule.users,
-            whole_or_nothing: true,
-            ..Options::default()
-        };
+        let existing: Vec<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
+        let keyspaces = remaining_keyspaces(schedule, &existing);
+        // A restore may end or begin while the backup runs, so the markers are read before and after it.
+        let copied = if keyspaces.is_empty() { existing } else { keyspaces.clone() };
+        let before = unfinished_restores(&self.client, copied).await;
+        let options =
+            Options { keyspaces, is_incremental, users: schedule.users, whole_or_nothing: true, ..Options::default() };
         let progress = Progress::new(Some(schedule.bytes_per_second).filter(|limit| *limit > 0));
-        create(&self.client, &target, &options, &progress).await
-    }
-
-    /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that
-    /// the backup fails.
-    async fn remaining_keyspaces(&self, schedule: &BackupSchedule) -> Result<Vec<String>> {
-        let existing: BTreeSet<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
-        let (remaining, deleted): (Vec<String>, Vec<String>) =
-            schedule.keyspaces.iter().cloned().partition(|name| existing.contains(name));
-        Ok(if remaining.is_empty() { deleted } else { remaining })
+        let manifest = create(&self.client, &target, &options, &progress).await?;
+        let after = unfinished_restores(&self.client, manifest.keyspaces.keys().cloned().collect()).await;
+        let is_unfinished = |name: &&String| before.contains_key(*name) || after.contains_key(*name);
+        let unfinished: Vec<&String> = manifest.keyspaces.keys().filter(is_unfinished).collect();
+        Ok(Completed { warning: restore_warning(&manifest.id, &unfinished), manifest })
     }
 
     /// Opens the target, and checks that it is the same storage that received the schedule's earlier backups.

@@ -95,12 +95,13 @@ pub struct RunningBackup<'a> {
 }
 
 impl RunningBackup<'_> {
-    /// Records the finished backup, with its base if it is incremental.
-    pub fn succeed(self, backup_id: &str, base_backup_id: Option<&str>) {
+    /// Records the finished backup, with its base if it is incremental. The warning is usually empty.
+    pub fn succeed(self, backup_id: &str, base_backup_id: Option<&str>, warning: &str) {
         self.update(|run| {
             run.set_state(BackupRunState::Done);
             backup_id.clone_into(&mut run.backup_id);
             base_backup_id.unwrap_or_default().clone_into(&mut run.base_backup_id);
+            warning.clone_into(&mut run.warning);
         });
     }
 
@@ -140,11 +141,11 @@ mod tests {
         let regular = runs.start(1);
         let first = request(&runs, 1);
         assert_eq!(request(&runs, 1), first, "waiting requests share a run");
-        regular.succeed("regular", None);
+        regular.succeed("regular", None, "");
         assert!(runs.is_requested(1) && !runs.is_requested(2));
         let backup = runs.start(1);
         let second = request(&runs, 1);
-        backup.succeed("requested", Some("regular"));
+        backup.succeed("requested", Some("regular"), "");
         runs.start(1).fail("disk full".to_owned());
         let done = runs.get(1, first).unwrap();
         assert_eq!(

@@ -10,6 +10,7 @@ mod guard;
 mod console;
 mod rest;
 mod summary;
+mod restore_checks;
 mod call;
 mod barrier;
 mod budget;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kv_proto::pb::access::v1::GetCallerResponse;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetCatalogRequest, GetCatalogResponse, ListKeyspacesRequest, ListLoadsRequest, ListNodesRequest,
     ListSettingsRequest, ListShardsRequest, NodeListing, NodeState, ShardListing,
@@ -22,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::call::Call;
 use crate::problem::Problem;
+use crate::restore_checks::RestoreChecks;
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// After a longer gap between polls, first-seen times are reset, because a finding may have cleared and returned.
@@ -37,6 +39,7 @@ pub(crate) struct Summary {
     pub(crate) kinds: Kinds,
     pub(crate) findings: Vec<Finding>,
     since_ms: BTreeMap<(&'static str, String), u64>,
+    restores: RestoreChecks,
     taken: Instant,
     changes: u64,
 }
@@ -86,9 +89,20 @@ impl Summary {
             kinds,
             findings,
             since_ms,
+            restores: before.map(|before| before.restores.clone()).unwrap_or_default(),
             taken: Instant::now(),
             changes,
         })
+    }
+
+    /// Adds the finding about unfinished restores. Only the console does so, because this reads from the keyspaces.
+    async fn check_restores(&mut self, call: &Call, caller: &GetCallerResponse, before: Option<&Self>) {
+        self.restores.refresh(call, caller, &self.facts.keyspaces).await;
+        let Some(found) = self.restores.finding(&self.facts.keyspaces) else { return };
+        let since_ms = before.and_then(|before| before.since_ms(&found)).unwrap_or(self.facts.now_ms);
+        self.since_ms.insert((found.problem, found.subject.clone()), since_ms);
+        self.findings.push(found);
+        self.findings.sort_by_key(|finding| finding.severity);
     }
 
     /// Computes the capacity report, for which it also asks for the busiest shards.
@@ -121,7 +135,7 @@ impl Summary {
 pub(crate) struct Cache(Mutex<Option<Arc<Summary>>>);
 
 impl Cache {
-    pub(crate) async fn get(&self, call: &Call) -> Result<Arc<Summary>, Problem> {
+    pub(crate) async fn get(&self, call: &Call, caller: &GetCallerResponse) -> Result<Arc<Summary>, Problem> {
         // The cached summary may come from another user's request. This call checks that the caller has the observe
         // permission.
         call.ask(ListKeyspacesRequest {}).await?;
@@ -130,7 +144,9 @@ impl Cache {
         if let Some(fresh) = last.as_ref().filter(|last| last.taken.elapsed() < CACHE_TTL && last.changes == changes) {
             return Ok(Arc::clone(fresh));
         }
-        let summary = Summary::take(call, last.as_deref().filter(|last| last.taken.elapsed() < POLL_GAP_MAX)).await?;
+        let before = last.as_deref().filter(|last| last.taken.elapsed() < POLL_GAP_MAX);
+        let mut summary = Summary::take(call, before).await?;
+        summary.check_restores(call, caller, before).await;
         Ok(Arc::clone(last.insert(Arc::new(summary))))
     }
 }

@@ -1,4 +1,4 @@
-//! Doctor rules for backup schedules that fail, are overdue or name a deleted keyspace.
+//! Doctor rules for backup schedules that fail, are overdue, name a deleted keyspace or copied an unfinished restore.
 
 use std::time::Duration;
 
@@ -16,7 +16,20 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let found = finding(Severity::Warning, "backups-late", subject, what);
         Some(found.help("see the status of all schedules", "kvctl backup schedule list"))
     });
-    found.collect()
+    found.chain(facts.schedules.iter().filter_map(incomplete)).collect()
+}
+
+/// Reports a schedule whose last backup may lack keys. A restore would choose that backup by default.
+fn incomplete(schedule: &BackupSchedule) -> Option<Finding> {
+    let warning = schedule.state.as_ref().map(|state| &state.warning).filter(|warning| !warning.is_empty())?;
+    let subject = format!("schedule {}", schedule.name);
+    let found = finding(Severity::Warning, "backup-incomplete", &subject, format!("in {subject}, {warning}"));
+    Some(
+        found.help(
+            "take another backup when the restore has ended",
+            format!("kvctl backup schedule run {}", schedule.name),
+        ),
+    )
 }
 
 /// Reports a keyspace that a schedule names and skips. No `keyspaces` means that the cluster did not list them.

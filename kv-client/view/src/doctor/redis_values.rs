@@ -29,7 +29,7 @@ pub enum Unfinished {
     Unavailable,
     /// The check reached this time limit.
     TimeLimit(Duration),
-    /// A read failed with this error.
+    /// A read failed with this error, or would have been denied.
     Failed(String),
 }
 

@@ -1,7 +1,14 @@
-//! The doctor finding for an unfinished restore. Only kvctl reports it, since the check reads the data.
+//! The doctor finding for an unfinished restore. It is not part of `diagnose`, since the check reads the data.
 
-use super::{Finding, Severity, finding};
+use super::{Finding, Severity, finding, help};
 use crate::human;
+
+/// Describes keyspaces that restores with unknown commands have not completed.
+pub fn unfinished_without_command(keyspaces: &[String]) -> Finding {
+    let mut found = unfinished("", keyspaces);
+    found.help.insert(0, help("show the command that continues it", "kvctl doctor"));
+    found
+}
 
 /// Describes the keyspaces that the restore with this command has not completed.
 pub fn unfinished(command: &str, keyspaces: &[String]) -> Finding {

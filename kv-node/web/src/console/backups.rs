@@ -19,6 +19,7 @@ const DAY: u64 = 86_400;
 fn status(schedule: &ScheduleView) -> Markup {
     match [&schedule.failure, &schedule.archive_failure].into_iter().find(|why| !why.is_empty()) {
         Some(why) => html! { (state(Tone::Bad, "failing")) p { (why) } },
+        None if !schedule.warning.is_empty() => html! { (state(Tone::Warn, "incomplete")) p { (schedule.warning) } },
         None if schedule.last_backup_ms == 0 => state(Tone::Calm, "none yet"),
         None => state(Tone::Good, "healthy"),
     }

@@ -28,9 +28,11 @@ impl PageContext {
     pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
         let mut context = Self::without_summary(call).await;
         // Without this check, every page view by a user who lacks the permission would add a denial to the audit log.
-        if context.may(Verb::Observe) {
+        if context.may(Verb::Observe)
+            && let Ok(caller) = &context.caller
+        {
             let began = tokio::time::Instant::now();
-            context.summary = Some(summaries.get(&context.call).await);
+            context.summary = Some(summaries.get(&context.call, caller).await);
             context.call.deadline += began.elapsed();
         }
         context

@@ -171,6 +171,9 @@ fn state_text(state: &BackupState, is_behind: bool) -> Text {
     if is_behind {
         return toned("the archive is behind: see the log of shard 1's leader", Tone::Warn);
     }
+    if !state.warning.is_empty() {
+        return toned(&state.warning, Tone::Warn);
+    }
     if state.done_ms == 0 { Text::from("none yet") } else { toned("good", Tone::Good) }
 }
 

@@ -9,11 +9,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use kv_mirror::standby::standbys;
-use kv_proto::ids::SYSTEM_SHARD;
+use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::pb::access::v1::GetCallerRequest;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
 };
 use kv_proto::timestamp;
+use kv_view::access::may_read_all;
 use kv_view::doctor::redis_keyspaces::blocks_redis;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
@@ -55,15 +57,29 @@ impl Context {
         let facts = self.facts(args.quick).await?;
         let mut findings = diagnose(&facts);
         let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
-        findings.extend(redis_values::findings(&self.client, &facts, limit).await);
+        let readable = self.readable_keyspaces(&facts).await;
+        findings.extend(redis_values::findings(&self.client, &facts, &readable, limit).await);
         if !args.quick {
-            findings.extend(restores::findings(&self.client, &facts).await);
+            findings.extend(restores::of_keyspaces(&self.client, &readable).await);
         }
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
         self.output.show(json, |style| render(&facts, &findings, style))?;
         Ok(if problems { Exit::Problems } else { Exit::Ok })
+    }
+
+    /// Returns the keyspaces that serve requests and that the caller may read. A denied read would go to the audit log.
+    async fn readable_keyspaces(&self, facts: &Facts) -> Vec<String> {
+        let keyspaces = facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
+        let mut names: Vec<String> =
+            keyspaces.map(|keyspace| keyspace.name.clone()).filter(|name| is_served(facts, name)).collect();
+        if !names.is_empty()
+            && let Ok(caller) = self.admin().get_caller(GetCallerRequest {}).await
+        {
+            names.retain(|name| may_read_all(&caller, name));
+        }
+        names
     }
 
     /// Collects the cluster's state. Unless `quick` is set, the shards are sampled twice.

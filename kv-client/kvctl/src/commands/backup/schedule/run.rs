@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kv_client::ServiceError;
 use kv_proto::pb::admin::v1::{BackupRun, BackupRunState, GetBackupRunRequest, RunBackupScheduleRequest};
+use kv_view::restore_needs::RestoreNeeds;
 use kv_view::schedules::BackupRunView;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -37,7 +38,7 @@ impl Context {
             let requested = self.write("run a schedule", self.admin().run_backup_schedule(request)).await?;
             self.if_stopped(Failure::interrupted("interrupted").advise(CONTINUES_HINT));
             if let Some(run) = self.await_run(requested.run.unwrap_or_default()).await? {
-                return self.report_run(&run);
+                return self.report_run(&run).await;
             }
         }
         let why = format!("the leader of shard 1 changed {REQUESTS_MAX} times before the backup was done");
@@ -70,8 +71,8 @@ impl Context {
         Ok(Some(run))
     }
 
-    fn report_run(&self, run: &BackupRun) -> Result<(), Failure> {
-        let BackupRun { schedule, target, node_id, backup_id, base_backup_id, failure, .. } = run;
+    async fn report_run(&self, run: &BackupRun) -> Result<(), Failure> {
+        let BackupRun { schedule, target, node_id, backup_id, base_backup_id, failure, warning, .. } = run;
         if run.state() == BackupRunState::Failed {
             let why = format!("the backup of schedule {schedule} failed on node {node_id}: {failure}");
             return Err(Failure::no("BACKUP_FAILED", why));
@@ -80,6 +81,13 @@ impl Context {
             let kind = if base_backup_id.is_empty() { "full" } else { "incremental" };
             format!("node {node_id} wrote the {kind} backup {backup_id} to {target}")
         })?;
+        if !warning.is_empty() {
+            self.output.alert(&format!("warning: {warning}"));
+        }
+        let catalog = self.catalog_or_default().await;
+        if let Some(own) = catalog.backup_schedules.iter().find(|own| own.name == *schedule) {
+            self.show_restore_needs(&RestoreNeeds::of_keyspaces(&catalog, &own.keyspaces));
+        }
         Ok(())
     }
 }

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use super::is_served;
 
-/// Checks all databases at the same time, each for at most `limit`.
-pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) -> Vec<Finding> {
+/// Checks all `readable` databases at the same time, each for at most `limit`.
+pub(super) async fn findings(client: &Client, facts: &Facts, readable: &[String], limit: Duration) -> Vec<Finding> {
     // A standby gets heads before their pages while it copies. Its values are those of its primary.
     let is_standby = |keyspace: &Keyspace| keyspace.link.as_ref().is_some_and(|link| link.role() == LinkRole::Follows);
     let checked =
@@ -24,11 +24,15 @@ pub(super) async fn findings(client: &Client, facts: &Facts, limit: Duration) ->
     let checks = checked.filter_map(|keyspace| {
         let database = database(&keyspace.name)?;
         Some(async move {
-            if is_served(facts, &keyspace.name) {
-                check(client, &keyspace.name, database, limit).await
-            } else {
-                ValueCheck { database, damaged: Vec::new(), unfinished: Some(Unfinished::Unavailable) }
+            if readable.contains(&keyspace.name) {
+                return check(client, &keyspace.name, database, limit).await;
             }
+            let why = if is_served(facts, &keyspace.name) {
+                Unfinished::Failed("this user may not read the whole keyspace".to_owned())
+            } else {
+                Unfinished::Unavailable
+            };
+            ValueCheck { database, damaged: Vec::new(), unfinished: Some(why) }
         })
     });
     join_all(checks).await.iter().flat_map(ValueCheck::findings).collect()
