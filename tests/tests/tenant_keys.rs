@@ -3,6 +3,7 @@
 //! Not here: the content of encrypted backups (`sealed_backup`); the manual's drill (`runbook`).
 
 use std::fs;
+use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::latest::access::{DeleteTenantRequest, ListTenantsRequest};
@@ -10,12 +11,14 @@ use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::{expect, expect_of, kvctl, start, stop};
+use kv_tests::kvctl::{command, expect, expect_of, kvctl, start, stop};
 use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::timeout;
 
 /// A secure cluster in which the encrypted tenant acme has the keyspace orders, and a directory for files.
 struct Shop {
@@ -111,10 +114,11 @@ async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleting_an_unencrypted_tenant_needs_only_the_manage_permission() -> Result<()> {
+async fn deleting_a_tenant_needs_only_the_manage_permission() -> Result<()> {
     let shop = Shop::start(Settings::default().nodes(1)).await?;
     for command in [
         "tenant create plain",
+        "tenant create vault --encrypted",
         "role create manager --grant manage",
         "user create manager --role manager --no-password",
         "api-key create manager --out DIR/manager.key",
@@ -126,6 +130,8 @@ async fn deleting_an_unencrypted_tenant_needs_only_the_manage_permission() -> Re
     let variables = [("KV_TLS_CA", ca.as_str()), ("KV_TOKEN_FILE", key.as_str())];
     expect_of(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "plain"], 0).await?;
     ensure!(!shop.run("tenant list", 0).await?.contains("plain"));
+    expect_of(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "vault"], 0).await?;
+    ensure!(shop.deleted_tenants().await?[0]["name"] == "vault");
     shop.cluster.finish().await
 }
 
@@ -311,5 +317,62 @@ async fn verify_also_needs_the_later_keys_of_the_archive() -> Result<()> {
     stop(archiver).await?;
     shop.run("tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase", 0).await?;
     ensure!(shop.run(&verify("acme.keys"), 0).await?.contains("with its archive"));
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_restore_names_all_missing_keys() -> Result<()> {
+    let shop = Shop::start(Settings::default().nodes(1).line("encrypt_at_rest = true")).await?;
+    for command in [
+        "put greeting hello",
+        "tenant create bank --encrypted",
+        "keyspace create accounts --tenant bank",
+        "-k accounts put account/1 open",
+        "backup create DIR/backups",
+        "tenant keys export acme DIR/acme.keys --passphrase-file DIR/passphrase",
+        "tenant keys export bank DIR/bank.keys --passphrase-file DIR/passphrase",
+        "encryption export-keys DIR/backup.keys --passphrase-file DIR/passphrase",
+    ] {
+        shop.run(command, 0).await?;
+    }
+    // This cluster has another secret, a tenant acme with other keys, and no tenant bank.
+    let other = Shop::start(Settings::default().nodes(1)).await?;
+    let files = shop.directory.path().display().to_string();
+    let restore = format!("backup restore {files}/backups --rename orders=restored");
+    let mut missing = vec!["the cluster secret", "tenant acme", "tenant bank"];
+    for (import, file) in
+        [("tenant keys import", "bank"), ("tenant keys import", "acme"), ("encryption import-keys", "backup")]
+    {
+        let refusal = other.run(&restore, 1).await?;
+        for key in ["the cluster secret", "tenant acme", "tenant bank"] {
+            ensure!(refusal.contains(key) == missing.contains(&key), "{key}: {refusal}");
+        }
+        other.run(&format!("{import} {files}/{file}.keys --passphrase-file DIR/passphrase"), 0).await?;
+        missing.pop();
+    }
+    other.run(&restore, 0).await?;
+    other.cluster.finish().await?;
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archiving_and_running_a_schedule_name_the_keys_that_a_restore_needs() -> Result<()> {
+    const EXPORT: &str = "kvctl tenant keys export acme FILE";
+    let folder = tempfile::tempdir()?;
+    let shop = Shop::start(Settings::default().nodes(1).line(format!("backup_folder = {:?}", folder.path()))).await?;
+    shop.run("keyspace update orders --retention 1h", 0).await?;
+    for (keyspace, needs_keys) in [("orders", true), ("default", false)] {
+        let target = folder.path().join(keyspace);
+        shop.run(&format!("backup schedule create {keyspace} {} --only {keyspace}", target.display()), 0).await?;
+        let output = shop.run(&format!("backup schedule run {keyspace}"), 0).await?;
+        ensure!(output.contains(EXPORT) == needs_keys, "{output}");
+    }
+
+    let mut archive = command(&shop.cluster.endpoints(), &[])?;
+    archive.arg("--cluster-secret").arg(shop.cluster.secured().context("no secret")?.file);
+    let mut archiver = archive.args(shop.arguments("backup archive DIR/archive")).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(archiver.stderr.take().context("no standard error")?).lines();
+    while !timeout(HANG_TIMEOUT, lines.next_line()).await??.context("the archiver has ended")?.contains(EXPORT) {}
+    stop(archiver).await?;
     shop.cluster.finish().await
 }

@@ -19,6 +19,7 @@
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod restore;
+mod missing_keys;
 mod destinations;
 pub mod resume;
 pub mod verify_keys;

@@ -24,6 +24,7 @@ use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
+use crate::missing_keys::KeyCheck;
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
@@ -230,7 +231,8 @@ pub async fn restore_keyspaces<'c>(
     }
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
-    let tenants = existing.check(client, &manifest, &chosen).await?;
+    let keys = KeyCheck { client, target, selected: &selected };
+    let tenants = keys.explain(existing.check(client, &manifest, &chosen)).await?;
     let work = |from: &str, one: &Selected<'_>| {
         existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite)
     };
@@ -249,7 +251,7 @@ pub async fn restore_keyspaces<'c>(
         if let MapEntry::Vacant(vacant) = chains.entry(backup.key()) {
             let chain = vacant.insert(chain(location(backup.is_baseline), backup.manifest.clone()).await?);
             let wants = |name: &str| selected.get(name).is_some_and(|other| other.backup.key() == backup.key());
-            verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress).await?;
+            keys.explain(verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress)).await?;
         }
     }
     let mut jobs = Vec::new();
@@ -259,7 +261,7 @@ pub async fn restore_keyspaces<'c>(
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
         let to = options.destination(from);
         let source = source(chain, (from, to), files(location(backup.is_baseline)))?;
-        let archived = ArchivedChanges::check(files(target), segments.clone(), (source.at, *at)).await?;
+        let archived = keys.explain(ArchivedChanges::check(files(target), segments.clone(), (source.at, *at))).await?;
         let source = Source { at: *at, archived: Some((archived, files(target))), ..source };
         let destination = existing.destination(to, &source.last.settings);
         jobs.push(Job { source, state: source_state(from, one), destination, work: work(from, one)? });

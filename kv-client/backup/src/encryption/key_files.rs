@@ -53,8 +53,7 @@ impl KeyFiles {
         let backup_keys = manifest.backup_key_ids().into_iter();
         let backup_keys = backup_keys.filter(|id| !self.of(None).any(|key| key.id() == *id)).map(secret_named);
         let tenants = manifest.encrypted_tenants().into_iter().filter(|tenant| self.of(Some(tenant)).next().is_none());
-        let missing: BTreeSet<_> =
-            backup_keys.chain(tenants.map(|name| format!("the keys of tenant {name}"))).collect();
+        let missing: BTreeSet<_> = backup_keys.chain(tenants.map(tenant_keys_named)).collect();
         if missing.is_empty() { Ok(()) } else { Err(lacking(&Vec::from_iter(missing).join(" and "))) }
     }
 
@@ -69,7 +68,11 @@ impl KeyFiles {
     }
 }
 
-fn secret_named(id: u32) -> String {
+pub(crate) fn tenant_keys_named(tenant: &str) -> String {
+    format!("the keys of tenant {tenant}")
+}
+
+pub(crate) fn secret_named(id: u32) -> String {
     format!("the cluster secret sha256:{id:08x}")
 }
 

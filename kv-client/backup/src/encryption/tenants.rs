@@ -1,7 +1,7 @@
 //! Finds the encrypted tenant into which a keyspace is restored, and creates it again if it was deleted.
 
 use kv_client::Client;
-use kv_client::latest::access::{ListTenantsRequest, SaveTenantRequest, Tenant};
+use kv_client::latest::access::{ListTenantsRequest, Tenant};
 use kv_client::latest::admin::Keyspace;
 
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -27,10 +27,15 @@ impl DestinationTenants {
         Ok(Self { existing: listed.tenants.into_iter().filter_map(|listing| listing.tenant).collect(), deleted })
     }
 
+    /// Returns the existing tenant of this name, or else the deleted one.
+    pub(crate) fn find(&self, name: &str) -> Option<&Tenant> {
+        self.existing.iter().chain(&self.deleted).find(|tenant| tenant.name == name)
+    }
+
     /// Checks that keyspace `from` of an encrypted tenant can be restored. `existing` is the destination keyspace, if any.
     pub(crate) fn check(&self, from: &str, tenant: &str, existing: Option<&Keyspace>) -> Result<()> {
         let deleted = self.deleted.iter().find(|own| own.name == tenant);
-        let Some(own) = self.existing.iter().find(|own| own.name == tenant).or(deleted) else {
+        let Some(own) = self.find(tenant) else {
             let why = format!(
                 "keyspace {from} is encrypted with the keys of tenant {tenant}, which this cluster does not have"
             );
@@ -66,14 +71,7 @@ impl DestinationTenants {
     /// Creates the deleted tenants again with their last quotas. The cluster gives them their keys back.
     pub(crate) async fn recreate_deleted(&self, client: &Client) -> Result<()> {
         for tenant in &self.deleted {
-            let request = SaveTenantRequest {
-                name: tenant.name.clone(),
-                create: true,
-                operations_per_second: Some(tenant.operations_per_second),
-                bytes: Some(tenant.bytes),
-                connections: Some(tenant.connections),
-                sealed: true,
-            };
+            let request = tenant.create_request();
             client.admin().latest().save_tenant(request).await.doing(|| format!("restore tenant {}", tenant.name))?;
         }
         Ok(())

@@ -2,9 +2,13 @@
 
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::FullTenant;
+use kv_proto::words::short_list;
 
 use super::{Finding, Severity, finding};
 use crate::human;
+
+/// The most tenants that one finding names.
+const TENANTS_NAMED_MAX: usize = 10;
 
 /// A warning and not critical, because the cluster works as configured and serves all other tenants.
 pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
@@ -22,16 +26,24 @@ pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
 }
 
 /// Warns about the tenants whose backups would be lost with the cluster.
-pub(super) fn unexported_keys(tenants: &[Tenant]) -> impl Iterator<Item = Finding> {
+pub(super) fn unexported_keys(tenants: &[Tenant]) -> Option<Finding> {
     let at_risk = tenants.iter().filter(|tenant| tenant.is_backed_up && !tenant.is_exported && !tenant.is_erased);
-    at_risk.map(|Tenant { name, .. }| {
-        let what = format!(
-            "tenant {name} has encrypted backups, but its current key was never exported. No backup contains the keys of \
-             tenants, so if this cluster is lost, the backups that use this key cannot be restored"
-        );
-        finding(Severity::Warning, "tenant-key-not-exported", format!("tenant {name}"), what)
-            .help("export the keys, and store the file apart from the backups", format!("kvctl tenant keys export {name} FILE"))
-    })
+    let names: Vec<&str> = at_risk.map(|tenant| tenant.name.as_str()).collect();
+    let (noun, state, exported) = match names[..] {
+        [] => return None,
+        [name] => ("tenant", "has encrypted backups, but its current key was", name),
+        _ => ("tenants", "have encrypted backups, but their current keys were", "TENANT"),
+    };
+    let subject = format!("{noun} {}", short_list(&names, TENANTS_NAMED_MAX));
+    let what = format!(
+        "{subject} {state} never exported. No backup contains the keys of tenants, so if this cluster is lost, the \
+         backups that need them cannot be restored"
+    );
+    let export = format!("kvctl tenant keys export {exported} FILE");
+    let found = finding(Severity::Warning, "tenant-key-not-exported", subject, what)
+        .help("export the keys, and store the file apart from the backups", export)
+        .help_if(names.len() > TENANTS_NAMED_MAX, "see which tenants' keys are exported", "kvctl tenant list -o json");
+    Some(found)
 }
 
 #[cfg(test)]
@@ -62,5 +74,18 @@ mod tests {
         ];
         assert_eq!(names(&facts), ["warning tenant-key-not-exported tenant acme"]);
         assert_eq!(text(&facts, "tenant-key-not-exported").1, ["kvctl tenant keys export acme FILE"]);
+    }
+
+    #[test]
+    fn tenants_without_an_export_share_one_finding_of_bounded_size() {
+        let mut facts = healthy();
+        let at_risk = |number| Tenant { name: format!("t{number}"), is_backed_up: true, ..Tenant::default() };
+        facts.tenants = (0..2).map(at_risk).collect();
+        assert_eq!(names(&facts), ["warning tenant-key-not-exported tenants t0 and t1"]);
+        facts.tenants = (0..1000).map(at_risk).collect();
+        assert_eq!(names(&facts).len(), 1);
+        let (what, commands) = text(&facts, "tenant-key-not-exported");
+        assert!(what.contains("t8, t9 and 990 more have encrypted backups"), "{what}");
+        assert_eq!(commands, ["kvctl tenant keys export TENANT FILE", "kvctl tenant list -o json"]);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Not here: selecting keyspaces and writing archive files (`kv_backup::archiving`).
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use kv_backup::archiving::{ArchiveEvent, archive};
@@ -67,7 +68,13 @@ impl Context {
             }
             Err(error) => self.output.warn(&format!("a baseline failed and will be retried: {error}")),
         };
+        // The hint must not delay archiving, even if the catalog is unavailable.
+        let hint = async {
+            self.show_future_restore_needs(&only).await;
+            std::future::pending::<Infallible>().await
+        };
         tokio::select! {
+            never = hint => match never {},
             never = baselines.run(&self.client, &target, &report) => match never {},
             ended = archive(&self.client, &target, &only, args.interval, &on_event) => ended.map_err(failed)?,
             // The written files are complete, and the next run resumes after them.
