@@ -16,6 +16,7 @@ use std::time::Duration;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_raft::background;
 use kv_raft::panics::{Scope, contain};
+use kv_raft::ticks;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -32,7 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs the backup schedules whenever this node leads the catalog shard, until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     loop {
-        if cancel.run_until_cancelled(sleep(LEADER_POLL_INTERVAL)).await.is_none() {
+        if cancel.run_until_cancelled(ticks::sleep(LEADER_POLL_INTERVAL)).await.is_none() {
             return;
         }
         if !is_responsible(&shared) {
@@ -62,7 +63,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
                 _ = &mut end => break,
                 // A network file system may hang forever, and must not block shutdown.
                 () = &mut late => return,
-                () = sleep(LEADER_POLL_INTERVAL) => {
+                () = ticks::sleep(LEADER_POLL_INTERVAL) => {
                     if !is_responsible(&shared) {
                         leadership.cancel();
                     }

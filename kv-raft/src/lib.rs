@@ -29,6 +29,7 @@ pub mod transaction;
 pub mod failpoint;
 pub mod panics;
 pub mod tasks;
+pub mod ticks;
 pub mod opaque;
 mod direct;
 mod failure;

@@ -29,6 +29,7 @@ pub mod step;
 pub mod observed;
 pub mod downtime;
 mod transfers;
+mod reports;
 
 #[cfg(test)]
 mod tests;

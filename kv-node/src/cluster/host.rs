@@ -25,7 +25,7 @@ use futures::stream;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_raft::data_engine::ReplicaRecord;
 use kv_raft::failpoint;
-use kv_raft::replica::{RaftContext, Replica, ReplicaSpec, StartError};
+use kv_raft::replica::{Listing, RaftContext, Replica, ReplicaSpec, StartError};
 use kv_raft::types::SplitOrigin;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
@@ -258,11 +258,10 @@ impl Host {
 
     /// Updates the leader cache from the local replicas.
     pub fn note_leaders(&self) {
-        for replica in self.replicas.read().values() {
-            if let Some(leader) = replica.leader() {
-                self.leaders.learn(replica.shard(), LeaderRecord { term: leader.term, node: leader.node });
-            }
-        }
+        let asked = self.leaders.version(self.node);
+        let Listing { replicas, version } = self.context.replicas_since(asked);
+        let led: Vec<_> = replicas.iter().filter_map(|replica| report::led_shard(replica)).collect();
+        self.leaders.learn_report(self.node, asked, version, &led);
     }
 
     /// Sets whether the node's clock allows it to lead.

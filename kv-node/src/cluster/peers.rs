@@ -19,9 +19,9 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, ShardLoad};
 use kv_proto::pb::raft::v1::{
-    DropTenantKeysRequest, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchTenantKeysRequest, Hello,
-    IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, ReplicaStepRequest,
-    ReplicaStepResponse, TenantKey,
+    DropTenantKeysRequest, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchStatusRequest,
+    FetchStatusResponse, FetchTenantKeysRequest, Hello, IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse,
+    KeepTenantKeysRequest, ReplicaStepRequest, ReplicaStepResponse, TenantKey,
 };
 use kv_proto::rpc::Rpc;
 use kv_raft::opaque::Opaque;
@@ -162,11 +162,17 @@ impl Peers {
     /// Fetches a node's status.
     pub async fn status(&self, node: NodeId, asked: GetNodeStatusRequest) -> Result<NodeStatus, ServiceError> {
         let status = self.request(node, asked, STATUS_TIMEOUT).await?.status.unwrap_or_default();
-        if status.node_id != node.0 {
-            let why = format!("node {} responds at the address of node {node}", status.node_id);
-            return Err(ServiceError::Internal { why, outcome: Outcome::NotApplied });
-        }
-        Ok(status)
+        check_responder(node, status.node_id).map(|()| status)
+    }
+
+    /// Fetches a node's status, without the replicas that have not changed. Older builds lack this call.
+    pub async fn fetch_status(
+        &self,
+        node: NodeId,
+        request: FetchStatusRequest,
+    ) -> Result<FetchStatusResponse, ServiceError> {
+        let response = self.request(node, request, STATUS_TIMEOUT).await?;
+        check_responder(node, response.status.as_ref().map_or(0, |status| status.node_id)).map(|()| response)
     }
 
     /// Makes an idempotent call, and repeats it if it failed at once. The first call after a connection has ended fails,
@@ -224,6 +230,14 @@ impl Peers {
     fn dialled<'a>(&'a self, address: &'a str) -> &'a str {
         if address == self.own.advertised { &self.own.local } else { address }
     }
+}
+
+fn check_responder(node: NodeId, responder: u64) -> Result<(), ServiceError> {
+    if responder == node.0 {
+        return Ok(());
+    }
+    let why = format!("node {responder} responds at the address of node {node}");
+    Err(ServiceError::Internal { why, outcome: Outcome::NotApplied })
 }
 
 /// Wraps a message in a request with a timeout, which the client side enforces too.

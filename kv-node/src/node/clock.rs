@@ -9,7 +9,8 @@ use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::{Clock, TimeBasis};
 use kv_raft::replica::Replica;
-use tokio::time::{Instant, sleep};
+use kv_raft::ticks;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -18,7 +19,7 @@ use crate::cluster::host::clocks::{ClockVerdict, Comparison};
 use crate::observe::readiness::Check;
 
 /// Between comparisons, and so about how long it takes to follow a step that the peers confirm.
-const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
+const COMPARE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The interval between scans of all replicas for the newest commit. In between, only awake replicas can raise it.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +68,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
         shared.host.set_has_shard_ahead(shared.clock.excess(data_commit).is_some());
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = sleep(COMPARE_INTERVAL) => {}
+            () = ticks::sleep(COMPARE_INTERVAL) => {}
             Ok(()) = compared.changed() => {}
             // The catalog may show that there is no peer to wait for.
             Ok(()) = catalog.changed(), if verdict == ClockVerdict::Open => {}

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
+use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -101,7 +102,7 @@ pub async fn watch(
     let mut files = DiskSpace::Plenty;
     let mut room = DiskSpace::Plenty;
     let mut until_next = Duration::ZERO;
-    while stop.run_until_cancelled(tokio::time::sleep(until_next)).await.is_some() {
+    while stop.run_until_cancelled(ticks::sleep(until_next)).await.is_some() {
         until_next = interval;
         let space = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
             Ok(Ok(space)) => space,

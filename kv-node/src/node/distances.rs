@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::ids::NodeId;
+use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -22,7 +23,7 @@ const SLOW_POLLS_MIN: u32 = 5;
 /// Polls the round-trip times until cancelled.
 pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut seen = BTreeMap::new();
-    while cancel.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(ticks::sleep(POLL_INTERVAL)).await.is_some() {
         for peer in shared.host.context().transport().peers() {
             let node = peer.node;
             let round_trip = peer.round_trip.unwrap_or_default();

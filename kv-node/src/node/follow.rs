@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
+use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{Node, NodeState};
 use kv_proto::pb::raft::v1::{FetchCatalogRequest, FetchCatalogResponse, NodeAddress};
+use kv_raft::ticks;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use crate::catalog::current::CurrentCatalog;
-use crate::catalog::{CatalogView, LeaderRecord, store};
+use crate::catalog::{CatalogView, store};
 use crate::observe::readiness::Check;
 
 /// Interval between polls of the local replica of shard 1. A poll takes microseconds.
@@ -53,7 +54,7 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
         tokio::select! {
             () = cancel.cancelled() => return,
             () = changed.notified() => {}
-            () = tokio::time::sleep(pause) => {}
+            () = ticks::sleep(pause) => {}
         }
     }
 }
@@ -78,7 +79,7 @@ fn catalog_check(view: &CatalogView, node: NodeId) -> Check {
 /// Returns the `content` readiness check. A quarantined replica is only a warning, since the other replicas still
 /// serve.
 fn content(shared: &NodeShared) -> Check {
-    let wrong = shared.host.replicas().into_iter().filter(|replica| replica.is_quarantined());
+    let wrong = shared.host.context().polled().into_iter().filter(|replica| replica.is_quarantined());
     let wrong: Vec<String> = wrong.map(|replica| replica.shard().to_string()).collect();
     if wrong.is_empty() {
         return Check::Passed;
@@ -127,7 +128,7 @@ async fn fetch(shared: &Arc<NodeShared>, turn: usize) -> bool {
 
 /// Updates the leader cache from local replicas and from all peers, until cancelled.
 pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    while cancel.run_until_cancelled(tokio::time::sleep(GOSSIP_INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(ticks::sleep(GOSSIP_INTERVAL)).await.is_some() {
         shared.host.note_leaders();
         shared.readiness.set("content", content(&shared));
         let asks = others(&shared).into_iter().map(|node| {
@@ -143,6 +144,7 @@ pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) 
 
 /// Fetches catalog updates and gossip from a node. Returns whether it responded.
 async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
+    let have_replicas_version = shared.leaders.version(node);
     let request = FetchCatalogRequest {
         cluster_id: shared.cluster_id().to_owned(),
         have_version: shared.view.load().version(),
@@ -150,10 +152,11 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
         from_node_id: shared.node().0,
         takes_difference: true,
         followed_shards: shared.followed.lock().clone(),
+        have_replicas_version,
     };
     let fetch = |request| async move {
         let response = shared.peers.fetch_catalog(node, request).await?;
-        note(shared, node, &response);
+        note(shared, node, have_replicas_version, &response);
         Ok::<_, ServiceError>(response)
     };
     match take_in(&shared.current, request, fetch).await {
@@ -175,15 +178,12 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
 }
 
 /// Records the gossip in a response: audit log position, tenant usage and shard leaders.
-fn note(shared: &NodeShared, node: NodeId, response: &FetchCatalogResponse) {
+fn note(shared: &NodeShared, node: NodeId, have_replicas_version: u64, response: &FetchCatalogResponse) {
     if let Some(mark) = &response.audit {
         shared.audit.saw(node.0, mark);
     }
     shared.quotas.learn(node.0, response.tenants.clone(), std::time::Instant::now());
-    for led in &response.led {
-        let record = LeaderRecord { term: led.term, node: NodeId(led.leader_node_id) };
-        shared.leaders.learn(ShardId(led.shard_id), record);
-    }
+    shared.leaders.learn_report(node, have_replicas_version, response.replicas_version, &response.led);
 }
 
 /// Fetches and applies a catalog delta. Falls back to the full catalog if the delta does not apply.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
-use tokio::time::sleep;
+use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -79,7 +79,7 @@ async fn record_events(shared: &NodeShared) {
     let mut outages = OutageDetector::default();
     let mut since_us = 0;
     loop {
-        sleep(POLL_INTERVAL).await;
+        ticks::sleep(POLL_INTERVAL).await;
         for node in neighbours(shared) {
             let is_alive = shared.host.context().transport().alive(NodeId(node));
             outages.observe(node, is_alive).into_iter().for_each(record);
@@ -126,7 +126,7 @@ async fn copy_histories(shared: &NodeShared) {
             }
         }
         progress.extend(join_all(copies).await);
-        sleep(POLL_INTERVAL).await;
+        ticks::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -14,7 +14,8 @@ use futures::future::join_all;
 use kv_keys::backup_key;
 use kv_proto::ids::NodeId;
 use kv_proto::words;
-use tokio::time::{Instant, sleep};
+use kv_raft::ticks;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -44,7 +45,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut progress = Progress { next_fetch: Instant::now(), unconfirmed: Vec::new() };
     let passes = async {
         loop {
-            sleep(POLL_INTERVAL).await;
+            ticks::sleep(POLL_INTERVAL).await;
             if let Err(error) = pass(&shared, &mut progress).await {
                 tracing::error!(%error, "cannot update the key files: do not retire a cluster secret now");
             }

@@ -10,6 +10,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::pb::admin::v1::{KeyLoad, ShardLoad};
 use kv_proto::pb::raft::v1::FetchLoadsRequest;
 use kv_raft::replica::Replica;
+use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -23,7 +24,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn follow_loads(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut at = Instant::now();
     let mut taken = cpu_time();
-    while cancel.run_until_cancelled(tokio::time::sleep(MEASURE_INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(ticks::sleep(MEASURE_INTERVAL)).await.is_some() {
         let now = Instant::now();
         let taken_now = cpu_time();
         let processor = taken.zip(taken_now).map(|(before, now)| now.saturating_sub(before));

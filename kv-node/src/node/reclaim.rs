@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use kv_proto::ids::ShardId;
 use kv_raft::blocking::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use kv_raft::ticks;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -27,7 +28,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let passes = async {
         let mut schedule = Schedule::default();
         loop {
-            sleep(POLL_INTERVAL).await;
+            ticks::sleep(POLL_INTERVAL).await;
             let due = schedule.due(&candidates(&shared), Instant::now());
             // A compaction writes its output before it deletes its input, so it needs free disk space. A memory node
             // reserves that space.

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
 use kv_net::dial::{Settings, dial};
-use tokio::time::{sleep, timeout};
+use kv_raft::ticks;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
@@ -26,7 +27,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut collector = None;
     let mut fails = false;
-    while cancel.run_until_cancelled(sleep(EXPORT_INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(ticks::sleep(EXPORT_INTERVAL)).await.is_some() {
         let requests = shared.activity.take_unsent();
         if requests.is_empty() {
             continue;

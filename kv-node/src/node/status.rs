@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus};
+use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
+use kv_raft::replica::{Listing, Replica};
 use kv_raft::transport::{PeerState, Refused};
 
 use super::disk::node_space;
@@ -49,7 +51,11 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         may_not_lead_reason: may_not_lead.unwrap_or_default(),
         catalog_version: view.version(),
         peers: peers.iter().map(|peer| peer_status(peer, &shared.config)).collect(),
-        replicas: if asked.brief { Vec::new() } else { replica_statuses(shared, !asked.without_sizes) },
+        replicas: if asked.brief {
+            Vec::new()
+        } else {
+            replica_statuses(shared, &shared.host.replicas(), !asked.without_sizes)
+        },
         pid: u64::from(std::process::id()),
         data_dir: shared.config.data_dir.display().to_string(),
         disk_free_min_bytes: shared.config.disk_free_min,
@@ -70,19 +76,28 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
     }
 }
 
-/// Returns the status of each local replica.
+/// Returns the node's status for the controller, without the dormant replicas that it already knows. Blocking.
 #[must_use]
-pub fn replica_statuses(shared: &Arc<NodeShared>, sizes: bool) -> Vec<ReplicaStatus> {
+pub fn status_since(shared: &Arc<NodeShared>, asked: FetchStatusRequest) -> FetchStatusResponse {
+    let Listing { replicas, version } = shared.host.context().replicas_since(asked.have_replicas_version);
+    let status = NodeStatus {
+        replicas: replica_statuses(shared, &replicas, !asked.without_sizes),
+        ..node_status(shared, GetNodeStatusRequest { brief: true, without_sizes: true })
+    };
+    FetchStatusResponse { status: Some(status), replicas_version: version }
+}
+
+fn replica_statuses(shared: &NodeShared, replicas: &[Arc<Replica>], sizes: bool) -> Vec<ReplicaStatus> {
     let view = shared.view.load();
     let epoch = |shard| view.shard(shard).map_or(Epoch(0), |info| info.epoch());
     let transport = shared.host.context().transport();
-    let status = |replica: &Arc<kv_raft::replica::Replica>| {
+    let status = |replica: &Arc<Replica>| {
         let mut state = if sizes { replica.status() } else { replica.standing() };
         // A follower's progress is invalid once its node was restored from an older copy.
         state.followers.retain(|follower| !transport.is_refused(follower.node));
         replica_status(&state, shared.node().0, epoch(replica.shard()))
     };
-    shared.host.replicas().iter().map(status).collect()
+    replicas.iter().map(status).collect()
 }
 
 /// The largest offset of a peer's wall clock that is still current, in milliseconds.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use kv_keys::backup_key;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::Tenant;
+use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
@@ -38,7 +39,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         if view.policies().tenants().next().is_some() && round.is_multiple_of(SIZES_EVERY) {
             measure(&shared).await;
         }
-        let next = async { drop(tokio::time::timeout(POLL_INTERVAL, version.changed()).await) };
+        let next = async { drop(tokio::time::timeout_at(ticks::deadline(POLL_INTERVAL), version.changed()).await) };
         if cancel.run_until_cancelled(next).await.is_none() {
             return;
         }

@@ -21,6 +21,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{BatchGetRequest, RequestHeader};
 use kv_raft::replica::Replica;
+use kv_raft::ticks;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +35,7 @@ const POLL_INTERVAL_PER_LEASE: Duration = Duration::from_micros(20);
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Hints are taken at most this often, because each time every replica of the node is visited.
+/// Hints are taken at most this often, because each time all replicas that are not dormant are visited.
 const HINT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Leases that one read checks.
@@ -74,7 +75,7 @@ impl Server {
                 }
                 () = sleep_until(next_poll) => {
                     let count = self.add_candidates(&mut waiting, Replica::keeping_leases);
-                    next_poll = Instant::now() + poll_interval(count);
+                    next_poll = ticks::deadline(poll_interval(count));
                 }
             }
             let idle = waiting.keys().copied().filter(|lease_shard| !busy_shards.contains(lease_shard));
@@ -94,7 +95,7 @@ impl Server {
     ) -> usize {
         let view = self.shared.view.load();
         let mut count = 0;
-        for replica in self.shared.host.replicas() {
+        for replica in self.shared.host.context().polled() {
             let leases = leases_of(&replica);
             if leases.is_empty() {
                 continue;

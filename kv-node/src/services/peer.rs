@@ -20,22 +20,23 @@ use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{
     DropTenantKeysRequest, DropTenantKeysResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest,
-    FetchLoadsResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, IntroduceRequest, IntroduceResponse,
-    JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, LedShard, NodeAddress,
-    ReplicaStepRequest, ReplicaStepResponse,
+    FetchLoadsResponse, FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse,
+    IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse,
+    NodeAddress, ReplicaStepRequest, ReplicaStepResponse,
 };
-use kv_raft::replica::{CheckOutcome, MembershipError, Replica};
+use kv_raft::replica::{CheckOutcome, Listing, MembershipError, Replica};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::catalog::edits::nodes;
 use crate::catalog::{CatalogView, Records, ShardInfo};
 use crate::cluster::editor::{EditOptions, ForwardError};
-use crate::cluster::host::report::replica_status;
+use crate::cluster::host::report::{led_shard, replica_status};
 use crate::cluster::membership::members;
 use crate::connections::limits::Peer;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
+use crate::node::status::status_since;
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
 use crate::security::tenants::key_store::KeyStoreError;
@@ -181,22 +182,16 @@ impl PeerApi {
         let is_newer = |version: &u64| *version > request.have_version;
         // After a timeout, the response still carries leaders, addresses and usage.
         let _ = tokio::time::timeout(wait, version.wait_for(is_newer)).await;
-        let led = self.shared.host.replicas().into_iter().filter_map(|replica| {
-            let leader = replica.leader()?;
-            // Only the leader keeps reporting a hibernated shard. The shard was awake when that leader was elected.
-            if leader.replica != replica.replica() && replica.is_hibernated() {
-                return None;
-            }
-            let shard_id = replica.shard().0;
-            let term = leader.term;
-            let leader_node_id = leader.node.0;
-            Some(LedShard { shard_id, term, leader_node_id })
-        });
+        let Listing { mut replicas, version } =
+            self.shared.host.context().replicas_since(request.have_replicas_version);
+        // Only the leader keeps reporting a hibernated shard. The shard was awake when that leader was elected.
+        replicas.retain(|replica| replica.is_leader() || !replica.is_hibernated());
         let view = self.shared.view.load();
         let moved = view.moved().map(|(node, address)| NodeAddress { node_id: node.0, address: address.to_owned() });
         let audit = self.shared.audit.mark();
         Ok(FetchCatalogResponse {
-            led: led.collect(),
+            led: replicas.iter().filter_map(|replica| led_shard(replica)).collect(),
+            replicas_version: version,
             moved: moved.collect(),
             audit,
             tenants: self.shared.quotas.used(),
@@ -418,6 +413,15 @@ impl PeerService for PeerApi {
         let asked = *request.get_ref();
         let shards = kv_raft::blocking::spawn_blocking(move || led_here(&shared, &asked)).await;
         Ok(Response::new(FetchLoadsResponse { shards: shards.map_err(|error| lost(&error))? }))
+    }
+
+    async fn fetch_status(
+        &self,
+        request: Request<FetchStatusRequest>,
+    ) -> Result<Response<FetchStatusResponse>, Status> {
+        let shared = Arc::clone(&self.shared);
+        let status = kv_raft::blocking::spawn_blocking(move || status_since(&shared, request.into_inner())).await;
+        Ok(Response::new(status.map_err(|error| lost(&error))?))
     }
 
     async fn replica_step(

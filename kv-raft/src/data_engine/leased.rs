@@ -95,6 +95,11 @@ impl LeaseIndex {
         self.0.lock().is_some()
     }
 
+    /// Whether the index exists, and has neither a lease nor an attached key.
+    pub(crate) fn is_known_to_be_empty(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(|known| known.leases.is_empty() && known.kept.is_empty())
+    }
+
     /// Discards the index, so that it is reloaded after a change of leader or range.
     pub(crate) fn forget(&self) {
         *self.0.lock() = None;

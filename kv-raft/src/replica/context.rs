@@ -6,14 +6,14 @@
 //! Not here: the periodic tasks (`maintenance`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::ids::{ReplicaId, ShardId};
 use openraft::{Config, SnapshotPolicy};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use super::errors::StartError;
 use super::load;
 use super::purge::{self, PurgeCandidates};
+use super::replica_set::{Listing, ReplicaSet};
 use super::{Replica, maintenance, orphan_logs};
 use crate::clock::{Clock, millis};
 use crate::data_engine::{DataEngine, DataError};
@@ -72,7 +73,7 @@ pub(super) struct Shared {
     /// The read rate limit of checksums, in bytes per second.
     check_rate: AtomicU64,
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
-    replicas: RwLock<BTreeMap<ShardId, Registered>>,
+    pub(super) replicas: ReplicaSet<Replica>,
     pub(super) surplus: PurgeCandidates,
     /// Bytes that went into the log since the process began.
     log_bytes: AtomicU64,
@@ -115,7 +116,7 @@ impl RaftContext {
             started: Instant::now(),
             cancel: CancellationToken::new(),
             checking: tokio::sync::Semaphore::new(1),
-            replicas: RwLock::default(),
+            replicas: ReplicaSet::new(),
             surplus: PurgeCandidates::default(),
             log_bytes: AtomicU64::new(0),
             cores_used: Mutex::default(),
@@ -267,7 +268,12 @@ impl RaftContext {
     /// is known.
     pub fn measure(&self, over: Duration, cpu_time: Option<Duration>) {
         let mut cores_used = self.shared.cores_used.lock();
-        *cores_used = load::measure(&self.shared.replicas(), over, cpu_time, *cores_used);
+        let replicas = self.shared.replicas();
+        *cores_used = load::measure(&replicas, over, cpu_time, *cores_used);
+        // Reads cause load without waking a replica.
+        for replica in replicas.iter().filter(|replica| replica.has_load()) {
+            self.shared.replicas.start_polling(replica.shard);
+        }
     }
 
     /// Returns the node's CPU usage in cores, as a moving average like that of its replicas.
@@ -282,6 +288,19 @@ impl RaftContext {
         self.shared.awake()
     }
 
+    /// Returns the running replicas that are not dormant. They include all that are awake or quarantined, and all
+    /// leaders with leases or with keys attached to leases.
+    #[must_use]
+    pub fn polled(&self) -> Vec<Arc<Replica>> {
+        self.shared.replicas.polled()
+    }
+
+    /// Lists the running replicas, without the dormant ones if the caller's last listing had the current `version`.
+    #[must_use]
+    pub fn replicas_since(&self, version: u64) -> Listing<Replica> {
+        self.shared.replicas.since(version)
+    }
+
     /// Stops the periodic tasks. Stop the replicas before, and the transport and engines after.
     pub async fn shutdown(&self) {
         self.shared.cancel.cancel();
@@ -291,18 +310,6 @@ impl RaftContext {
 
     pub(super) fn shared(&self) -> &Opaque<Shared> {
         &self.shared
-    }
-}
-
-/// A running replica and its hibernation flag.
-struct Registered {
-    replica: Weak<Replica>,
-    hibernated: Arc<AtomicBool>,
-}
-
-impl Registered {
-    fn get(&self) -> Option<Arc<Replica>> {
-        self.replica.upgrade()
     }
 }
 
@@ -316,37 +323,32 @@ impl Shared {
     }
 
     pub(super) fn replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
-        self.replicas.read().get(&shard).and_then(Registered::get)
+        self.replicas.get(shard)
     }
 
     pub(super) fn replicas(&self) -> Vec<Arc<Replica>> {
-        self.replicas.read().values().filter_map(Registered::get).collect()
+        self.replicas.all()
     }
 
-    /// Returns the replicas that are not hibernated. Skipping a hibernated one costs one atomic load.
+    /// Returns the replicas that are not hibernated.
     pub(super) fn awake(&self) -> Vec<Arc<Replica>> {
-        let replicas = self.replicas.read();
-        let awake = replicas.values().filter(|registered| !registered.hibernated.load(Ordering::Relaxed));
-        awake.filter_map(Registered::get).collect()
+        let mut replicas = self.replicas.polled();
+        replicas.retain(|replica| !replica.is_hibernated());
+        replicas
     }
 
     /// Registers a replica. Returns false if the shard already has a running one.
     pub(super) fn register(&self, replica: &Arc<Replica>) -> bool {
         let free = self.transport.registry().insert(replica.shard(), Arc::clone(replica) as Arc<dyn Inbound>);
         if free {
-            let registered =
-                Registered { replica: Arc::downgrade(replica), hibernated: Arc::clone(replica.sleep.hibernated()) };
-            self.replicas.write().insert(replica.shard(), registered);
+            self.replicas.insert(replica.shard(), replica);
         }
         free
     }
 
     pub(super) fn unregister(&self, shard: ShardId, replica: ReplicaId) {
         self.transport.registry().remove(shard, replica);
-        let mut replicas = self.replicas.write();
-        if replicas.get(&shard).and_then(Registered::get).is_none_or(|held| held.replica() == replica) {
-            replicas.remove(&shard);
-        }
+        self.replicas.remove(shard, |held| held.replica() == replica);
     }
 
     /// Records a fatal error. The first reason is kept, and the node reports it once.

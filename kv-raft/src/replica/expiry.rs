@@ -53,6 +53,12 @@ impl Replica {
         }
     }
 
+    /// Returns whether this replica leads, and may have keys to remove by the time `until`.
+    pub(super) fn may_expire_keys(&self, until: Timestamp) -> bool {
+        // The next expiry is unknown during a scan.
+        self.is_leader() && (self.removes_expired.load(Ordering::Acquire) || self.expiries.is_due(until))
+    }
+
     /// Returns the time since the oldest key expired that this leader has yet to delete, according to its last scan.
     #[must_use]
     pub fn expiry_backlog(&self) -> Option<Duration> {

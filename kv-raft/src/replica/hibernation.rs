@@ -56,7 +56,7 @@ pub(super) struct Hibernation {
     /// Milliseconds since the context began.
     last_used: AtomicU64,
     /// Mirrors whether `asleep` is `Some`, for lock-free checks by requests and periodic tasks.
-    hibernated: Arc<AtomicBool>,
+    hibernated: AtomicBool,
     asleep: Mutex<Option<HibernatedRole>>,
     /// Whether the leader is negotiating hibernation.
     dozing: AtomicBool,
@@ -70,17 +70,12 @@ impl Hibernation {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             last_used: AtomicU64::new(now_ms),
-            hibernated: Arc::default(),
+            hibernated: AtomicBool::new(false),
             asleep: Mutex::new(None),
             dozing: AtomicBool::new(false),
             read_rounds: AtomicU64::new(0),
             read_window_start: AtomicU64::new(now_ms),
         }
-    }
-
-    /// Returns the shared hibernation flag, for tasks that scan many replicas.
-    pub(super) fn hibernated(&self) -> &Arc<AtomicBool> {
-        &self.hibernated
     }
 
     /// Returns whether the leader is negotiating hibernation, and so sends no heartbeats.
@@ -139,7 +134,7 @@ impl Replica {
             // Hold the lock throughout, so that waking cannot interleave with hibernating again.
             self.begins_to_ask();
             self.delay_campaign(self.context.timing.election_min);
-            self.sleep.hibernated.store(false, Ordering::SeqCst);
+            self.mark_awake();
             self.touch();
             slept
         };
@@ -156,12 +151,17 @@ impl Replica {
         true
     }
 
+    fn mark_awake(&self) {
+        self.sleep.hibernated.store(false, Ordering::SeqCst);
+        self.context.replicas.start_polling(self.shard);
+    }
+
     /// Hibernates the replica unless it was used after `used_before`. Returns whether it hibernated.
     fn sleep(&self, asleep: HibernatedRole, used_before: u64) -> bool {
         let mut slot = self.sleep.asleep.lock();
         self.sleep.hibernated.store(true, Ordering::SeqCst);
         if self.sleep.last_used.load(Ordering::SeqCst) != used_before || self.stopping.is_cancelled() {
-            self.sleep.hibernated.store(false, Ordering::SeqCst);
+            self.mark_awake();
             return false;
         }
         self.candidacy.leaderless.store(0, Ordering::Release);

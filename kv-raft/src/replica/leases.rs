@@ -65,6 +65,14 @@ impl Replica {
         }
     }
 
+    /// Returns whether this replica leads and has leases or attached keys, or has yet to load or discard their index.
+    pub(super) fn tracks_leases(&self) -> bool {
+        if !self.is_leader() || self.context.data.level() < LEASES {
+            return self.leased.is_known();
+        }
+        self.ends_leases.load(Ordering::Acquire) || !self.leased.is_known_to_be_empty()
+    }
+
     /// Returns whether a lease has expired, or the session clock needs an entry to keep running.
     fn is_due(&self, now: Timestamp) -> bool {
         let clock = || self.view().map(|view| view.session_clock());

@@ -41,7 +41,7 @@ const KEY: u64 = 1000;
 /// The cost per KiB. A 4 KiB value doubles the cost of a put or get.
 const KIBIBYTE: u64 = 1500;
 
-/// A node's baseline CPU usage, about that of a thousand hibernated replicas.
+/// An allowance for a node's baseline CPU usage, which covers a thousand hibernated replicas.
 const OWN_CORES: f64 = 0.02;
 
 /// The maximum factor by which the modelled costs are scaled up. A single client's put costs thirty times as much as
@@ -313,6 +313,11 @@ impl Replica {
     #[must_use]
     pub fn load(&self) -> Option<ReplicaLoad> {
         self.load.recent()
+    }
+
+    /// Returns whether the replica's load in about the last minute is worth reporting.
+    pub(super) fn has_load(&self) -> bool {
+        self.load.recent.lock().cores >= FORGOTTEN_CORES
     }
 
     /// Returns the encoded hot keys, hottest first, each with its share of all accesses. Empty unless the replica is

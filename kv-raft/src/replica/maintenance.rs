@@ -1,7 +1,7 @@
 //! The periodic tasks for all replicas of a node: heartbeats, flushes, expiry, consistency checks, hibernation, and
 //! recovery from a missing leader or quorum.
 //!
-//! Invariants: each task has one timer for all replicas; skipping a hibernated replica costs one flag check.
+//! Invariants: each task has one timer for all replicas; only rare scans visit the dormant replicas (`replica_set`).
 //!
 //! Not here: the hibernation protocol (`hibernation`); log purging (`purge`).
 
@@ -12,15 +12,19 @@ use std::time::{Duration, Instant};
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::Replica;
 use super::checks::paced_interval;
 use super::context::Shared;
-use crate::failpoint;
+use crate::{failpoint, ticks};
 
 /// How often to check whether a flush is due.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check for expired keys. Read results do not depend on it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often all replicas are scanned for work that will be due before the next scan.
+const SCAN_INTERVAL_MS: u64 = 30_000;
 
 /// The lower bound on the interval of polling for due consistency checks.
 const CHECK_POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -41,8 +45,7 @@ pub(super) async fn watch_storage(shared: Arc<Shared>) {
 
 /// Flushes after the flush interval or after enough log bytes, but never without new entries.
 pub(super) async fn flush(shared: Arc<Shared>) {
-    let mut ticks = interval(FLUSH_POLL_INTERVAL.min(shared.timing.flush_interval));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks::interval(FLUSH_POLL_INTERVAL.min(shared.timing.flush_interval));
     let mut flushed_at = Instant::now();
     let mut flushed_bytes = 0;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -75,10 +78,9 @@ pub(super) async fn flush_once(shared: &Shared) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs `work` now and after each `period` until shutdown. A late run delays the following ones.
-async fn repeat(shared: &Shared, period: Duration, work: impl Fn()) {
-    let mut ticks = interval(period);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Runs `work` once per `period` until shutdown.
+async fn repeat(shared: &Shared, period: Duration, mut work: impl FnMut()) {
+    let mut ticks = ticks::interval(period);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         work();
     }
@@ -99,44 +101,70 @@ pub(super) async fn hibernate_idle(shared: Arc<Shared>) {
 pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
     let period = (check / 16).clamp(CHECK_POLL_INTERVAL_MIN, CHECK_POLL_INTERVAL_MAX);
     // The size of all replicas is costly to measure, so it is refreshed only twice per interval.
-    let measured = parking_lot::Mutex::new((Instant::now(), 0_u64));
+    let mut measured_at = Instant::now();
+    let mut bytes = 0;
     let poll = || {
         let replicas = shared.replicas();
-        let mut measured = measured.lock();
-        let (measured_at, bytes) = &mut *measured;
         if measured_at.elapsed() >= check / 2 {
-            *measured_at = Instant::now();
-            *bytes = replicas.iter().map(|replica| shared.data.estimated_bytes(replica.shard)).sum();
+            measured_at = Instant::now();
+            bytes = replicas.iter().map(|replica| shared.data.estimated_bytes(replica.shard)).sum();
         }
-        let paced = paced_interval(check, *bytes, shared.check_rate());
+        let paced = paced_interval(check, bytes, shared.check_rate());
         replicas.iter().for_each(|replica| replica.consider_check(check, paced));
     };
     repeat(&shared, period, poll).await;
 }
 
-/// Expires keys and leases, and applies retention settings, on the shards that this node leads.
+/// Expires keys and leases, and applies retention settings, on the shards that this node leads. Decides which replicas
+/// are dormant.
 pub(super) async fn expire(shared: Arc<Shared>) {
+    // The times that the last scan covers. A step of the clock ends them too.
+    let mut scanned = 0..0;
     let poll = || {
-        let Some(now) = shared.clock.millis().map(Timestamp::from_millis) else { return };
-        for replica in shared.replicas() {
+        let Some(now_ms) = shared.clock.millis() else { return };
+        let must_scan = !scanned.contains(&now_ms);
+        if must_scan {
+            scanned = now_ms..now_ms + SCAN_INTERVAL_MS;
+        }
+        let next_scan = Timestamp::from_millis(scanned.end);
+        if must_scan {
+            for replica in shared.replicas().iter().filter(|replica| needs_polls(replica, next_scan)) {
+                shared.replicas.start_polling(replica.shard);
+            }
+        }
+        let now = Timestamp::from_millis(now_ms);
+        for replica in shared.replicas.polled() {
             replica.consider_expired(now);
             replica.consider_leases(now);
             replica.consider_retention(now);
         }
+        shared.replicas.keep_polling(|replica| needs_polls(replica, next_scan));
     };
     repeat(&shared, EXPIRY_POLL_INTERVAL, poll).await;
+}
+
+/// Returns whether a replica has something to report, or may have work by the time `until`.
+fn needs_polls(replica: &Replica, until: Timestamp) -> bool {
+    !replica.is_hibernated()
+        || replica.is_quarantined()
+        || replica.has_load()
+        || replica.may_expire_keys(until)
+        || replica.tracks_leases()
+        || replica.retention_work(until).is_some()
 }
 
 /// Unblocks elections in which the only viable candidate is unfit to lead, or in which voters still hear a leader that
 /// has lost its quorum.
 pub(super) async fn watch_elections(shared: Arc<Shared>) {
-    let poll = || {
+    // The replicas count these polls as election timeouts, so none may come early.
+    let mut polls = interval(shared.timing.election_max);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while shared.cancel.run_until_cancelled(polls.tick()).await.is_some() {
         for replica in shared.awake() {
             replica.consider_standing();
             replica.consider_silence();
         }
-    };
-    repeat(&shared, shared.timing.election_max, poll).await;
+    }
 }
 
 /// Wakes the affected hibernated replicas when a node fails, returns or restarts.

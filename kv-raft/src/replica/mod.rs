@@ -12,6 +12,8 @@ mod confirm;
 
 mod context;
 
+mod replica_set;
+
 mod maintenance;
 
 mod purge;
@@ -78,6 +80,7 @@ pub use self::completions::{ProposeResult, ProposeResults};
 pub use self::context::{ContextParts, DiskSpace, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::reads::ReadMode;
+pub use self::replica_set::Listing;
 
 use self::checks::Checks;
 use self::context::Shared;

@@ -18,13 +18,12 @@ use kv_proto::ids::ShardId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::Replica;
 use super::context::Shared;
-use crate::disk_space;
 use crate::timing::Timing;
 use crate::types::{LogId, ShardRaft};
+use crate::{disk_space, ticks};
 
 /// How often to examine the logs that exceed their normal size.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,8 +81,7 @@ impl PurgeCandidates {
 
 /// Purges logs periodically until shutdown.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut ticks = interval(POLL_INTERVAL.min(shared.timing.flush_interval));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks::interval(POLL_INTERVAL.min(shared.timing.flush_interval));
     let disk_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.total);
     let room = shared.log.memory_budget().unwrap_or_else(|| disk_bytes() / DISK_SHARE);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {

@@ -33,37 +33,54 @@ pub(super) struct DesiredRetention {
     last: AtomicU64,
 }
 
+/// What the leader must commit for the sake of retention.
+pub(super) enum RetentionWork {
+    /// A change of the setting.
+    Change(Box<AdminCommand>),
+    /// A no-op that releases the old versions of an idle shard.
+    Release,
+}
+
 impl Replica {
     /// Sets the desired retention, which takes effect when the leader commits it. The highest epoch wins.
     pub fn set_retention(&self, retention: Duration, epoch: u64) {
-        *self.retention.retention.lock() = Some((millis(retention), epoch));
+        let desired = Some((millis(retention), epoch));
+        let before = std::mem::replace(&mut *self.retention.retention.lock(), desired);
+        if before != desired {
+            self.context.replicas.start_polling(self.shard);
+        }
+    }
+
+    /// Returns the work that is due at the time `at`, if this replica leads.
+    pub(super) fn retention_work(&self, at: Timestamp) -> Option<RetentionWork> {
+        if !self.is_leader() {
+            return None;
+        }
+        let (retention_ms, epoch) = (*self.retention.retention.lock())?;
+        let replica_state = self.context.data.replica_state(self.shard).ok()?;
+        let before_ms = millis(replica_state.retention());
+        let is_newer = epoch > replica_state.retention_epoch() && self.context.data.level() >= LEASES;
+        if before_ms != retention_ms && is_newer {
+            return Some(RetentionWork::Change(Box::new(AdminCommand::Retain { before_ms, retention_ms, epoch })));
+        }
+        let progress = replica_state.progress();
+        let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
+        (progress.is_idle_with_old_versions(at, before_ms.max(IDLE_MS)) && !is_done).then_some(RetentionWork::Release)
     }
 
     /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.
     pub(super) fn consider_retention(&self, now: Timestamp) {
-        if !self.is_leader() {
-            return;
-        }
-        let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
-        let Ok(replica_state) = self.context.data.replica_state(self.shard) else { return };
-        let before_ms = millis(replica_state.retention());
-        let is_newer = epoch > replica_state.retention_epoch() && self.context.data.level() >= LEASES;
-        let admin =
-            (before_ms != retention_ms && is_newer).then_some(AdminCommand::Retain { before_ms, retention_ms, epoch });
-        let progress = replica_state.progress();
-        let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
-        let is_idle = progress.is_idle_with_old_versions(now, before_ms.max(IDLE_MS)) && !is_done;
-        if admin.is_none() && !is_idle || self.retention.is_changing.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        if let Some(replica) = self.arc() {
-            self.tasks.spawn_boxed(replica.change_retention(admin, now));
+        if let Some(work) = self.retention_work(now)
+            && !self.retention.is_changing.swap(true, Ordering::AcqRel)
+            && let Some(replica) = self.arc()
+        {
+            self.tasks.spawn_boxed(replica.change_retention(work, now));
         }
     }
 
     /// Proposes the change or a no-op. After a failure, the leader retries at its next poll.
-    async fn change_retention(self: Arc<Self>, admin: Option<AdminCommand>, now: Timestamp) {
-        if let Some(admin) = admin {
+    async fn change_retention(self: Arc<Self>, work: RetentionWork, now: Timestamp) {
+        if let RetentionWork::Change(admin) = work {
             let changed = self.stopping.run_until_cancelled(self.commit_admin(&admin)).await;
             tracing::info!(shard = %self.shard, order = ?admin, ?changed, "proposed a retention change");
         } else if let Some(Ok(())) = self.stopping.run_until_cancelled(self.reach(now)).await

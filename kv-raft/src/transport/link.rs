@@ -22,7 +22,6 @@ use kv_proto::pb::raft::v1::{ExchangeRequest, ExchangeResponse, Frame, Hello, Re
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -30,7 +29,7 @@ use tonic::transport::Channel;
 
 use super::peers::{PeerCell, PeerStreamGuard};
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX, compression};
-use crate::failpoint;
+use crate::{failpoint, ticks};
 
 /// The maximum queued frames per peer. The appends, heartbeats and votes of a thousand shards fill it only if the peer
 /// hangs.
@@ -51,6 +50,9 @@ const MESSAGES_AHEAD: usize = 1;
 /// The initial backoff between connection attempts.
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
+
+/// The link's heartbeats detect a dead peer. Pings only close the connection that the link has then abandoned.
+const LINK_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A failed call to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -313,10 +315,18 @@ async fn greet(
 
 /// Opens a dedicated connection to a node, with the transport's settings.
 pub(super) async fn connect(inner: &Inner, node: NodeId) -> Result<TransportServiceClient<Channel>, String> {
+    connect_with_pings(inner, node, inner.config.timing.election_max).await
+}
+
+async fn connect_with_pings(
+    inner: &Inner,
+    node: NodeId,
+    every: Duration,
+) -> Result<TransportServiceClient<Channel>, String> {
     failpoint!("transport.connect", "a failpoint".to_owned());
     let address = inner.directory.address(node).ok_or_else(|| format!("the address of node {node} is not known"))?;
     let timing = &inner.config.timing;
-    let pings = Pings { every: timing.election_max, timeout: timing.election_max * 2, while_idle: true };
+    let pings = Pings { every, timeout: timing.election_max * 2, while_idle: true };
     let within = Some(timing.election_max);
     let tls = Some(&inner.config.tls);
     let settings = Settings { within, pings: Some(pings), tls, ..Default::default() };
@@ -329,7 +339,7 @@ pub(super) async fn connect(inner: &Inner, node: NodeId) -> Result<TransportServ
 type Opened = (mpsc::Sender<ExchangeRequest>, Streaming<ExchangeResponse>);
 
 async fn open(inner: &Arc<Inner>, node: NodeId) -> Result<Opened, String> {
-    let mut client = connect(inner, node).await?;
+    let mut client = connect_with_pings(inner, node, LINK_PING_INTERVAL).await?;
     let (outgoing, requests) = mpsc::channel(MESSAGES_AHEAD);
     let hello = ExchangeRequest { hello: Some(inner.introduction(node, 0)), ..ExchangeRequest::default() };
     outgoing.try_send(hello).map_err(|e| e.to_string())?;
@@ -352,11 +362,10 @@ async fn exchange(
     mut incoming: Streaming<ExchangeResponse>,
 ) -> String {
     let timing = &inner.config.timing;
-    let mut hellos = interval(timing.heartbeat);
-    hellos.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut hellos = ticks::interval(timing.heartbeat);
     let mut gathered = VecDeque::new();
     let mut taken = Vec::new();
-    let mut hello_due = false;
+    let mut hello_due = true;
     let mut hello_sent = Instant::now();
     let mut last_answer = Instant::now();
     loop {

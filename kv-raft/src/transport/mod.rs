@@ -369,8 +369,7 @@ impl Inner {
 
 /// Publishes node liveness once per heartbeat interval.
 async fn sweep(inner: Arc<Inner>) {
-    let mut ticks = tokio::time::interval(inner.config.timing.heartbeat);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut ticks = crate::ticks::interval(inner.config.timing.heartbeat);
     while inner.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         inner.peers.sweep(inner.config.timing.silence());
     }

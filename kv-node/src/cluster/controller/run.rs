@@ -1,11 +1,11 @@
-//! The placement controller's loop: poll the nodes, plan, and execute the steps. All of its I/O is here.
+//! The placement controller's loop: poll the nodes, plan, and execute the steps.
 //!
 //! Invariants:
 //! - the controller is active only while this node leads shard 1, which stores the catalog;
 //! - a non-empty plan is recomputed from a linearizable read of the catalog before it is executed;
 //! - rounds do not overlap.
 //!
-//! Not here: deciding on steps (`plan`).
+//! Not here: deciding on steps (`plan`); fetching the nodes' status (`reports`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use futures::stream;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::keys::SLOT_PREFIX_BYTES;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, Shard, SplitShardRequest};
+use kv_proto::pb::admin::v1::{Shard, SplitShardRequest};
 use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{
     AbsorbStep, AddLearnerStep, CedeStep, ChangeVotersStep, FenceStep, FindSplitKeyStep, RemoveLearnerStep,
     ReplicaStepRequest, ReportStep, SplitStep, ThawStep, TransferLeaderStep,
 };
-use kv_raft::failpoint;
 use kv_raft::replica::Replica;
 use kv_raft::types::LogId;
+use kv_raft::{failpoint, ticks};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +33,7 @@ use super::downtime::DowntimeTracker;
 use super::merge::{self, MergeBoundary};
 use super::observed::{Observed, SharedObservation, Sizes};
 use super::plan::plan;
+use super::reports::Reports;
 use super::step::{AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use super::transfers::Transfers;
 use crate::catalog::current::CurrentCatalog;
@@ -47,9 +48,8 @@ use crate::time::now_ms;
 /// Minimum interval between idle rounds, and so the delay in noticing an imbalance or the end of an outage.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// The idle interval is this multiple of a round's duration, up to [`IDLE_INTERVAL_MAX`]. Each round fetches the status
-/// of all replicas, which is the main cost of a thousand idle shards.
-const IDLE_INTERVAL_FACTOR: u32 = 100;
+/// The idle interval grows with the shards, up to [`IDLE_INTERVAL_MAX`], because each round plans for all of them.
+const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(5);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between rounds while work is in progress.
@@ -68,7 +68,7 @@ const CALM_AFTER: Duration = Duration::from_secs(5);
 /// How long the balancer skips a shard after a failed leader transfer.
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Interval between refreshes of the shard sizes.
+/// Interval between refreshes of the shard sizes, which also fetch the status of dormant replicas.
 const SIZE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The same while a shard has no size after a split. It is below [`CALM_AFTER`], because the balancer would take
@@ -80,9 +80,6 @@ const SPLIT_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Maximum number of concurrent steps on Raft groups.
 const STEPS_AT_ONCE: usize = 8;
-
-/// Maximum number of concurrent status requests.
-const NODES_AT_ONCE: usize = 32;
 
 /// Longest wait for one step on a group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -113,6 +110,7 @@ pub struct Controller {
     downtime: DowntimeTracker,
     /// The node's configuration at startup.
     config: Arc<Config>,
+    reports: Reports,
     /// When the nodes were last polled.
     last_poll: Instant,
     /// Shards whose leader could not be moved, and when.
@@ -150,6 +148,7 @@ impl Controller {
             alive: BTreeSet::new(),
             downtime: DowntimeTracker::default(),
             config: Arc::default(),
+            reports: Reports::default(),
             last_poll: now,
             stuck: BTreeMap::new(),
             transfers: Transfers::default(),
@@ -183,16 +182,20 @@ impl Controller {
                 leads = !leads;
                 (self.disturbed, self.last_poll) = (Instant::now(), Instant::now());
                 self.downtime.forget();
+                self.reports = Reports::default();
                 (self.transfers, self.sizes) = (Transfers::default(), None);
                 self.observation.store(None);
                 tracing::info!(leads, "placement controller");
             }
             let begun = Instant::now();
-            let pause = match replica {
-                None => LEADERSHIP_POLL_INTERVAL,
+            let next_round = match replica {
+                None => ticks::deadline(LEADERSHIP_POLL_INTERVAL),
                 Some(replica) => match cancel.run_until_cancelled(self.round(&replica)).await {
-                    Some(true) => BUSY_INTERVAL,
-                    Some(false) => (begun.elapsed() * IDLE_INTERVAL_FACTOR).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
+                    Some(true) => {
+                        self.reports.invalidate();
+                        Instant::now() + BUSY_INTERVAL
+                    }
+                    Some(false) => ticks::deadline(self.idle_interval()),
                     None => return,
                 },
             };
@@ -203,7 +206,7 @@ impl Controller {
             };
             tokio::select! {
                 () = cancel.cancelled() => {}
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep_until(next_round) => {}
                 changed = changed, if leads => {
                     if changed.is_err() {
                         return;
@@ -211,6 +214,12 @@ impl Controller {
                 }
             }
         }
+    }
+
+    fn idle_interval(&self) -> Duration {
+        let shards = self.read.as_ref().map_or(0, |(_, records)| records.shards.len());
+        let interval = IDLE_INTERVAL_PER_SHARD.saturating_mul(u32::try_from(shards).unwrap_or(u32::MAX));
+        interval.clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
     }
 
     /// Runs one round. Returns whether work is in progress.
@@ -277,6 +286,7 @@ impl Controller {
         if let Some((_, records)) = self.read.as_ref().filter(|(read_at, _)| *read_at == applied) {
             return Some(Arc::clone(records));
         }
+        self.reports.invalidate();
         let loaded = kv_raft::blocking::spawn_blocking(move || store::load(&view));
         match loaded.await {
             Ok(Ok(records)) => {
@@ -306,18 +316,8 @@ impl Controller {
             asked.elapsed() < if is_complete { SIZE_REFRESH_INTERVAL } else { MISSING_SIZE_REFRESH_INTERVAL }
         });
         let without_sizes = known.is_some() && records.nodes.values().all(|node| node.silence.is_none());
-        let asked = GetNodeStatusRequest { without_sizes, ..Default::default() };
-        let peers = &self.peers;
-        let ask = |node: u64| async move { (node, peers.status(NodeId(node), asked).await) };
-        let statuses = stream::iter(members.collect::<Vec<_>>()).map(ask).buffer_unordered(NODES_AT_ONCE);
-        let answered = |(node, answer): (u64, Result<NodeStatus, ServiceError>)| async move {
-            answer
-                .inspect_err(|error| tracing::debug!(node, %error, "status request failed"))
-                .ok()
-                .map(|status| (node, status))
-        };
-        let statuses: BTreeMap<u64, NodeStatus> = statuses.filter_map(answered).collect().await;
-        let observed = Observed::new(now_ms(), &statuses);
+        self.reports.poll(&self.peers, members.collect(), without_sizes).await;
+        let observed = Observed::new(now_ms(), &self.reports.statuses);
         let (asked, sizes) = known.filter(|_| without_sizes).unwrap_or_else(|| (Instant::now(), observed.sizes()));
         let observed = observed.with_sizes(&sizes);
         self.sizes = Some((asked, sizes));

@@ -1,4 +1,4 @@
-//! Converts a replica's Raft state and load into the status messages of the admin API.
+//! Converts a replica's Raft state and load into status messages for the admin API and for other nodes.
 //!
 //! Not here: the status of the whole node (`node::status`).
 
@@ -6,8 +6,17 @@ use std::time::Duration;
 
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{OldestLock, ReplicaLag, ReplicaLoad, ReplicaStatus};
+use kv_proto::pb::raft::v1::LedShard;
+use kv_raft::replica::Replica;
 use kv_raft::transaction::UnresolvedTransaction;
 use kv_raft::types::{self, ReplicaState};
+
+/// Returns the leader that a replica knows, if any.
+#[must_use]
+pub fn led_shard(replica: &Replica) -> Option<LedShard> {
+    let leader = replica.leader()?;
+    Some(LedShard { shard_id: replica.shard().0, term: leader.term, leader_node_id: leader.node.0 })
+}
 
 /// Converts a replica's recent load.
 #[must_use]

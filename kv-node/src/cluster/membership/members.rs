@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{IntroduceRequest, IntroduceResponse, Refusal};
+use kv_raft::ticks;
 use kv_raft::transport::Transport;
 use tokio_util::sync::CancellationToken;
 
@@ -134,7 +135,7 @@ impl Members<'_> {
         // node would call all others each second while one is down.
         let mut taken = BTreeSet::new();
         let mut were_connected = BTreeSet::new();
-        while cancel.run_until_cancelled(tokio::time::sleep(DISCOVERY_INTERVAL)).await.is_some() {
+        while cancel.run_until_cancelled(ticks::sleep(DISCOVERY_INTERVAL)).await.is_some() {
             let connected: BTreeSet<NodeId> =
                 self.transport.peers().into_iter().filter(|peer| peer.connected).map(|peer| peer.node).collect();
             let is_missing = |node: NodeId| node != self.identity.node() && !connected.contains(&node);

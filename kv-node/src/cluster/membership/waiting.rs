@@ -13,8 +13,9 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::{
     DropTenantKeysRequest, DropTenantKeysResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest,
-    FetchLoadsResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, IntroduceRequest, IntroduceResponse,
-    JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, ReplicaStepRequest, ReplicaStepResponse,
+    FetchLoadsResponse, FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse,
+    IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse,
+    ReplicaStepRequest, ReplicaStepResponse,
 };
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -113,6 +114,10 @@ impl PeerService for StartupPeerService {
     }
 
     async fn fetch_loads(&self, _: Request<FetchLoadsRequest>) -> Result<Response<FetchLoadsResponse>, Status> {
+        Err(not_ready(&self.readiness).into())
+    }
+
+    async fn fetch_status(&self, _: Request<FetchStatusRequest>) -> Result<Response<FetchStatusResponse>, Status> {
         Err(not_ready(&self.readiness).into())
     }
 

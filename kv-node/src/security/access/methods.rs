@@ -144,6 +144,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("FetchTenantKeys", Node),
             ("DropTenantKeys", Node),
             ("FetchLoads", Node),
+            ("FetchStatus", Node),
         ],
     ),
     ("kv.redis.v1.RedisService", &[("Execute", Authenticated)]),

@@ -20,9 +20,10 @@ use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState
 use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
 use kv_raft::panics::{Scope, contain_future};
+use kv_raft::ticks;
 use kv_raft::transaction::{Commit, TransactionId, UnresolvedTransaction};
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -87,8 +88,7 @@ pub(super) enum Resolution {
 impl Server {
     /// Resolves abandoned transactions until `stop` is cancelled, then cancels and awaits this node's resolution tasks.
     pub async fn resolve_transactions(self, stop: CancellationToken) {
-        let mut polls = interval(RECOVERY_POLL_INTERVAL);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut polls = ticks::interval(RECOVERY_POLL_INTERVAL);
         let mut seen = HashMap::new();
         while stop.run_until_cancelled(polls.tick()).await.is_some() {
             seen = self.poll_unresolved(seen);
