@@ -355,6 +355,21 @@ impl EncodedCommand {
     pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
+
+    /// Returns the session tag, without decoding the rest.
+    pub(crate) fn session(&self) -> Option<SessionTag> {
+        self.split().0
+    }
+
+    /// Returns the encoded conditions and operations.
+    pub(crate) fn without_session(&self) -> &[u8] {
+        self.split().1
+    }
+
+    fn split(&self) -> (Option<SessionTag>, &[u8]) {
+        let (session, read) = bincode::decode_from_slice(&self.bytes, bincode_config()).unwrap_or((None, 0));
+        (session, self.bytes.get(read..).unwrap_or_default())
+    }
 }
 
 /// The commands of one log entry, with the timestamp that the leader assigned (the stamp).

@@ -6,7 +6,7 @@
 
 pub mod replica;
 pub mod transport;
-mod commit_groups;
+mod grouping;
 pub mod recovery;
 pub mod state_machine;
 pub mod data_engine;

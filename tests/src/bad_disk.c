@@ -15,7 +15,7 @@
 enum fault { NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES };
 
 struct control {
-    uint32_t fault, skip, times, hits;
+    uint32_t fault, skip, times, hits, delay_us;
     char part[32], suffix[16];
 };
 
@@ -78,7 +78,7 @@ static int sync_instead(int fd, int *result) {
     if (fault == DIES) dies(hit(fd));
     if (fault != SYNC_FAILS && fault != SYNC_LIES && fault != SLOW) return 0;
     if (!hit(fd)) return 0;
-    if (fault == SLOW) return usleep(100000), 0;
+    if (fault == SLOW) return usleep(control->delay_us), 0;
     *result = fault == SYNC_FAILS ? (int)fail(EIO) : 0;
     return 1;
 }

@@ -9,14 +9,16 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 const SOURCE: &str = include_str!("bad_disk.c");
-/// Of the control file, as the library maps it: four numbers, a part of a path, an ending.
-const NUMBERS_BYTES: usize = 16;
+/// Of the control file, as the library maps it: five numbers, a part of a path, an ending.
+const NUMBERS_BYTES: usize = 20;
 const PART_BYTES: usize = 32;
 const SUFFIX_BYTES: usize = 16;
+const SLOW_SYNC_DELAY: Duration = Duration::from_millis(100);
 
 /// What a call does instead; the numbers are those of bad_disk.c.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +88,17 @@ impl BadDisk {
         self.library.clone()
     }
 
-    /// From here on, in the process that runs and in the next; the hits are counted anew.
+    /// Applies the rule to the running process and the next, and resets the count of hits.
     pub fn arm(&self, rule: Rule) -> Result<()> {
+        self.arm_with_delay(rule, SLOW_SYNC_DELAY)
+    }
+
+    /// Adds `delay` to every sync of every file.
+    pub fn delay_syncs(&self, delay: Duration) -> Result<()> {
+        self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: "", skip: 0, times: u32::MAX }, delay)
+    }
+
+    fn arm_with_delay(&self, rule: Rule, delay: Duration) -> Result<()> {
         self.disarm()?;
         let mut words = vec![0; PART_BYTES + SUFFIX_BYTES];
         for (text, from, length) in [(rule.part, 0, PART_BYTES), (rule.suffix, PART_BYTES, SUFFIX_BYTES)] {
@@ -96,7 +107,7 @@ impl BadDisk {
             place.copy_from_slice(text.as_bytes());
         }
         self.control.write_all_at(&words, NUMBERS_BYTES as u64)?;
-        for (place, number) in [(4, rule.skip), (8, rule.times), (12, 0)] {
+        for (place, number) in [(4, rule.skip), (8, rule.times), (12, 0), (16, u32::try_from(delay.as_micros())?)] {
             self.control.write_all_at(&number.to_ne_bytes(), place)?;
         }
         Ok(self.control.write_all_at(&(rule.fault as u32).to_ne_bytes(), 0)?)

@@ -123,7 +123,7 @@ async fn nodes_too_far_apart_say_so_with_the_settings_that_suit_them() -> Result
     wait::until("doctor to say what helps", WITHIN, || async {
         let found = expect(&endpoints, &["doctor"], 5).await?.stdout;
         ensure!(
-            found.contains("no leader can be elected") && found.contains("set election_timeout_min to 1"),
+            found.contains("leaders lose their quorum") && found.contains("set election_timeout_min to 1"),
             "{found}"
         );
         Ok(())

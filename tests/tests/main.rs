@@ -8,6 +8,7 @@ mod backup;
 mod backup_targets;
 mod bad_days;
 mod bad_disks;
+mod slow_disks;
 mod bad_input;
 mod balance;
 mod capacity;

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ShardListing};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
-use kv_tier::{choose, is_long};
+use kv_tier::{HANG_TIMEOUT, choose, is_long};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_cluster_starts_again_from_disk_with_everything() -> Result<()> {
@@ -22,6 +24,40 @@ async fn a_stopped_cluster_starts_again_from_disk_with_everything() -> Result<()
     cluster.start_all().await?;
     load.verify(&cluster.client().await?).await?;
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_all_nodes_restart_each_shard_holds_one_election_and_a_watch_starts() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let mut admin = cluster.admin().await?;
+    let wide = CreateKeyspaceRequest { name: "wide".to_owned(), shards: choose(30, 300), ..Default::default() };
+    admin.create_keyspace(wide).await?;
+    let before = hibernated_leaders(&cluster).await?;
+    cluster.kill_all().await?;
+    cluster.start_all().await?;
+
+    let keyspace = cluster.client().await?.keyspace("wide");
+    let mut watch = keyspace.watch().await?;
+    keyspace.put("key", "value").await?;
+    tokio::time::timeout(HANG_TIMEOUT, watch.next()).await?.context("the watch ended")??;
+    let after = hibernated_leaders(&cluster).await?;
+    let expected: Vec<_> = before.into_iter().map(|(node, term)| (node, term + 1)).collect();
+    ensure!(after == expected, "nodes and terms of the leaders: {after:?}, expected {expected:?}");
+    cluster.finish().await
+}
+
+/// Waits until all shards of the keyspace `wide` hibernate, and returns the node and term of each leader.
+async fn hibernated_leaders(cluster: &Cluster) -> Result<Vec<(u64, u64)>> {
+    wait::until("all shards to hibernate under their preferred leaders", HANG_TIMEOUT, || async {
+        let leader = |listing: ShardListing| {
+            let preferred = listing.shard?.preferred_leader_replica_id;
+            let leader = listing.replicas.into_iter().find(|replica| replica.replica_id == preferred)?;
+            (leader.role == "leader" && leader.hibernated).then_some((leader.node_id, leader.term))
+        };
+        let shards = cluster.admin().await?.shards("wide").await?;
+        shards.into_iter().map(leader).collect::<Option<_>>().context("some are awake or led by another replica")
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,13 +1,12 @@
 //! A fast ReadIndex: the leader confirms its leadership for linearizable reads without involving the Raft core.
 //!
-//! The read index is the higher of the index that the leader has applied in its own term and the commit index that it
-//! has sent to followers. It covers everything acknowledged or applied anywhere, unless a newer leader exists. None
-//! exists if a majority of voters afterwards still have this leader as their durable vote, because a vote is persisted
-//! before it is granted (Raft dissertation, section 6.4). Each voter therefore only reads its vote from memory.
+//! The read index is the index that the leader has applied in its own term. Followers apply no further than the leader
+//! has, so it covers everything acknowledged or applied anywhere, unless a newer leader exists. None exists if a
+//! majority of voters afterwards still have this leader as their durable vote, because a vote is persisted before it is
+//! granted (Raft dissertation, section 6.4). Each voter therefore only reads its vote from memory.
 //!
-//! A round contacts just enough voters for a majority, preferring those that responded last time, and adds the others
-//! if one is slow or unreachable. A group of three thus sends one request. An occasional round contacts all voters to
-//! find the fastest.
+//! A round contacts just enough voters for a majority, and adds the others if one is slow or unreachable. A group of
+//! three thus sends one request. It goes to the nearest node, so the rounds of all shards share a message.
 //!
 //! Invariants: an index is returned only after a majority confirms the vote of the last applied entry's term; unusual
 //! cases (no applied entry in the leader's term, a follower that does not know the leader, timeouts) fall back to
@@ -33,22 +32,30 @@ use super::quorum::has_majority;
 use crate::transport;
 use crate::types::Membership;
 
-/// One round in this many contacts all voters. That costs almost nothing, and bounds how long a slow voter stays
-/// preferred.
-const ALL_ASKED_EVERY: u32 = 256;
+/// A voter that failed to confirm a round is contacted last for at most this many rounds.
+const SLOW_ROUNDS_MAX: u32 = 256;
 
-/// The voters that confirmed the last round, and the number of rounds since all were contacted.
+/// The voters that recently failed to confirm a round in time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PreferredVoters {
-    confirmed: BTreeSet<u64>,
+pub(super) struct SlowVoters {
+    voters: BTreeSet<u64>,
     rounds: u32,
 }
 
-impl PreferredVoters {
-    /// Starts a round. Returns the voters to contact first, or `None` to contact all.
-    fn next_round(&mut self) -> Option<BTreeSet<u64>> {
-        self.rounds = (self.rounds + 1) % ALL_ASKED_EVERY;
-        (self.rounds > 0).then(|| self.confirmed.clone())
+impl SlowVoters {
+    /// Starts a round. Returns the voters to contact last.
+    fn next_round(&mut self) -> BTreeSet<u64> {
+        self.rounds = (self.rounds + 1) % SLOW_ROUNDS_MAX;
+        if self.rounds == 0 {
+            self.voters.clear();
+        }
+        self.voters.clone()
+    }
+
+    /// Records the outcome of a confirmed round.
+    fn record(&mut self, round: &QuorumRound<'_>) {
+        self.voters.extend(round.hoped.difference(&round.follow).chain(&round.lost));
+        self.voters.retain(|voter| !round.follow.contains(voter));
     }
 }
 
@@ -61,15 +68,16 @@ struct QuorumRound<'m> {
     hoped: BTreeSet<u64>,
     /// The voters that have confirmed the leader, including this replica.
     follow: BTreeSet<u64>,
+    /// The voters that have failed.
+    lost: BTreeSet<u64>,
 }
 
 impl<'m> QuorumRound<'m> {
-    /// Prefers the voters that confirmed the previous round. The order of the others varies by leader, to spread the
-    /// load.
-    fn new(membership: &'m Membership, own: u64, before: &BTreeSet<u64>) -> Self {
+    /// Prefers the voters with the lowest `cost`.
+    fn new<C: Ord>(membership: &'m Membership, own: u64, cost: impl Fn(u64) -> C) -> Self {
         let mut spare: Vec<_> = membership.voter_ids().filter(|voter| *voter != own).collect();
-        spare.sort_by_key(|voter| std::cmp::Reverse((!before.contains(voter), *voter < own, *voter)));
-        Self { membership, spare, hoped: BTreeSet::from([own]), follow: BTreeSet::from([own]) }
+        spare.sort_by_cached_key(|voter| std::cmp::Reverse(cost(*voter)));
+        Self { membership, spare, hoped: BTreeSet::from([own]), follow: BTreeSet::from([own]), lost: BTreeSet::new() }
     }
 
     fn is_confirmed(&self) -> bool {
@@ -106,6 +114,7 @@ impl<'m> QuorumRound<'m> {
     /// Records that a voter failed to respond or has a different vote. A majority without it still suffices.
     fn is_lost(&mut self, voter: u64) {
         self.hoped.remove(&voter);
+        self.lost.insert(voter);
     }
 }
 
@@ -114,7 +123,6 @@ impl Replica {
     /// to openraft.
     pub(super) async fn confirmed_index(&self) -> Option<u64> {
         let applied = self.view().ok()?.applied()?;
-        let index = applied.index.max(self.outbound.sent_committed());
         let vote = self.log.vote().filter(|vote| vote.leader_id == applied.leader_id)?;
         let membership = {
             let metrics = self.raft.metrics();
@@ -124,19 +132,19 @@ impl Replica {
             leads.then(|| Arc::clone(&metrics.membership_config))?
         };
         let membership = membership.membership();
-        let first = self.reads.witnesses().next_round();
-        let mut round = QuorumRound::new(membership, self.replica.0, first.as_ref().unwrap_or(&BTreeSet::new()));
+        let node_of = |voter| membership.get_node(&voter).map(|member| NodeId(member.node));
+        let slow = self.reads.slow_voters().next_round();
+        let mut round = QuorumRound::new(membership, self.replica.0, |voter| {
+            let round_trip = node_of(voter).and_then(|node| self.context.transport.round_trip(node));
+            (slow.contains(&voter), round_trip.unwrap_or(Duration::MAX), node_of(voter))
+        });
         let body = transport::encode_vote_alone(&vote);
         let within = self.votes_within();
         let ask = |voter| {
-            let node = NodeId(membership.get_node(&voter)?.node);
-            let answer = self.send(node, voter, FrameKind::Confirm, body.clone(), within);
+            let answer = self.send(node_of(voter)?, voter, FrameKind::Confirm, body.clone(), within);
             Some(async move { (voter, answer.await) })
         };
         let mut asked = FuturesUnordered::new();
-        if first.is_none() {
-            asked.extend(round.rest().into_iter().filter_map(ask));
-        }
         let began = Instant::now();
         let mut others_at = Some(began + self.witnesses_within());
         while !round.is_confirmed() {
@@ -156,8 +164,8 @@ impl Replica {
                 Ok(false) | Err(_) => round.is_lost(voter),
             }
         }
-        self.reads.witnesses().confirmed = round.follow;
-        Some(index)
+        self.reads.slow_voters().record(&round);
+        Some(applied.index)
     }
 
     /// Returns how long to wait for the preferred voters before contacting the others.
@@ -193,7 +201,7 @@ mod tests {
     #[test]
     fn as_many_are_asked_as_make_a_majority_and_others_for_those_that_are_lost() {
         let membership = membership(&[&[1, 2, 3]]);
-        let mut round = QuorumRound::new(&membership, 2, &BTreeSet::new());
+        let mut round = QuorumRound::new(&membership, 2, std::cmp::Reverse);
         assert_eq!(round.next_asked(), [3], "with itself one other is enough");
         assert!(round.next_asked().is_empty() && !round.is_confirmed(), "nothing is decided before it answers");
         round.is_lost(3);
@@ -203,21 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn those_that_answered_last_are_asked_first() {
+    fn the_nearest_voters_are_contacted_first() {
         let membership = membership(&[&[1, 2, 3, 4, 5]]);
-        let before = BTreeSet::from([1, 2, 4]);
-        assert_eq!(QuorumRound::new(&membership, 1, &before).next_asked(), [2, 4]);
-        assert_eq!(
-            QuorumRound::new(&membership, 4, &BTreeSet::new()).next_asked(),
-            [5, 1],
-            "leaders begin with others"
-        );
+        let round_trip = |voter| [0, 30, 1, 20, 2][usize::try_from(voter).unwrap() - 1];
+        assert_eq!(QuorumRound::new(&membership, 1, round_trip).next_asked(), [3, 5]);
     }
 
     #[test]
     fn while_voters_change_both_sets_are_asked() {
         let membership = membership(&[&[1, 2, 3], &[3, 4, 5]]);
-        let mut round = QuorumRound::new(&membership, 1, &BTreeSet::new());
+        let mut round = QuorumRound::new(&membership, 1, |voter| voter);
         let asked = round.next_asked();
         assert_eq!(asked, [2, 3, 4], "as they come, until both have their majority");
         round.follows(3);
@@ -229,7 +232,7 @@ mod tests {
     #[test]
     fn when_one_is_slow_all_are_asked() {
         let membership = membership(&[&[1, 2, 3]]);
-        let mut round = QuorumRound::new(&membership, 1, &BTreeSet::new());
+        let mut round = QuorumRound::new(&membership, 1, |voter| voter);
         assert_eq!(round.next_asked(), [2]);
         assert_eq!(round.rest(), [3]);
         assert!(round.rest().is_empty() && round.next_asked().is_empty());
@@ -242,7 +245,7 @@ mod tests {
     #[test]
     fn a_round_ends_when_no_majority_is_left() {
         let membership = membership(&[&[1, 2, 3, 4, 5]]);
-        let mut round = QuorumRound::new(&membership, 1, &BTreeSet::new());
+        let mut round = QuorumRound::new(&membership, 1, |voter| voter);
         assert_eq!(round.next_asked(), [2, 3]);
         for (lost, hopeless) in [(2, false), (3, false), (4, true)] {
             round.is_lost(lost);
@@ -252,10 +255,15 @@ mod tests {
     }
 
     #[test]
-    fn now_and_then_all_are_asked() {
-        let mut witnesses = PreferredVoters { confirmed: BTreeSet::from([2]), rounds: 0 };
-        let all: Vec<u32> = (1..=2 * ALL_ASKED_EVERY).filter(|_| witnesses.next_round().is_none()).collect();
-        assert_eq!(all, [ALL_ASKED_EVERY, 2 * ALL_ASKED_EVERY]);
-        assert_eq!(witnesses.next_round(), Some(BTreeSet::from([2])));
+    fn a_voter_that_was_slow_or_failed_is_contacted_last_for_a_limited_number_of_rounds() {
+        let membership = membership(&[&[1, 2, 3, 4, 5]]);
+        let mut round = QuorumRound::new(&membership, 1, |voter| voter);
+        round.rest();
+        round.is_lost(2);
+        [4, 5].into_iter().for_each(|voter| round.follows(voter));
+        let mut slow = SlowVoters { voters: BTreeSet::from([4]), rounds: 0 };
+        slow.record(&round);
+        assert!((1..SLOW_ROUNDS_MAX).all(|_| slow.next_round() == BTreeSet::from([2, 3])));
+        assert!(slow.next_round().is_empty());
     }
 }

@@ -22,10 +22,12 @@ use super::errors::StartError;
 use super::load;
 use super::purge::{self, PurgeCandidates};
 use super::replica_set::{Listing, ReplicaSet};
+use super::slow_replies::SlowReplies;
 use super::{Replica, maintenance, orphan_logs};
 use crate::clock::{Clock, millis};
 use crate::data_engine::{DataEngine, DataError};
 use crate::failure::Failure;
+use crate::grouping::Grouping;
 use crate::log_store::LogEngine;
 use crate::metrics::RaftMetrics;
 use crate::opaque::Opaque;
@@ -75,6 +77,9 @@ pub(super) struct Shared {
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
     pub(super) replicas: ReplicaSet<Replica>,
     pub(super) surplus: PurgeCandidates,
+    /// The groups in which leaders confirm their reads.
+    pub(super) read_groups: Grouping,
+    pub(super) slow_replies: SlowReplies,
     /// Bytes that went into the log since the process began.
     log_bytes: AtomicU64,
     /// The node's recent CPU usage, in cores.
@@ -118,6 +123,8 @@ impl RaftContext {
             checking: tokio::sync::Semaphore::new(1),
             replicas: ReplicaSet::new(),
             surplus: PurgeCandidates::default(),
+            read_groups: Grouping::of_reads(),
+            slow_replies: SlowReplies::default(),
             log_bytes: AtomicU64::new(0),
             cores_used: Mutex::default(),
             failure: Failure::default(),
@@ -387,6 +394,11 @@ impl Shared {
             election_timeout_min: millis(timing.election_min),
             election_timeout_max: millis(timing.election_max),
             enable_pre_vote: Some(true),
+            // `replica::elections` enables them.
+            enable_elect: false,
+            // Followers then apply only what the leader has applied, so a read at the leader never waits for its disk.
+            // The read index of `replica::confirm` depends on it.
+            enable_relaxed_read: Some(true),
             // Without probing, a partial partition can block elections. `replica::quorum` does it instead, and allows
             // for hibernation.
             quorum_loss_probe_interval: None,

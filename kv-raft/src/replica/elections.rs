@@ -9,6 +9,9 @@
 //! that has just saved a vote therefore refuses pre-votes until the other side has had time for its own sync. That
 //! extends the election timeout by the measured sync time, but leaves the leader lease alone.
 //!
+//! After a restart, a replica waits until a majority of the voters' nodes are alive. The former leader then campaigns
+//! first, and the others in turn. A restarted cluster thus holds one election per shard, and its leaders stay balanced.
+//!
 //! Invariants: a replica never campaigns while quarantined or hibernated; safety depends on nothing in this module.
 //!
 //! Not here: leader transfer (`leader_transfer`); deciding that a node is unfit (kv-node, `cluster::host`).
@@ -30,6 +33,9 @@ use crate::types::Membership;
 /// long before.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
+/// The value of [`Candidacy::delayed_until`] while a restarted replica waits for a majority.
+const UNTIL_MAJORITY: u64 = u64::MAX;
+
 /// The state that, together with hibernation, decides whether a replica campaigns. Times are in milliseconds since the
 /// context started.
 pub(super) struct Candidacy {
@@ -44,10 +50,12 @@ pub(super) struct Candidacy {
     delayed_until: AtomicU64,
 }
 
-impl Default for Candidacy {
-    fn default() -> Self {
-        let [heard, leaderless, delayed_until] = Default::default();
-        Self { may_lead: AtomicBool::new(true), switching: Mutex::default(), heard, leaderless, delayed_until }
+impl Candidacy {
+    /// Creates the state of a new or restarted replica.
+    pub(super) fn new(is_new: bool) -> Self {
+        let (switching, heard, leaderless) = Default::default();
+        let delayed_until = AtomicU64::new(if is_new { 0 } else { UNTIL_MAJORITY });
+        Self { may_lead: AtomicBool::new(true), switching, heard, leaderless, delayed_until }
     }
 }
 
@@ -66,21 +74,35 @@ impl Replica {
 
     /// Keeps the replica from campaigning for `delay`, or ends an earlier delay if it is zero.
     pub(super) fn delay_campaign(&self, delay: Duration) {
-        let until = if delay.is_zero() { 0 } else { self.context.now_ms() + millis(delay) };
-        self.candidacy.delayed_until.store(until, Ordering::Release);
+        self.candidacy.delayed_until.store(self.end_of(delay), Ordering::Release);
         self.set_elections();
     }
 
-    /// Ends the delay of [`Replica::delay_campaign`] if it has passed. Called once per heartbeat interval.
+    fn end_of(&self, delay: Duration) -> u64 {
+        if delay.is_zero() { 0 } else { self.context.now_ms() + millis(delay) }
+    }
+
+    /// Ends the delay of a campaign if it has passed. Called at least once per heartbeat interval.
     pub(super) fn end_campaign_delay(&self) {
-        let delayed_until = &self.candidacy.delayed_until;
-        let until = delayed_until.load(Ordering::Acquire);
-        if until != 0
-            && until <= self.context.now_ms()
-            && delayed_until.compare_exchange(until, 0, Ordering::AcqRel, Ordering::Acquire).is_ok()
-        {
+        let next = |until| match until {
+            0 => None,
+            UNTIL_MAJORITY => self.delay_after_restart().map(|delay| self.end_of(delay)),
+            until => (until <= self.context.now_ms()).then_some(0),
+        };
+        if self.candidacy.delayed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).is_ok() {
             self.set_elections();
         }
+    }
+
+    /// Returns how much longer a restarted replica waits, or `None` while it cannot reach a majority.
+    fn delay_after_restart(&self) -> Option<Duration> {
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership = membership.membership();
+        let is_alive =
+            |voter| membership.get_node(&voter).is_some_and(|at| self.context.transport.alive(NodeId(at.node)));
+        let former_leader = self.log.vote().map(|vote| vote.leader_id.node_id);
+        let timeouts = timeouts_after_restart(membership, self.replica.0, former_leader, is_alive)?;
+        Some(self.context.timing.election_max * timeouts)
     }
 
     /// Returns whether the election for which this replica last saved a vote may still be waiting for a sync on another
@@ -130,6 +152,27 @@ impl Replica {
     }
 }
 
+/// Returns the election timeouts for which the restarted replica `own` lets others campaign first, or `None` if no
+/// majority is alive.
+fn timeouts_after_restart(
+    membership: &Membership,
+    own: u64,
+    former_leader: Option<u64>,
+    is_alive: impl Fn(u64) -> bool,
+) -> Option<u32> {
+    /// The former leader's node may be just starting, and a voter's lease may refuse its first attempt.
+    const FOR_FORMER_LEADER: u32 = 2;
+    if membership.get_joint_config().is_empty() || !has_majority(membership, &is_alive) {
+        return None;
+    }
+    if former_leader == Some(own) || membership.voter_ids().eq([own]) {
+        return Some(0);
+    }
+    let before =
+        membership.voter_ids().filter(|voter| *voter < own && Some(*voter) != former_leader && is_alive(*voter));
+    Some(before.fold(FOR_FORMER_LEADER, |timeouts, _| timeouts + 1))
+}
+
 /// Returns the sync time within which enough other voters respond to give `own` a majority. Returns `None` if too few
 /// voters have a `sync_time`, because their nodes are down.
 fn majority_sync_time(
@@ -148,6 +191,20 @@ mod tests {
 
     use super::*;
     use crate::types::Member;
+
+    #[test]
+    fn after_a_restart_the_former_leader_campaigns_first_and_only_with_a_majority() {
+        let voters =
+            |count| Membership::from((1..=count).map(|id| (id, Member { node: id })).collect::<BTreeMap<_, _>>());
+        let timeouts = |alive: &[u64]| {
+            [1, 2, 3].map(|own| timeouts_after_restart(&voters(3), own, Some(2), |at| alive.contains(&at)))
+        };
+        assert_eq!(timeouts(&[1, 2, 3]), [Some(2), Some(0), Some(3)]);
+        assert_eq!(timeouts(&[2, 3])[2], Some(2));
+        assert_eq!(timeouts(&[2]), [None; 3]);
+        assert_eq!(timeouts_after_restart(&voters(1), 1, Some(2), |_| true), Some(0), "the only voter");
+        assert_eq!(timeouts_after_restart(&Membership::default(), 1, None, |_| true), None, "no membership yet");
+    }
 
     #[test]
     fn a_candidate_waits_only_for_the_fastest_majority_of_live_voters() {

@@ -101,6 +101,10 @@ impl Replica {
             Arc::clone(&self).wake_leader();
         }
         let response = self.raft.vote(request).await.map_err(|e| e.to_string())?;
+        if response.vote_granted {
+            // Wait for the winner's first heartbeat as long as for any later one. openraft waits only half as long.
+            self.delay_campaign(self.context.timing.election_max * 2);
+        }
         failpoint!("replica.voted");
         Ok(transport::encode_vote_response(&response))
     }

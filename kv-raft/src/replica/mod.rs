@@ -24,6 +24,7 @@ mod proposals;
 mod entry;
 
 mod completions;
+mod slow_replies;
 
 mod reads;
 
@@ -220,7 +221,7 @@ impl Replica {
             leads: AtomicBool::new(false),
             sleep: Hibernation::new(shared.now_ms()),
             silence: QuorumMonitor::default(),
-            candidacy: Candidacy::default(),
+            candidacy: Candidacy::new(is_new),
             handover: LeaderTransfer::default(),
             expiries,
             leased,
@@ -244,6 +245,7 @@ impl Replica {
             let _ = started.raft.shutdown().await;
             return Err(StartError::Running(shard));
         }
+        started.set_elections();
         started.tasks.spawn_boxed(Arc::clone(&started).observe());
         started.tasks.spawn_boxed(Arc::clone(&started).take_checks(views));
         started.tasks.spawn_boxed(Arc::clone(&started).follow_quarantine());
@@ -378,6 +380,8 @@ impl Replica {
                 status::leader(metrics.current_leader, &metrics.vote, metrics.membership_config.membership())
             };
             self.leader_is(leader);
+            // The only voter of a shard need not wait for the next poll.
+            self.end_campaign_delay();
             if watched.changed().await.is_err() {
                 break;
             }

@@ -27,9 +27,10 @@ use tokio::time::Instant as Deadline;
 
 use super::batching_delay::BatchingDelay;
 use super::completions::{Caller, Callers, ProposeResult, ProposeResults};
+use super::slow_replies::SLOW_ENTRY;
 use super::{ProposeError, Replica};
 use crate::command::{EncodedCommand, Reply};
-use crate::commit_groups::CommitGroups;
+use crate::grouping::Grouping;
 use crate::metrics::Stage;
 
 /// The maximum entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining, except
@@ -130,6 +131,18 @@ impl Queue {
         self.next_deadline_scan = first.map(|first| first.max(now + DEADLINE_POLL_INTERVAL));
         self.waiting = waiting;
         late
+    }
+
+    /// Removes the commands for which `reply_to` has a reply, and returns their callers with it.
+    fn take_answered(&mut self, reply_to: impl Fn(&EncodedCommand) -> Option<Reply>) -> Vec<(Caller, Reply)> {
+        let mut answered = Vec::new();
+        for waiting in self.drain() {
+            match reply_to(&waiting.command) {
+                Some(reply) => answered.push((waiting.caller, reply)),
+                None => _ = self.push(waiting),
+            }
+        }
+        answered
     }
 
     /// Whether an entry may be proposed beside `others` in flight.
@@ -374,7 +387,11 @@ impl Replica {
         crate::panic_failpoint!("replica.enqueue", command.as_bytes());
         self.check_leads().map_err(|error| self.count_overload(error))?;
         self.touch_and_wake();
-        self.commit_groups().command_queued();
+        if let Some(reply) = self.context.slow_replies.find(self.shard, &command, since) {
+            caller().answer(Ok(reply));
+            return Ok((false, false, 0));
+        }
+        self.commit_groups().request_queued();
         let mut queue = self.proposals.queue.lock();
         if queue.silent {
             return Err(ProposeError::NoQuorum);
@@ -386,7 +403,7 @@ impl Replica {
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
-    fn commit_groups(&self) -> &CommitGroups {
+    fn commit_groups(&self) -> &Grouping {
         &self.context.transport.inner().commit_groups
     }
 
@@ -447,22 +464,39 @@ impl Replica {
             let mut commands = Vec::with_capacity(count);
             let mut callers = Vec::with_capacity(count);
             let now = Instant::now();
+            let oldest = taken.first().map_or(now, |waiting| waiting.since);
             for waiting in taken {
                 self.context.metrics.observe_duration(Stage::Queue, now.saturating_duration_since(waiting.since));
                 commands.push(waiting.command);
                 callers.push(waiting.caller);
             }
             let mut callers = Callers::new(callers);
-            let grouped = (bytes < LARGE_BYTES).then(|| groups.join(count));
+            let grouped = (bytes < LARGE_BYTES).then(|| groups.join(count, self.context.read_groups.is_busy()));
             let proposed = self.propose_watched(&commands, &mut callers).await;
             let is_delayed_by_group = grouped.is_some() && groups.is_closed();
             drop(grouped);
             self.proposals.queue.lock().in_flight_bytes -= bytes;
             let is_applied = proposed.is_ok();
+            if let Ok(replies) = &proposed
+                && oldest.elapsed() >= SLOW_ENTRY
+            {
+                self.answer_retries(&commands, replies);
+            }
             callers.answer(proposed);
             if is_applied && !is_delayed_by_group {
                 self.proposals.gather(count, self.reads.readers()).await;
             }
+        }
+    }
+
+    /// Keeps the replies of a slow entry, and answers the retries of its commands that are already queued.
+    fn answer_retries(&self, commands: &[EncodedCommand], replies: &[Reply]) {
+        let slow_replies = &self.context.slow_replies;
+        let now = Instant::now();
+        slow_replies.keep(self.shard, commands, replies, now);
+        let retries = self.proposals.queue.lock().take_answered(|command| slow_replies.find(self.shard, command, now));
+        for (caller, reply) in retries {
+            caller.answer(Ok(reply));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Read consistency: determines the log index that a read must see, and waits until this replica has applied it.
 //!
 //! Linearizable reads use ReadIndex. One quorum round serves all reads that are waiting when it starts, and later reads
-//! wait for the next. Only lease reads replace that round with trust in clocks.
+//! wait for the next. A busy node starts the rounds of all its shards together (`grouping`), so that they share one
+//! message per peer. Only lease reads replace the round with trust in clocks.
 //!
 //! A snapshot read at T must see every commit at or before T, including future ones. Commit timestamps increase in log
 //! order, so any replica that has applied a commit at or after T can serve it. If there is no such commit, the leader
@@ -30,7 +31,7 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::confirm::PreferredVoters;
+use super::confirm::SlowVoters;
 use super::{ReadError, Replica};
 use crate::data_engine::{DataError, ReadView};
 use crate::failpoint;
@@ -94,8 +95,8 @@ pub(super) struct Reads {
     leader: Mutex<Round>,
     /// The send time and result of the last successful request to the leader.
     leader_index: Mutex<Option<(Instant, u64)>>,
-    /// The voters to contact first in a quorum round.
-    witnesses: Mutex<PreferredVoters>,
+    /// The voters to contact last in a quorum round.
+    slow_voters: Mutex<SlowVoters>,
 }
 
 impl Reads {
@@ -116,8 +117,8 @@ impl Reads {
         }
     }
 
-    pub(super) fn witnesses(&self) -> MutexGuard<'_, PreferredVoters> {
-        self.witnesses.lock()
+    pub(super) fn slow_voters(&self) -> MutexGuard<'_, SlowVoters> {
+        self.slow_voters.lock()
     }
 
     /// Returns the cached read index if it was requested within `bound` before `begun`.
@@ -243,6 +244,10 @@ impl Replica {
         loop {
             // Let runnable tasks add more reads. This is free if there are none.
             tokio::task::yield_now().await;
+            let groups = (witness == ReadIndexSource::Quorum).then_some(&self.context.read_groups);
+            if let Some(groups) = groups.filter(|_| !self.reads.quorum.lock().waiting.is_empty()) {
+                groups.turn().await;
+            }
             let readers = {
                 let mut round = self.reads.round(witness).lock();
                 round.waiting.retain(|reader| !reader.is_closed());
@@ -255,6 +260,7 @@ impl Replica {
             };
             self.context.metrics.read_rounds.inc();
             failpoint!("replica.read_round");
+            let _grouped = groups.map(|groups| groups.join(readers.len(), false));
             let confirmed = match witness {
                 ReadIndexSource::Quorum => self.ask_quorum().await,
                 ReadIndexSource::Leader => self.ask_leader().await,
@@ -314,12 +320,13 @@ impl Replica {
         Ok(index)
     }
 
+    /// Returns an index from which the local state covers all acknowledged writes, without messages if the lease is valid.
     async fn lease_index(&self) -> Result<u64, ReadError> {
         if self.handover.lease_given_up.load(Ordering::SeqCst) {
             return self.read_index().await;
         }
         let lease = self.context.timing.election_max.mul_f64(LEASE_USED);
-        let option = LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO);
+        let option = LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO).with_relaxed(true);
         match self.linearizer(option).await {
             Err(ReadError::NoQuorum) => self.read_index().await,
             index => index,

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::STREAM_WINDOW_BYTES;
 use super::deferral::Deferral;
 use crate::codec;
-use crate::commit_groups::CommitGroups;
+use crate::grouping::Grouping;
 use crate::types::{LogId, ShardRaft};
 
 /// The maximum requests in flight per follower: enough to hide a round trip and an fsync. The follower holds them in
@@ -73,12 +73,12 @@ pub(super) struct DelayLimits {
     hurry: Arc<Notify>,
     notice: Duration,
     deferred: Duration,
-    groups: Arc<CommitGroups>,
+    groups: Arc<Grouping>,
 }
 
 impl DelayLimits {
     /// Uses the default delays, which `hurry` can cut short.
-    pub(super) fn until(hurry: Arc<Notify>, groups: Arc<CommitGroups>) -> Self {
+    pub(super) fn until(hurry: Arc<Notify>, groups: Arc<Grouping>) -> Self {
         Self { hurry, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY, groups }
     }
 

@@ -77,8 +77,8 @@ use self::peers::Peers;
 use self::snapshot::Transfers;
 use self::starts::Starts;
 use crate::clock::{Clock, ClockSample};
-use crate::commit_groups::CommitGroups;
 use crate::failure::Failure;
+use crate::grouping::Grouping;
 use crate::log_store::SyncTime;
 use crate::metrics::RaftMetrics;
 use crate::tasks::SpawnBoxed as _;
@@ -155,7 +155,7 @@ pub(crate) struct Inner {
     links: Mutex<HashMap<NodeId, Arc<Link>>>,
     snapshots: Transfers,
     /// Leaders propose in these groups, and their append streams adapt their delays to them.
-    pub(crate) commit_groups: Arc<CommitGroups>,
+    pub(crate) commit_groups: Arc<Grouping>,
     /// Whether this node's disk is nearly full. Heartbeats report it to peers.
     full: AtomicBool,
     /// The sync time of this node's log. Heartbeats report it to peers.
@@ -189,7 +189,7 @@ impl Transport {
             keep_now: Notify::new(),
             outcast: Failure::default(),
             links: Mutex::default(),
-            commit_groups: Arc::default(),
+            commit_groups: Arc::new(Grouping::of_commits()),
             full: AtomicBool::new(false),
             sync_time: OnceLock::new(),
             level: AtomicU32::new(FIRST),
@@ -252,6 +252,11 @@ impl Transport {
     #[must_use]
     pub fn last_heard(&self, node: NodeId) -> Option<Duration> {
         self.inner.peers.last_heard(node)
+    }
+
+    /// Returns the round-trip time to a node, or `None` if it is not alive or not yet measured.
+    pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.inner.peers.round_trip(node, self.inner.config.timing.silence())
     }
 
     /// Returns the longest round trip to a live node, or zero before the first measurement.

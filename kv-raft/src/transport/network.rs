@@ -47,7 +47,6 @@ pub(crate) struct ReplicaAddress {
 /// The state that a replica shares with its outgoing connections.
 #[derive(Debug, Default)]
 pub(crate) struct Outbound {
-    committed: AtomicU64,
     silent: AtomicBool,
     first: AtomicU64,
     /// Per follower, the signal to send delayed requests immediately.
@@ -55,15 +54,6 @@ pub(crate) struct Outbound {
 }
 
 impl Outbound {
-    /// Returns the highest commit index that may have been sent to another replica. It is raised before sending.
-    pub(crate) fn sent_committed(&self) -> u64 {
-        self.committed.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn record_sent_committed(&self, committed: u64) {
-        self.committed.fetch_max(committed, Ordering::AcqRel);
-    }
-
     /// Suspends or resumes heartbeats, which are appends without entries.
     pub(crate) fn set_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::Release);
@@ -194,7 +184,6 @@ impl Connection {
             };
             return Append { answer: Box::pin(std::future::ready(Err(error(silent)))), bytes: 0 };
         }
-        self.outbound.record_sent_committed(request.leader_commit.map_or(0, |id| id.index));
         let body = messages::encode_append(request);
         let bytes = body.len();
         let observed = (!request.entries.is_empty()).then(|| Arc::clone(&self.inner.metrics));

@@ -272,6 +272,12 @@ impl Peers {
         self.cells.read().get(&node).is_some_and(|cell| cell.full.load(Ordering::Relaxed))
     }
 
+    pub(super) fn round_trip(&self, node: NodeId, silence: Duration) -> Option<Duration> {
+        let cells = self.cells.read();
+        let cell = cells.get(&node)?;
+        cell.round_trip().filter(|_| cell.last_heard().is_some_and(|heard| heard <= silence))
+    }
+
     pub(super) fn sync_time(&self, node: NodeId) -> Option<Duration> {
         self.cells.read().get(&node).map(|cell| Duration::from_millis(cell.sync_ms.load(Ordering::Relaxed)))
     }

@@ -1,8 +1,8 @@
 //! Checks whether the network round-trip time to a peer is too long for the Raft election timeouts. No I/O.
 //!
-//! If a vote takes longer than `election_timeout_min`, no leader can be elected. And a leader accepts writes only while
-//! a majority has acknowledged a message sent within the last `election_timeout_max`. It sends the next message after
-//! the previous response, so with a round trip above half of that timeout, writes stall repeatedly.
+//! A leader accepts writes only while a majority has acknowledged a message sent within the last
+//! `election_timeout_max`. It sends the next message after the previous response, so with a round trip above half of
+//! that timeout, writes stall repeatedly.
 //!
 //! Not here: measuring the round-trip time (`kv_raft::transport`).
 
@@ -21,20 +21,14 @@ const STEP_MS: u128 = 100;
 pub fn too_far(config: &Config, round_trip: Duration) -> Option<String> {
     let min = config.election_timeout_min;
     let max = config.election_timeout_max;
-    let problem = if round_trip >= min {
-        format!(
-            "no leader can be elected over this link, since votes must arrive within election_timeout_min ({min:?})"
-        )
-    } else if round_trip * 2 + config.heartbeat_interval > max {
-        format!("leaders lose their quorum between heartbeats, and writes wait, with election_timeout_max at {max:?}")
-    } else {
+    if round_trip * 2 + config.heartbeat_interval <= max {
         return None;
-    };
+    }
     let millis = (round_trip * ROUND_TRIPS).max(min).as_millis().next_multiple_of(STEP_MS);
     let longest = (millis + millis / 4).next_multiple_of(STEP_MS);
     Some(format!(
-        "{problem}: set election_timeout_min to {millis}ms and election_timeout_max to {longest}ms on all nodes, one after \
-         the other"
+        "leaders lose their quorum between heartbeats, and writes wait, with election_timeout_max at {max:?}: set \
+         election_timeout_min to {millis}ms and election_timeout_max to {longest}ms on all nodes, one after the other"
     ))
 }
 
@@ -52,8 +46,6 @@ mod tests {
         let far = at(240).unwrap();
         assert!(far.starts_with("leaders lose their quorum"), "{far}");
         assert!(far.contains("election_timeout_min to 800ms and election_timeout_max to 1000ms"), "{far}");
-        let too_far = at(350).unwrap();
-        assert!(too_far.starts_with("no leader can be elected"), "{too_far}");
     }
 
     #[test]

@@ -59,8 +59,11 @@ struct Steps {
 impl Steps {
     fn new() -> Self {
         let sends = Sends::default();
-        let appends =
-            Appends::new(stream::pending(), recorded(&sends), DelayLimits::until(Arc::default(), Arc::default()));
+        let appends = Appends::new(
+            stream::pending(),
+            recorded(&sends),
+            DelayLimits::until(Arc::default(), Arc::new(Grouping::of_commits())),
+        );
         Self { appends, sends, last: None, committed: None }
     }
 
@@ -200,7 +203,12 @@ fn a_hurry_sends_what_is_held_and_the_follower_is_still_spared() {
 async fn the_stream_ends_with_what_was_held_or_with_an_error_and_hurries_when_told() {
     let begin = |sends: &Sends, hurry: &Arc<Notify>| {
         let (requests, input) = mpsc::channel(16);
-        let delays = DelayLimits { hurry: Arc::clone(hurry), notice: LONG, deferred: LONG, groups: Arc::default() };
+        let delays = DelayLimits {
+            hurry: Arc::clone(hurry),
+            notice: LONG,
+            deferred: LONG,
+            groups: Arc::new(Grouping::of_commits()),
+        };
         let appends = Appends::new(ReceiverStream::new(input), recorded(sends), delays);
         (requests, stream::unfold(appends, Appends::next).boxed())
     };

@@ -192,7 +192,7 @@ impl Node {
             clock: Clock::new(Duration::from_millis(500)),
             metrics,
             peers: Peers::new(),
-            commit_groups: Arc::default(),
+            commit_groups: Arc::new(crate::grouping::Grouping::of_commits()),
             starts: Starts::new(KnownStarts::default()),
             refused: RecentRefusals::default(),
             keep_now: tokio::sync::Notify::new(),

@@ -1,0 +1,175 @@
+//! Disks on which a sync takes seconds: writes are slow, but shards keep or elect a leader, and reads do not wait.
+//!
+//! Not here: disks that fail (bad_disks) or fill up (disk_full).
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
+use kv_client::{Client, Keyspace};
+use kv_proto::pb::admin::v1::{ReplicaStatus, SetBalanceRequest, TransferLeaderRequest};
+use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
+use kv_tests::admin::patient;
+use kv_tests::bad_disk::BadDisk;
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{raw, wait};
+use kv_tier::{HANG_TIMEOUT, choose};
+
+const SYNC_TIME: Duration = Duration::from_secs(2);
+const WRITERS: u64 = 4;
+
+/// Three nodes with one shard, whose disks can be made slow.
+struct SlowCluster {
+    cluster: Cluster,
+    disks: Vec<BadDisk>,
+    keyspace: Keyspace,
+}
+
+impl SlowCluster {
+    async fn start(settings: Settings, directory: &Path) -> Result<Self> {
+        let mut cluster = Cluster::start(settings.shards(1)).await?;
+        cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+        let mut disks = Vec::new();
+        for number in 1..=3 {
+            let disk = BadDisk::new(&directory.join(number.to_string()))?;
+            cluster.node_mut(number).stop().await?;
+            cluster.node_mut(number).preload(Some(disk.library()));
+            cluster.restart(number).await?;
+            disks.push(disk);
+        }
+        // Every write outlasts its first attempt.
+        let client = Client::builder().endpoints(cluster.endpoints()).attempt_timeout(SYNC_TIME / 2);
+        let keyspace = client.timeout(Duration::from_secs(60)).connect().await?.keyspace("default");
+        keyspace.put("key", "old").await?;
+        Ok(Self { cluster, disks, keyspace })
+    }
+
+    fn slow_down_all(&self, sync_time: Duration) -> Result<()> {
+        self.disks.iter().try_for_each(|disk| disk.delay_syncs(sync_time))
+    }
+
+    async fn leader(&self) -> Result<ReplicaStatus> {
+        wait::until("the shard to have a leader", HANG_TIMEOUT, || async {
+            let shard = self.cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
+            shard.replicas.into_iter().find(|replica| replica.role == "leader").context("no leader")
+        })
+        .await
+    }
+
+    /// Reads the key at one node, without retries.
+    async fn read_at(&self, node: u64, consistency: Consistency) -> Result<Vec<u8>> {
+        let read = Some(ReadOptions { consistency: consistency.into(), ..ReadOptions::default() });
+        let request = GetRequest { header: raw::header(), key: "key".into(), read };
+        let response = raw::kv(&self.cluster.node(usize::try_from(node)?).address()).await?.get(request).await?;
+        Ok(response.into_inner().entry.context("the key is missing")?.value.to_vec())
+    }
+
+    async fn finish(self) -> Result<()> {
+        self.disks.iter().try_for_each(BadDisk::disarm)?;
+        self.cluster.finish().await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_slow_disks_the_leader_stays_serves_reads_and_logs_a_retried_write_once() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let before = nodes.leader().await?;
+    nodes.slow_down_all(SYNC_TIME)?;
+
+    let writes_each = choose(1, 4);
+    let keyspace = &nodes.keyspace;
+    let writer = |writer: u64| async move {
+        for write in 0..writes_each {
+            keyspace.put(format!("{writer}/{write}"), "value").await?;
+        }
+        anyhow::Ok(())
+    };
+    let reader = async {
+        loop {
+            for consistency in [Consistency::Linearizable, Consistency::Lease] {
+                ensure!(nodes.read_at(before.node_id, consistency).await? == b"old");
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        written = try_join_all((0..WRITERS).map(writer)) => written.map(drop)?,
+        failed = reader => return failed,
+    }
+
+    let after = nodes.leader().await?;
+    ensure!((after.node_id, after.term) == (before.node_id, before.term), "{before:?} became {after:?}");
+    let entries = after.last_index - before.last_index;
+    ensure!(entries <= WRITERS * writes_each, "{entries} entries for {} writes", WRITERS * writes_each);
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_do_not_wait_for_the_leaders_disk_and_no_follower_is_ahead_of_them() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let leader = nodes.leader().await?;
+    let disk = nodes.disks.get(usize::try_from(leader.node_id)? - 1).context("no disk")?;
+    disk.delay_syncs(SYNC_TIME * 2)?;
+
+    let reader = async {
+        let mut reads_while_committed = 0;
+        loop {
+            let status = nodes.leader().await?;
+            let at_follower = nodes.read_at(leader.node_id % 3 + 1, Consistency::Stale).await?;
+            for consistency in [Consistency::Linearizable, Consistency::Lease] {
+                let value = nodes.read_at(leader.node_id, consistency).await?;
+                ensure!(value == b"new" || at_follower == b"old", "a {consistency:?} read is behind a follower");
+                if value == b"new" {
+                    return Ok(reads_while_committed);
+                }
+            }
+            // The two followers commit the write long before the leader has synced it.
+            reads_while_committed += u32::from(status.committed_index > leader.last_index);
+        }
+    };
+    let (_, reads) = tokio::try_join!(async { Ok(nodes.keyspace.put("key", "new").await?) }, reader)?;
+    ensure!(reads > 0, "the reads waited for the leader's sync");
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_slow_disks_a_lost_leader_is_replaced() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut nodes = SlowCluster::start(Settings::default().production_timeouts(), directory.path()).await?;
+    let before = nodes.leader().await?;
+    // The nodes are idle, so they first notice their slow disks during the election.
+    nodes.slow_down_all(choose(SYNC_TIME / 2, SYNC_TIME))?;
+    let lost = usize::try_from(before.node_id)?;
+    nodes.cluster.node_mut(lost).kill().await?;
+
+    nodes.keyspace.put("key", "new").await?;
+    let after = nodes.leader().await?;
+    ensure!(nodes.read_at(after.node_id, Consistency::Linearizable).await? == b"new");
+    // In the gate, a busy machine can cause another election.
+    ensure!(after.term == before.term + 1 || !kv_tier::is_long(), "term {} became {}", before.term, after.term);
+    nodes.disks.iter().try_for_each(BadDisk::disarm)?;
+    nodes.cluster.restart(lost).await?;
+    nodes.finish().await
+}
+
+#[ignore = "long tier: waits for ten syncs of two seconds"]
+#[tokio::test(flavor = "multi_thread")]
+async fn on_slow_disks_leadership_is_transferred_in_one_election() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    nodes.slow_down_all(SYNC_TIME)?;
+    nodes.keyspace.put("key", "slow").await?;
+    let before = nodes.leader().await?;
+    let to_node_id = before.node_id % 3 + 1;
+
+    let request = TransferLeaderRequest { shard_id: before.shard_id, to_node_id, epoch: 0 };
+    nodes.cluster.admin().await?.service().transfer_leader(patient(request)).await?;
+    nodes.keyspace.put("key", "new").await?;
+    let after = nodes.leader().await?;
+    ensure!((after.node_id, after.term) == (to_node_id, before.term + 1), "{before:?} became {after:?}");
+    nodes.finish().await
+}
