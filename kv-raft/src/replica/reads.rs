@@ -337,7 +337,7 @@ impl Replica {
     fn linearizer(&self, option: LinearizerOption) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             match self.raft.get_read_linearizer(option).await {
-                Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+                Ok(linearizer) => Ok(linearizer.read_log_id_on(&self.replica.0).index()),
                 Err(error) => Err(self.not_linear(error)),
             }
         })

@@ -4,7 +4,7 @@
 
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
 use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most, whole};
-use crate::scaling::{GET, PUT};
+use crate::scaling::{GET, MIXED, PUT};
 
 /// The memory budget that the test harness gives each node.
 const BUDGET_MIB: f64 = 512.0;
@@ -66,8 +66,13 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
         ),
         row(
             "many shards: CPU per put, 64 shards",
-            "at most 4 x one shard",
-            shard_cost(record.shards.as_ref(), 64, PUT, 4.0),
+            "at most 3.5 x one shard",
+            shard_cost(record.shards.as_ref(), 64, PUT, 3.5),
+        ),
+        row(
+            "many shards: CPU per operation of the mixed load, 8 shards",
+            "at most 1.8 x one shard",
+            shard_cost(record.shards.as_ref(), 8, MIXED, 1.8),
         ),
         row(
             "many shards: CPU per get, 1,000 gets/s over 300 shards",
@@ -201,14 +206,14 @@ fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64
 }
 
 fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
-    row(what, "below 1% of one core per node, below 200 KiB per replica", measured)
+    row(what, "below 1% of one core per node, below 150 KiB per replica", measured)
 }
 
 fn idle_cost(node_percent: &[f64], replica_kib: &[f64]) -> Option<(String, bool)> {
     let percent = most(node_percent);
     let kib = most(replica_kib);
     let text = format!("{percent:.2}% of a core, {kib:.0} KiB per replica");
-    (!node_percent.is_empty()).then_some((text, percent < 1.0 && kib < 200.0))
+    (!node_percent.is_empty()).then_some((text, percent < 1.0 && kib < 150.0))
 }
 
 fn expiry_delay(record: &Record) -> Goal {
