@@ -13,7 +13,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// The syncs that a write to a log may wait for: the one in progress, its own, and one more for variation.
 const SYNCS_AWAITED: u32 = 3;
 
-/// The longest sync time that timeouts follow. A slower disk counts as failed, so that no replica waits for it for long.
+/// The longest sync time that timeouts follow. It bounds the wait for a disk that hangs.
 pub(crate) const SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the time to allow for one durable write on a node whose log takes `sync_time` to sync.

@@ -156,13 +156,15 @@ async fn on_slow_disks_a_lost_leader_is_replaced() -> Result<()> {
     nodes.finish().await
 }
 
-#[ignore = "long tier: waits for ten syncs of two seconds"]
+#[ignore = "long tier: idles for ten seconds, and waits for ten syncs of two seconds"]
 #[tokio::test(flavor = "multi_thread")]
 async fn on_slow_disks_leadership_is_transferred_in_one_election() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
     nodes.slow_down_all(SYNC_TIME)?;
     nodes.keyspace.put("key", "slow").await?;
+    // The measurement must outlast an idle period.
+    tokio::time::sleep(SYNC_TIME * 5).await;
     let before = nodes.leader().await?;
     let to_node_id = before.node_id % 3 + 1;
 

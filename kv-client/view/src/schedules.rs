@@ -54,7 +54,7 @@ document! {
         failure: String = state.failure.clone(),
         archived_ms: u64 = state.archived_ms,
         archive_failure: String = state.archive_failure.clone(),
-        /// Why the last backup may lack keys; usually empty.
+        /// Why the last backup may be incomplete; usually empty.
         warning: String = state.warning.clone(),
     }
 
@@ -71,7 +71,7 @@ document! {
         /// The ID of the backup on which an incremental backup builds.
         base: String = run.base_backup_id.clone(),
         failure: String = run.failure.clone(),
-        /// Why the backup may lack keys; usually empty.
+        /// Why the backup may be incomplete; usually empty.
         warning: String = run.warning.clone(),
     }
 }

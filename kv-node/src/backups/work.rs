@@ -97,7 +97,7 @@ async fn wait_for_store(target: &str) -> Result<()> {
 /// A finished backup.
 struct Completed {
     manifest: Manifest,
-    /// Why the backup may lack keys; usually empty.
+    /// Why the backup may be incomplete; usually empty.
     warning: String,
 }
 
@@ -106,7 +106,7 @@ fn restore_warning(backup_id: &str, unfinished: &[&String]) -> String {
         return String::new();
     }
     let names = short_list(unfinished, KEYSPACES_NAMED_MAX);
-    format!("backup {backup_id} may lack keys, because a restore into {names} was running or had been interrupted")
+    format!("backup {backup_id} may be incomplete, because a restore into {names} was running or had been interrupted")
 }
 
 /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the

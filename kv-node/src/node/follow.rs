@@ -43,18 +43,18 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
     while !cancel.is_cancelled() {
         update_catalog_check(&shared, &mut said);
         let is_local = shared.host.replica(SYSTEM_SHARD).is_some();
-        let pause = if is_local {
+        let next = if is_local {
             read_local(&shared, &mut applied).await;
-            POLL_INTERVAL
+            ticks::deadline(POLL_INTERVAL)
         } else {
             turn = turn.wrapping_add(1);
             let fetched = cancel.run_until_cancelled(fetch(&shared, turn)).await;
-            if fetched == Some(true) { Duration::ZERO } else { FETCH_BACKOFF }
+            tokio::time::Instant::now() + if fetched == Some(true) { Duration::ZERO } else { FETCH_BACKOFF }
         };
         tokio::select! {
             () = cancel.cancelled() => return,
             () = changed.notified() => {}
-            () = ticks::sleep(pause) => {}
+            () = tokio::time::sleep_until(next) => {}
         }
     }
 }

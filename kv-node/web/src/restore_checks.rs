@@ -25,7 +25,7 @@ use crate::call::Call;
 /// The shortest time between two reads of one keyspace.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An older result is dropped: the users who have the console open may not read that keyspace.
+/// A result expires after this time, because none of the current users may be permitted to refresh it.
 const RESULT_TTL: Duration = Duration::from_secs(120);
 
 /// The most keyspaces that one poll reads.

@@ -318,11 +318,6 @@ impl LogEngine {
         destroyed
     }
 
-    /// Waits until all previously queued changes of a shard are durable, including non-urgent ones.
-    pub async fn flush(&self, shard: ShardId) -> Result<(), LogError> {
-        self.log_wait(shard)?.wait_written().await
-    }
-
     /// Also records fsync times in the metrics of request stages.
     pub(crate) fn share_metrics(&self, metrics: &Arc<RaftMetrics>) {
         self.0.shared.metrics.share(metrics);

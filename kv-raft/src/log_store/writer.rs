@@ -62,6 +62,11 @@ pub(super) fn with_disk<T>(
     Ok(result)
 }
 
+/// Returns false for a batch of only barriers, because all changes before them are already synced.
+fn needs_sync(changes: &[Change]) -> bool {
+    changes.iter().any(|change| !matches!(change.action, Action::Barrier { .. }))
+}
+
 /// The running writer thread.
 #[cfg(not(kv_sim))]
 pub(super) struct WriterHandle(std::thread::JoinHandle<()>);
@@ -110,7 +115,7 @@ impl Writer {
         loop {
             match shared.queue.gather() {
                 WriterTask::Batch(changes) => {
-                    let timed = shared.sync_time.begin();
+                    let timed = needs_sync(&changes).then(|| shared.sync_time.begin());
                     let result = self.write_all(&changes);
                     drop(timed);
                     self.answer_all(changes, &result);
@@ -131,7 +136,7 @@ impl Writer {
         loop {
             match shared.queue.gather().await {
                 WriterTask::Batch(changes) => {
-                    let timed = shared.sync_time.begin();
+                    let timed = needs_sync(&changes).then(|| shared.sync_time.begin());
                     disk(Disk::BeforeWrite).await;
                     let result = self.write_all(&changes);
                     disk(Disk::BeforeAnswer).await;
@@ -146,7 +151,6 @@ impl Writer {
     }
 
     fn sync_note(&mut self) {
-        let _timed = self.shared.sync_time.begin();
         if let Err(failure) = self.disk.lock().sync_note() {
             self.shared.poison(&failure);
         }
@@ -179,8 +183,7 @@ impl Writer {
             }
         }
         self.shared.metrics.batch_entries.observe(entries as f64);
-        if changes.iter().all(|change| matches!(change.action, Action::Barrier { .. })) {
-            // All changes before these barriers are already synced.
+        if !needs_sync(changes) {
             return Ok(());
         }
         let started = Instant::now();

@@ -113,9 +113,14 @@ impl Replica {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let membership = membership.membership();
         let sync_time = |voter| transport.sync_time(NodeId(membership.get_node(&voter)?.node));
+        let own = self.replica.0;
+        let majority = majority_sync_time(membership, own, sync_time);
         let awaited = match vote.leader_id.node_id {
-            own if own == self.replica.0 => majority_sync_time(membership, own, sync_time),
-            candidate => sync_time(candidate),
+            candidate if candidate == own => majority,
+            // Wait no longer for a slow candidate than an election without it would take.
+            candidate => {
+                sync_time(candidate).min(majority.map(|majority| majority.max(sync_time(own).unwrap_or_default())))
+            }
         };
         awaited.is_some_and(|sync| age < self.votes_within() + sync_allowance(sync))
     }

@@ -297,7 +297,10 @@ impl Replica {
         self.tasks.clone().spawn_boxed(async move {
             if let Err(error) = woken.await {
                 tracing::debug!(%error, "cannot wake the leader");
-                self.delay_campaign(Duration::ZERO);
+                // Keep the delay if this replica has meanwhile voted for a successor.
+                if self.leader() == Some(leader) {
+                    self.delay_campaign(Duration::ZERO);
+                }
             }
         });
     }

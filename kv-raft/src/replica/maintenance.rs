@@ -1,7 +1,7 @@
 //! The periodic tasks for all replicas of a node: heartbeats, flushes, expiry, consistency checks, hibernation, and
 //! recovery from a missing leader or quorum.
 //!
-//! Invariants: each task has one timer for all replicas; only rare scans visit the dormant replicas (`replica_set`).
+//! Invariants: each task has one timer for all replicas; frequent tasks skip the dormant replicas (`replica_set`).
 //!
 //! Not here: the hibernation protocol (`hibernation`); log purging (`purge`).
 
@@ -118,7 +118,7 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
 /// Expires keys and leases, and applies retention settings, on the shards that this node leads. Decides which replicas
 /// are dormant.
 pub(super) async fn expire(shared: Arc<Shared>) {
-    // The times that the last scan covers. A step of the clock ends them too.
+    // The period that the last scan covers. A clock that steps out of it causes another scan.
     let mut scanned = 0..0;
     let poll = || {
         let Some(now_ms) = shared.clock.millis() else { return };
@@ -138,7 +138,7 @@ pub(super) async fn expire(shared: Arc<Shared>) {
             replica.consider_leases(now);
             replica.consider_retention(now);
         }
-        shared.replicas.keep_polling(|replica| needs_polls(replica, next_scan));
+        shared.replicas.retain_polled(|replica| needs_polls(replica, next_scan));
     };
     repeat(&shared, EXPIRY_POLL_INTERVAL, poll).await;
 }

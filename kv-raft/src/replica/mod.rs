@@ -328,7 +328,7 @@ impl Replica {
         self.context.unregister(self.shard, self.replica);
         self.proposals.fail_waiting(&ProposeError::Stopped);
         failpoint!("replica.stop");
-        if let Err(error) = self.raft.shutdown().await {
+        if let Err(error) = self.raft.try_shutdown().await {
             tracing::warn!(shard = %self.shard, %error, "Raft did not shut down cleanly");
         }
         self.machine_is_left.store(true, Ordering::Release);

@@ -133,18 +133,6 @@ impl Queue {
         late
     }
 
-    /// Removes the commands for which `reply_to` has a reply, and returns their callers with it.
-    fn take_answered(&mut self, reply_to: impl Fn(&EncodedCommand) -> Option<Reply>) -> Vec<(Caller, Reply)> {
-        let mut answered = Vec::new();
-        for waiting in self.drain() {
-            match reply_to(&waiting.command) {
-                Some(reply) => answered.push((waiting.caller, reply)),
-                None => _ = self.push(waiting),
-            }
-        }
-        answered
-    }
-
     /// Whether an entry may be proposed beside `others` in flight.
     fn may_propose(&self, others: usize) -> bool {
         !self.paused && (others == 0 || (others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES))
@@ -460,15 +448,24 @@ impl Replica {
                 self.proposals.ended.notify_one();
                 return;
             };
-            let count = taken.len();
-            let mut commands = Vec::with_capacity(count);
-            let mut callers = Vec::with_capacity(count);
+            let mut commands = Vec::with_capacity(taken.len());
+            let mut callers = Vec::with_capacity(taken.len());
             let now = Instant::now();
             let oldest = taken.first().map_or(now, |waiting| waiting.since);
             for waiting in taken {
                 self.context.metrics.observe_duration(Stage::Queue, now.saturating_duration_since(waiting.since));
-                commands.push(waiting.command);
-                callers.push(waiting.caller);
+                // A retry may have waited behind its original.
+                if let Some(reply) = self.context.slow_replies.find(self.shard, &waiting.command, now) {
+                    waiting.caller.answer(Ok(reply));
+                } else {
+                    commands.push(waiting.command);
+                    callers.push(waiting.caller);
+                }
+            }
+            let count = commands.len();
+            if count == 0 {
+                self.proposals.queue.lock().in_flight_bytes -= bytes;
+                continue;
             }
             let mut callers = Callers::new(callers);
             let grouped = (bytes < LARGE_BYTES).then(|| groups.join(count, self.context.read_groups.is_busy()));
@@ -480,23 +477,12 @@ impl Replica {
             if let Ok(replies) = &proposed
                 && oldest.elapsed() >= SLOW_ENTRY
             {
-                self.answer_retries(&commands, replies);
+                self.context.slow_replies.keep(self.shard, &commands, replies, Instant::now());
             }
             callers.answer(proposed);
             if is_applied && !is_delayed_by_group {
                 self.proposals.gather(count, self.reads.readers()).await;
             }
-        }
-    }
-
-    /// Keeps the replies of a slow entry, and answers the retries of its commands that are already queued.
-    fn answer_retries(&self, commands: &[EncodedCommand], replies: &[Reply]) {
-        let slow_replies = &self.context.slow_replies;
-        let now = Instant::now();
-        slow_replies.keep(self.shard, commands, replies, now);
-        let retries = self.proposals.queue.lock().take_answered(|command| slow_replies.find(self.shard, command, now));
-        for (caller, reply) in retries {
-            caller.answer(Ok(reply));
         }
     }
 

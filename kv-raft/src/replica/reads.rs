@@ -320,7 +320,7 @@ impl Replica {
         Ok(index)
     }
 
-    /// Returns an index from which the local state covers all acknowledged writes, without messages if the lease is valid.
+    /// Returns the index that must be applied before a lease read. Sends no messages while the lease is valid.
     async fn lease_index(&self) -> Result<u64, ReadError> {
         if self.handover.lease_given_up.load(Ordering::SeqCst) {
             return self.read_index().await;

@@ -67,10 +67,10 @@ impl<R> ReplicaSet<R> {
         members.polled.insert(shard, Arc::downgrade(replica));
     }
 
-    /// Removes a shard's replica if `is_meant` accepts it.
-    pub(super) fn remove(&self, shard: ShardId, is_meant: impl FnOnce(Arc<R>) -> bool) {
+    /// Removes a shard's replica if `matches` accepts it.
+    pub(super) fn remove(&self, shard: ShardId, matches: impl FnOnce(Arc<R>) -> bool) {
         let mut members = self.0.write();
-        if members.all.get(&shard).and_then(Weak::upgrade).is_none_or(is_meant) {
+        if members.all.get(&shard).and_then(Weak::upgrade).is_none_or(matches) {
             members.all.remove(&shard);
             members.polled.remove(&shard);
             members.version += 1;
@@ -78,7 +78,7 @@ impl<R> ReplicaSet<R> {
     }
 
     /// Makes a shard's replica polled. Call it after the change that needs the polls, so that a concurrent
-    /// [`ReplicaSet::keep_polling`] cannot undo it.
+    /// [`ReplicaSet::retain_polled`] cannot undo it.
     pub(super) fn start_polling(&self, shard: ShardId) {
         let mut members = self.0.write();
         if let Some(replica) = members.all.get(&shard).cloned() {
@@ -87,7 +87,7 @@ impl<R> ReplicaSet<R> {
     }
 
     /// Makes the polled replicas dormant, except those that `needs_polls` accepts. It must not use this set.
-    pub(super) fn keep_polling(&self, needs_polls: impl Fn(&R) -> bool) {
+    pub(super) fn retain_polled(&self, needs_polls: impl Fn(&R) -> bool) {
         let mut members = self.0.write();
         let before = members.polled.len();
         members.polled.retain(|_, replica| replica.upgrade().is_some_and(|replica| needs_polls(&replica)));
@@ -110,7 +110,7 @@ mod tests {
         let set = ReplicaSet::new();
         let replicas = [1, 2, 3].map(Arc::new);
         replicas.iter().for_each(|replica| set.insert(ShardId(**replica), replica));
-        set.keep_polling(|replica| *replica == 2);
+        set.retain_polled(|replica| *replica == 2);
         let mut version = 0;
         let mut list = || {
             let listing = set.since(version);
@@ -120,12 +120,12 @@ mod tests {
         assert_eq!([list(), list()], [vec![1, 2, 3], vec![2]]);
 
         set.start_polling(ShardId(3));
-        set.keep_polling(|_| true);
+        set.retain_polled(|_| true);
         assert_eq!(list(), [2, 3]);
 
         // A replica that wakes and becomes dormant between two listings may have changed.
         set.start_polling(ShardId(1));
-        set.keep_polling(|_| false);
+        set.retain_polled(|_| false);
         assert_eq!([list(), list()], [vec![1, 2, 3], vec![]]);
 
         set.remove(ShardId(2), |_| true);

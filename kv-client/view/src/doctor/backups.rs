@@ -19,7 +19,7 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     found.chain(facts.schedules.iter().filter_map(incomplete)).collect()
 }
 
-/// Reports a schedule whose last backup may lack keys. A restore would choose that backup by default.
+/// Reports a schedule whose last backup may be incomplete. A restore would choose that backup by default.
 fn incomplete(schedule: &BackupSchedule) -> Option<Finding> {
     let warning = schedule.state.as_ref().map(|state| &state.warning).filter(|warning| !warning.is_empty())?;
     let subject = format!("schedule {}", schedule.name);

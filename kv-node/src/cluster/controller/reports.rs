@@ -12,11 +12,11 @@ use futures::StreamExt as _;
 use futures::stream;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
+use kv_proto::levels;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus};
 use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
 
 use crate::cluster::peers::Peers;
-use crate::version::VERSION;
 
 /// Maximum number of concurrent status requests.
 const NODES_AT_ONCE: usize = 32;
@@ -52,13 +52,18 @@ impl Reports {
     }
 
     async fn ask(&self, peers: &Peers, node: u64, without_sizes: bool) -> Result<FetchStatusResponse, ServiceError> {
-        // Another build may lack `FetchStatus`.
-        if self.statuses.get(&node).is_some_and(|status| status.version == VERSION) {
+        if self.reports_incrementally(node) {
             let have_replicas_version = self.versions.get(&node).copied().unwrap_or(0);
             return peers.fetch_status(NodeId(node), FetchStatusRequest { without_sizes, have_replicas_version }).await;
         }
         let status = peers.status(NodeId(node), GetNodeStatusRequest { brief: false, without_sizes }).await?;
         Ok(FetchStatusResponse { status: Some(status), replicas_version: 0 })
+    }
+
+    /// Returns whether a node is known to have `FetchStatus`. The releases that lack it support only lower feature
+    /// levels; their version numbers do not differ from this one.
+    fn reports_incrementally(&self, node: u64) -> bool {
+        self.statuses.get(&node).is_some_and(|status| status.known_feature_level >= levels::KEPT_TENANT_KEYS)
     }
 
     fn update(&mut self, responses: impl IntoIterator<Item = (u64, FetchStatusResponse)>) {
@@ -105,6 +110,18 @@ mod tests {
         assert_eq!(update(&mut reports, 8, &[(1, 1), (2, 1)]), [(1, 1), (2, 1)]);
         reports.invalidate();
         assert_eq!(update(&mut reports, 8, &[(2, 1)]), [(2, 1)]);
+    }
+
+    #[test]
+    fn an_earlier_release_with_the_same_version_number_is_asked_for_its_whole_status() {
+        let mut reports = Reports::default();
+        let response = |known_feature_level| {
+            let status =
+                NodeStatus { version: crate::version::VERSION.to_owned(), known_feature_level, ..Default::default() };
+            FetchStatusResponse { status: Some(status), replicas_version: 0 }
+        };
+        reports.update([(1, response(15)), (2, response(levels::NEWEST))]);
+        assert_eq!([1, 2, 3].map(|node| reports.reports_incrementally(node)), [false, true, false]);
     }
 
     #[test]

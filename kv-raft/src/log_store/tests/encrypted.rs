@@ -89,7 +89,7 @@ async fn fill(engine: &LogEngine) {
         append(&mut log, large(index..index + 1)).await;
     }
     log.purge(log_id(1, 29)).await.unwrap();
-    engine.flush(ShardId(1)).await.unwrap();
+    engine.log_wait(ShardId(1)).unwrap().wait_written().await.unwrap();
     assert!(spares(engine.dir()) > 0);
 }
 

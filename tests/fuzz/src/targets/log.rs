@@ -118,7 +118,7 @@ async fn write_history(engine: LogEngine, shard: ShardId) {
     store.save_committed(Some(log_id(1))).await.unwrap();
     store.purge(log_id(0)).await.unwrap();
     store.truncate_after(Some(log_id(1))).await.unwrap();
-    engine.flush(shard).await.unwrap();
+    engine.log_wait(shard).unwrap().wait_written().await.unwrap();
     engine.close().await;
 }
 

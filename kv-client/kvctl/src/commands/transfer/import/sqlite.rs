@@ -55,14 +55,13 @@ pub(super) fn read(
     Ok(())
 }
 
-/// Opens a file of unknown origin with the defences that SQLite recommends.
+/// Opens a file of unknown origin with SQLite's defences against a malformed database.
 ///
-/// Views and virtual tables stay enabled, because users import them.
+/// Views, virtual tables and `trusted_schema` stay enabled, because users import views with full-text queries. kvctl
+/// registers no function with side effects that a schema could call.
 fn open_untrusted(file: &Path) -> rusqlite::Result<Connection> {
     let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     database.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-    // Views and generated columns may use only the functions and virtual tables that SQLite marks as harmless.
-    database.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
     // Detects a malformed page when it is loaded. Memory mapping is off by default.
     database.pragma_update(None, "cell_size_check", true)?;
     Ok(database)

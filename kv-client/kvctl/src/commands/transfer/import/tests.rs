@@ -176,20 +176,19 @@ async fn a_table_of_a_database_is_found() {
 }
 
 #[tokio::test]
-async fn a_view_may_use_only_harmless_parts_of_sqlite() {
+async fn a_view_may_use_virtual_tables_and_full_text_queries() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.db");
     let schema = r#"
         CREATE VIRTUAL TABLE notes USING fts5 (body);
         INSERT INTO notes VALUES ('{"a": "b"}');
         CREATE VIEW fields AS SELECT upper(key) AS key, body ->> key AS value FROM notes, json_each(body);
-        CREATE VIEW paths AS SELECT name AS key, file AS value FROM pragma_database_list;"#;
+        CREATE VIEW matches AS SELECT 'k' AS key, highlight(notes, 0, '<', '>') AS value FROM notes WHERE notes MATCH 'b';"#;
     rusqlite::Connection::open(&file).unwrap().execute_batch(schema).unwrap();
     let bytes = std::fs::read(&file).unwrap();
     assert_eq!(found("a.db", &bytes, "--table fields").await.unwrap(), [(1, ("A".to_owned(), "b".to_owned(), None))]);
-    // This view would copy the path of the file on the importing machine into the keyspace.
-    let error = found("a.db", &bytes, "--table paths").await.unwrap_err();
-    assert!(error.contains("unsafe use of virtual table"), "{error}");
+    let matches = found("a.db", &bytes, "--table matches").await.unwrap();
+    assert_eq!(matches, [(1, ("k".to_owned(), r#"{"a": "<b>"}"#.to_owned(), None))]);
 }
 
 #[tokio::test]
