@@ -89,7 +89,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s.
+    /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s. From a request's second
+    /// timeout on, it doubles each time.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.attempt = timeout;
         self

@@ -23,7 +23,7 @@ use crate::connection::{CallFailure, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX
 use crate::core::{Core, header};
 use crate::error::Error;
 use crate::membership::reject_foreign_node;
-use crate::retry::{Attempt, Decision, RetryStep, decide};
+use crate::retry::{Attempt, Decision, RetryStep, decide, doubled};
 use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
 use crate::scope::Scope;
@@ -88,6 +88,8 @@ struct RetryState {
     number: u32,
     /// Attempts whose token was refused and then replaced.
     reauthentications: u32,
+    attempt_timeout: Duration,
+    has_timed_out: bool,
     outcome: Outcome,
     /// The rotating token of the attempt that made the outcome unknown; until then, that of the last attempt.
     token: Option<Arc<Token>>,
@@ -143,6 +145,8 @@ impl Scope {
         let mut state = RetryState {
             number: 0,
             reauthentications: 0,
+            attempt_timeout: self.core.timeouts.attempt,
+            has_timed_out: false,
             outcome: Outcome::NotApplied,
             token: None,
             avoid: None,
@@ -250,7 +254,7 @@ impl Scope {
     }
 
     async fn attempt(&self, operation: &Operation<'_>, state: &mut RetryState) -> Result<RoutedResponse, AttemptError> {
-        let deadline = self.attempt_deadline(operation.deadline);
+        let deadline = operation.deadline.at.min(Instant::now() + state.attempt_timeout);
         let route = self.find(operation.target, deadline).await?;
         let before = PreviousAttempts { avoid: state.avoid.as_ref(), turn: state.turn };
         let choice = self.choose(&route, operation.kind, before).ok_or_else(|| AttemptError::no_replica(&route))?;
@@ -405,6 +409,10 @@ impl From<CallFailure> for AttemptError {
 
 impl RetryState {
     fn note(&mut self, target: Target<'_>, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
+        // One timeout suggests a dead node. Further ones suggest that the request needs more time.
+        if error.is_timeout() && std::mem::replace(&mut self.has_timed_out, true) {
+            self.attempt_timeout = doubled(self.attempt_timeout);
+        }
         match asked {
             Some(AttemptTarget { shard, address, .. }) => {
                 self.history.shard = target.names_shard().then_some(*shard);

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// openraft's time resolution.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// The syncs that a write to a log may wait for: the one in progress, its own, and one more for variation.
-const SYNCS_AWAITED: u32 = 3;
+/// The syncs that a write to a log may wait for: the one in progress, its own, and two more as a margin.
+const SYNCS_AWAITED: u32 = 4;
 
 /// The longest sync time that timeouts follow. It bounds the wait for a disk that hangs.
 pub(crate) const SYNC_TIME_MAX: Duration = Duration::from_secs(10);

@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::{Client, Keyspace};
-use kv_proto::pb::admin::v1::{ReplicaStatus, SetBalanceRequest, TransferLeaderRequest};
+use kv_proto::pb::admin::v1::{
+    CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest,
+};
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
 use kv_tests::admin::patient;
 use kv_tests::bad_disk::BadDisk;
@@ -24,6 +26,7 @@ const WRITERS: u64 = 4;
 struct SlowCluster {
     cluster: Cluster,
     disks: Vec<BadDisk>,
+    client: Client,
     keyspace: Keyspace,
 }
 
@@ -41,9 +44,27 @@ impl SlowCluster {
         }
         // Every write outlasts its first attempt.
         let client = Client::builder().endpoints(cluster.endpoints()).attempt_timeout(SYNC_TIME / 2);
-        let keyspace = client.timeout(Duration::from_secs(60)).connect().await?.keyspace("default");
+        let client = client.timeout(Duration::from_secs(60)).connect().await?;
+        let keyspace = client.keyspace("default");
         keyspace.put("key", "old").await?;
-        Ok(Self { cluster, disks, keyspace })
+        Ok(Self { cluster, disks, client, keyspace })
+    }
+
+    /// Creates a keyspace with two shards, and returns it with a key of each.
+    async fn sharded_keyspace(&self) -> Result<(Keyspace, [&'static str; 2])> {
+        let request = CreateKeyspaceRequest {
+            name: "sharded".to_owned(),
+            kind: KeyspaceKind::Range.into(),
+            split_keys: vec!["m".into()],
+            ..CreateKeyspaceRequest::default()
+        };
+        self.cluster.admin().await?.create_keyspace(request).await?;
+        let keyspace = self.client.keyspace("sharded");
+        let keys = ["a", "z"];
+        for key in keys {
+            keyspace.put(key, "old").await?;
+        }
+        Ok((keyspace, keys))
     }
 
     fn slow_down_all(&self, sync_time: Duration) -> Result<()> {
@@ -153,6 +174,34 @@ async fn on_slow_disks_a_lost_leader_is_replaced() -> Result<()> {
     ensure!(after.term == before.term + 1 || !kv_tier::is_long(), "term {} became {}", before.term, after.term);
     nodes.disks.iter().try_for_each(BadDisk::disarm)?;
     nodes.cluster.restart(lost).await?;
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_slow_disks_a_batch_across_shards_commits_and_releases_its_locks() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let (keyspace, keys) = nodes.sharded_keyspace().await?;
+    nodes.slow_down_all(choose(SYNC_TIME / 2, SYNC_TIME))?;
+
+    ensure!(keys.into_iter().fold(keyspace.batch(), |batch, key| batch.put(key, "new")).await?.applied());
+    try_join_all(keys.map(|key| keyspace.put(key, "newer").into_future())).await?;
+    nodes.finish().await
+}
+
+#[ignore = "long tier: a snapshot waits for a dozen syncs of two seconds"]
+#[tokio::test(flavor = "multi_thread")]
+async fn on_slow_disks_a_snapshot_of_several_shards_is_taken() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let (keyspace, keys) = nodes.sharded_keyspace().await?;
+    nodes.slow_down_all(SYNC_TIME)?;
+
+    let snapshot = keyspace.snapshot().await?;
+    for key in keys {
+        keyspace.put(key, "new").await?;
+        ensure!(snapshot.get(key).await?.is_some_and(|entry| entry.value == "old"));
+    }
     nodes.finish().await
 }
 

@@ -53,6 +53,12 @@ impl CallFailure {
         }
     }
 
+    /// Returns whether the attempt ran out of time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Connection(ConnectionError::TimedOut { .. }))
+            || matches!(self.service(), Some(wire::ServiceError::DeadlineExceeded { .. }))
+    }
+
     /// Returns the node's error, if the node responded.
     #[must_use]
     pub fn service(&self) -> Option<&wire::ServiceError> {

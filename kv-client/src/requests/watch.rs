@@ -35,7 +35,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 pub use self::commit::{Commit, Event};
-use self::search::{Search, is_behind, next_attempt_timeout, timed_out};
+use self::search::{Search, is_behind, next_attempt_timeout};
 use crate::connection::{CallFailure, ConnectionError, NodePool, stream_client};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
@@ -339,7 +339,7 @@ impl WatchState {
                 let Err(failure) = self.ask(&address, until).await else { return Ok(()) };
                 let node = core.pool.get(&address);
                 let failure = reject_foreign_node(failure, &node);
-                let cause = if timed_out(&failure) {
+                let cause = if failure.is_timeout() {
                     ConnectionError::TimedOut { address: address.clone(), sent: true }.into()
                 } else {
                     failure.clone()

@@ -109,6 +109,8 @@ pub(super) struct State {
     pub(super) vote: Option<Vote>,
     /// When the vote became durable, if this process saved it.
     pub(super) voted_at: Option<Instant>,
+    /// The vote that is being saved.
+    pub(super) pending_vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
     /// The last entry's log id, or the purged one.

@@ -73,10 +73,11 @@ impl LogStore {
         self.log.lock().vote
     }
 
-    /// Returns the durable vote and the time since it became durable, if this process saved it.
+    /// Returns the last vote that this process saved, and the time since it became durable, which is zero until then.
     pub(crate) fn recent_vote(&self) -> Option<(Vote, Duration)> {
         let state = self.log.lock();
-        state.vote.zip(state.voted_at.map(|at| at.elapsed()))
+        let pending = state.pending_vote.map(|vote| (vote, Duration::ZERO));
+        pending.or_else(|| state.vote.zip(state.voted_at.map(|at| at.elapsed())))
     }
 
     fn shared(&self) -> &Arc<Shared> {
@@ -136,7 +137,8 @@ impl LogStore {
     async fn persist_vote(&self, vote: Vote) -> Result<(), LogError> {
         let shared = self.shared();
         let saved = shared.answered(&self.log, |done, space| {
-            let _state = self.log.lock_live()?;
+            let mut state = self.log.lock_live()?;
+            state.pending_vote = Some(vote);
             shared.queue.push(Change::new(&self.log, Action::SaveVote { vote, done }, space.take()))
         });
         saved.await?;
@@ -145,6 +147,7 @@ impl LogStore {
         let mut state = self.log.lock_live()?;
         state.vote = Some(vote);
         state.voted_at = Some(Instant::now());
+        state.pending_vote = None;
         Ok(())
     }
 

@@ -82,12 +82,13 @@ impl Replica {
         if delay.is_zero() { 0 } else { self.context.now_ms() + millis(delay) }
     }
 
-    /// Ends the delay of a campaign if it has passed. Called at least once per heartbeat interval.
+    /// Ends the delay of a campaign if it has passed and no election is pending. Called at least once per heartbeat
+    /// interval.
     pub(super) fn end_campaign_delay(&self) {
         let next = |until| match until {
             0 => None,
             UNTIL_MAJORITY => self.delay_after_restart().map(|delay| self.end_of(delay)),
-            until => (until <= self.context.now_ms()).then_some(0),
+            until => (until <= self.context.now_ms() && !self.is_election_pending()).then_some(0),
         };
         if self.candidacy.delayed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).is_ok() {
             self.set_elections();

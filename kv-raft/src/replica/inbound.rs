@@ -90,6 +90,10 @@ impl Replica {
         }
         failpoint!("replica.append");
         self.wake();
+        if self.log.vote() < Some(request.vote) {
+            // Saving a new leader's vote blocks the Raft core, whose election timer keeps running meanwhile.
+            self.delay_campaign(self.context.timing.election_min);
+        }
         let response = self.raft.append_entries(request).await.map_err(|e| e.to_string())?;
         failpoint!("replica.appended");
         Ok(transport::encode_appended(&response))

@@ -82,7 +82,7 @@ use crate::grouping::Grouping;
 use crate::log_store::SyncTime;
 use crate::metrics::RaftMetrics;
 use crate::tasks::SpawnBoxed as _;
-use crate::timing::Timing;
+use crate::timing::{Timing, sync_allowance};
 
 /// The transport protocol version. Peers reject versions that they do not support.
 pub const TRANSPORT_FORMAT: u32 = 1;
@@ -284,6 +284,13 @@ impl Transport {
             return Some(self.inner.own_sync_time());
         }
         self.inner.peers.sync_time(node).filter(|_| self.alive(node))
+    }
+
+    /// Returns the time to allow for one durable write on the live node with the slowest disk.
+    #[must_use]
+    pub fn slowest_write(&self) -> Duration {
+        let inner = &self.inner;
+        sync_allowance(inner.peers.slowest_sync_time(inner.config.timing.silence()).max(inner.own_sync_time()))
     }
 
     /// Reports this sync time to peers from now on. Only the first call has an effect.

@@ -282,6 +282,13 @@ impl Peers {
         self.cells.read().get(&node).map(|cell| Duration::from_millis(cell.sync_ms.load(Ordering::Relaxed)))
     }
 
+    /// Returns the longest sync time of the nodes that have sent a message within `silence`.
+    pub(super) fn slowest_sync_time(&self, silence: Duration) -> Duration {
+        let cells = self.cells.read();
+        let alive = cells.values().filter(|cell| cell.last_heard().is_some_and(|heard| heard <= silence));
+        Duration::from_millis(alive.map(|cell| cell.sync_ms.load(Ordering::Relaxed)).max().unwrap_or(0))
+    }
+
     /// All nodes, in order of their id.
     pub(super) fn states(&self) -> Vec<PeerState> {
         let mut states: Vec<_> = self

@@ -39,8 +39,9 @@ const ANSWER_WITHIN: u64 = 6_000;
 const SERVE_WITHIN: u64 = 30_000;
 /// Every workload has read the final state by then.
 const JUDGE_WITHIN: u64 = 120_000;
-/// Its replicas agree by then.
+/// Its replicas agree by then, plus the time to send snapshots of so many bytes at the planned rate.
 const AGREE_WITHIN: u64 = 60_000;
+const SNAPSHOT_BYTES: u64 = 1 << 20;
 /// Every node has the true time by then.
 const CLOCKS_WITHIN: u64 = 10_000;
 /// Those who watch have been told of everything by then.
@@ -237,7 +238,8 @@ impl Run {
 
     /// Replicas of a shard that applied the same entries hold the same.
     fn agree(&mut self) {
-        let end = self.now + AGREE_WITHIN;
+        let within = AGREE_WITHIN + SNAPSHOT_BYTES * 1000 / self.world.plan.snapshot_bytes_per_second;
+        let end = self.now + within;
         loop {
             if self.now.is_multiple_of(100) {
                 match self.compared() {
@@ -247,7 +249,7 @@ impl Run {
                 }
             }
             if self.now > end {
-                self.world.violated(format!("not within {AGREE_WITHIN} ms: replicas applied the same entries"));
+                self.world.violated(format!("not within {within} ms: replicas applied the same entries"));
             }
             if !self.step() {
                 return;

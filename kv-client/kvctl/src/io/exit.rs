@@ -484,7 +484,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
              --retention 1h` retains changes for longer than a minute"
         }
         ServiceError::Conflict { .. } => "the state changed concurrently: check it, then repeat the command",
-        ServiceError::NotReady { .. } => "the node is starting or stopping: try again, or name other --endpoints",
+        ServiceError::NotReady { .. } => "this is usually temporary: try again, or name other --endpoints",
         ServiceError::Unauthenticated { .. } => {
             "use kvctl login, an API key in KV_TOKEN_FILE, or --cluster-secret as an operator; KV_TLS_CA sets \
              the CA"

@@ -14,12 +14,10 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::connection::{CallFailure, ConnectionError};
+use crate::retry::doubled;
 
 /// How long unreachable nodes may take to contradict the evidence: longer than a restart or an election.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
-
-/// The limit to which the timeout of an attempt grows.
-const GROWN_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The evidence of one search.
 #[derive(Debug, Default)]
@@ -77,20 +75,14 @@ pub(super) fn is_behind(error: &ServiceError) -> bool {
     error.code() == Code::Unimplemented || matches!(error, ServiceError::KeyspaceNotFound { .. })
 }
 
-/// Whether an attempt ran out of time.
-pub(super) fn timed_out(failure: &CallFailure) -> bool {
-    matches!(failure, CallFailure::Connection(ConnectionError::TimedOut { .. }))
-        || matches!(failure.service(), Some(ServiceError::DeadlineExceeded { .. }))
-}
-
 /// The timeout of each attempt in the round after one with these failures. A node opens every shard before it answers,
 /// and each attempt starts over, so the timeout doubles while all reachable nodes run out of time.
 pub(super) fn next_attempt_timeout(current: Duration, failures: &[CallFailure]) -> Duration {
-    let has_answer = failures.iter().any(|failure| failure.service().is_some() && !timed_out(failure));
-    if has_answer || !failures.iter().any(timed_out) {
+    let has_answer = failures.iter().any(|failure| failure.service().is_some() && !failure.is_timeout());
+    if has_answer || !failures.iter().any(CallFailure::is_timeout) {
         return current;
     }
-    current.saturating_mul(2).min(GROWN_TIMEOUT_MAX).max(current)
+    doubled(current)
 }
 
 fn is_gone(error: &ServiceError) -> bool {

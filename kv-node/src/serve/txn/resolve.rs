@@ -42,10 +42,11 @@ const POLLS_BEFORE_RECOVERY: u32 = 4;
 /// How long a transaction may hold locks before even a younger waiter resolves it.
 const LOCK_GRACE: Duration = Duration::from_millis(250);
 
-/// Longest time that writers wait for a snapshot before they abort it or overtake it.
+/// Longest time that writers wait for a snapshot on fast disks before they abort it or overtake it.
 const SNAPSHOT_GRACE_MAX: Duration = Duration::from_secs(2);
 
-/// Timeout, number of attempts and backoff for one resolution step. After the last attempt, recovery takes over.
+/// Timeout on fast disks, number of attempts and backoff for one resolution step. After the last attempt, recovery
+/// takes over.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const STEP_ATTEMPTS: u32 = 5;
 const STEP_BACKOFF: Duration = Duration::from_millis(20);
@@ -126,12 +127,25 @@ impl Server {
     /// `waited` so far.
     pub(super) fn grace(&self, holder: &UnresolvedTransaction, waited: Duration) -> Duration {
         if holder.is_snapshot {
-            snapshot_grace(self.time_since(holder.began).saturating_sub(waited))
+            self.snapshot_grace(self.time_since(holder.began).saturating_sub(waited))
         } else if holder.is_staged {
             self.coordinator.heartbeats.grace(holder.id.client, waited)
         } else {
             LOCK_GRACE
         }
+    }
+
+    /// Returns how long writers wait for a snapshot that was first tried `age` ago. It locks and unlocks each shard.
+    pub(super) fn snapshot_grace(&self, age: Duration) -> Duration {
+        grace_for_age(age) + self.slowest_write() * 2
+    }
+
+    fn step_deadline(&self) -> Instant {
+        Instant::now() + STEP_TIMEOUT + self.slowest_write()
+    }
+
+    fn slowest_write(&self) -> Duration {
+        self.shared.host.context().transport().slowest_write()
     }
 
     pub(super) fn time_since(&self, began: Timestamp) -> Duration {
@@ -166,7 +180,7 @@ impl Server {
             Resolution::Commit(commit) => (Some(commit), false),
             Resolution::Abort => (None, true),
             Resolution::Query => {
-                let ask = |step| self.participate(step, Instant::now() + STEP_TIMEOUT);
+                let ask = |step| self.participate(step, self.step_deadline());
                 match combine_votes(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await) {
                     Verdict::Committed { commit, .. } => (Some(commit), false),
                     Verdict::Refused { .. } | Verdict::Aborted => (None, true),
@@ -244,7 +258,7 @@ impl Server {
     ) -> Result<ParticipateResponse, ServiceError> {
         let mut tries = 1;
         loop {
-            match self.participate(request.clone(), Instant::now() + STEP_TIMEOUT).await {
+            match self.participate(request.clone(), self.step_deadline()).await {
                 Err(error) if tries < STEP_ATTEMPTS => {
                     tries += 1;
                     sleep(error.retry_after().unwrap_or_default().max(STEP_BACKOFF)).await;
@@ -264,10 +278,9 @@ fn with_decision(step: ParticipateRequest, commit: Option<Commit>) -> Participat
     }
 }
 
-/// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in
-/// all shards without an abort. On slow nodes these take longer than [`LOCK_GRACE`], so each attempt gets more time
-/// than the previous one.
-pub(super) fn snapshot_grace(age: Duration) -> Duration {
+/// A snapshot needs several rounds of consensus in all shards without an abort. On busy nodes these take longer than
+/// [`LOCK_GRACE`], so each attempt gets more time than the previous one.
+fn grace_for_age(age: Duration) -> Duration {
     age.saturating_mul(2).clamp(LOCK_GRACE, SNAPSHOT_GRACE_MAX)
 }
 
@@ -277,7 +290,7 @@ mod tests {
 
     #[test]
     fn writers_wait_longer_for_each_attempt_of_a_snapshot_up_to_a_limit() {
-        let grace_ms = |age_ms| snapshot_grace(Duration::from_millis(age_ms)).as_millis();
+        let grace_ms = |age_ms| grace_for_age(Duration::from_millis(age_ms)).as_millis();
         assert_eq!([0, 100, 300, 900, 60_000, u64::MAX].map(grace_ms), [250, 250, 600, 1800, 2000, 2000]);
     }
 }

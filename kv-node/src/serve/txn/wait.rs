@@ -24,7 +24,6 @@ use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::heartbeats::is_heartbeat;
-use super::resolve::snapshot_grace;
 use crate::contention::lock_queue::{LockTicket, TransactionAge};
 use crate::contention::reservations::RESERVATION_TTL;
 use crate::errors;
@@ -103,7 +102,7 @@ impl Server {
         let own = age(request).filter(|_| !is_snapshot(request))?;
         let queue = &self.shared.lock_queue;
         if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(target.shard.id()).as_slice())) {
-            return Some((snapshot, snapshot_grace(self.time_since(Timestamp(began)))));
+            return Some((snapshot, self.snapshot_grace(self.time_since(Timestamp(began)))));
         }
         queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
     }

@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use kv_checkers::feed_complete;
 use kv_checkers::history::{Change, Feed, News, Watched};
 use kv_client::{Consumer, Entry};
-use kv_proto::levels::LEASES;
+use kv_proto::levels::MERGED_JOURNALS;
 use rand::RngExt as _;
 use tokio::time::sleep;
 
@@ -35,7 +35,8 @@ const RECEIPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(context: Context) -> Result<Judgement> {
     let recorder = Recorder::new(&context, context.range_keyspace()?);
-    context.await_level(LEASES).await;
+    // Below this level, a merge makes readers that are behind start over.
+    context.await_level(MERGED_JOURNALS).await;
     // The first member creates the group.
     drop(join(&recorder).await?);
     let began = context.now();
