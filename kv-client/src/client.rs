@@ -90,7 +90,7 @@ impl ClientBuilder {
     }
 
     /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s. From a request's second
-    /// timeout on, it doubles each time.
+    /// timeout on, it doubles each time, up to 30 s.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.attempt = timeout;
         self

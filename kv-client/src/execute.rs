@@ -19,7 +19,9 @@ use tokio::time::{Instant, sleep_until};
 
 pub(crate) use crate::choice::Kind;
 use crate::choice::PreviousAttempts;
-use crate::connection::{CallFailure, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed};
+use crate::connection::{
+    CallFailure, ConnectionError, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed,
+};
 use crate::core::{Core, header};
 use crate::error::Error;
 use crate::membership::reject_foreign_node;
@@ -410,7 +412,8 @@ impl From<CallFailure> for AttemptError {
 impl RetryState {
     fn note(&mut self, target: Target<'_>, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
         // One timeout suggests a dead node. Further ones suggest that the request needs more time.
-        if error.is_timeout() && std::mem::replace(&mut self.has_timed_out, true) {
+        let was_sent = !matches!(error, CallFailure::Connection(ConnectionError::TimedOut { sent: false, .. }));
+        if error.is_timeout() && was_sent && std::mem::replace(&mut self.has_timed_out, true) {
             self.attempt_timeout = doubled(self.attempt_timeout);
         }
         match asked {

@@ -286,11 +286,16 @@ impl Transport {
         self.inner.peers.sync_time(node).filter(|_| self.alive(node))
     }
 
+    /// Returns the time to allow for one durable write on this node.
+    #[must_use]
+    pub fn own_write(&self) -> Duration {
+        sync_allowance(self.inner.own_sync_time())
+    }
+
     /// Returns the time to allow for one durable write on the live node with the slowest disk.
     #[must_use]
     pub fn slowest_write(&self) -> Duration {
-        let inner = &self.inner;
-        sync_allowance(inner.peers.slowest_sync_time(inner.config.timing.silence()).max(inner.own_sync_time()))
+        sync_allowance(self.inner.peers.slowest_sync_time(self.inner.config.timing.silence())).max(self.own_write())
     }
 
     /// Reports this sync time to peers from now on. Only the first call has an effect.

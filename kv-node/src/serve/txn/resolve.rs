@@ -111,9 +111,11 @@ impl Server {
                 let key = (replica.shard(), unfinished.id);
                 let polls = seen.get(&key).map_or(1, |polls| polls + 1);
                 now.insert(key, polls);
-                // A staged transaction may run for long before it is abandoned, so its interval does not double.
+                // Staged transactions and snapshots may have a long grace, so their interval does not double.
                 let is_due = polls.is_multiple_of(POLLS_BEFORE_RECOVERY)
-                    && (unfinished.is_staged || (polls / POLLS_BEFORE_RECOVERY).is_power_of_two());
+                    && (unfinished.is_staged
+                        || unfinished.is_snapshot
+                        || (polls / POLLS_BEFORE_RECOVERY).is_power_of_two());
                 let held = RECOVERY_POLL_INTERVAL.saturating_mul(polls);
                 if is_due && held >= self.grace(&unfinished, held) {
                     self.spawn_recovery(&unfinished);
@@ -135,17 +137,14 @@ impl Server {
         }
     }
 
-    /// Returns how long writers wait for a snapshot that was first tried `age` ago. It locks and unlocks each shard.
+    /// Returns how long writers wait for a snapshot that was first tried `age` ago.
     pub(super) fn snapshot_grace(&self, age: Duration) -> Duration {
-        grace_for_age(age) + self.slowest_write() * 2
+        let transport = self.shared.host.context().transport();
+        grace_for_age(age, transport.own_write(), transport.slowest_write())
     }
 
     fn step_deadline(&self) -> Instant {
-        Instant::now() + STEP_TIMEOUT + self.slowest_write()
-    }
-
-    fn slowest_write(&self) -> Duration {
-        self.shared.host.context().transport().slowest_write()
+        Instant::now() + STEP_TIMEOUT + self.shared.host.context().transport().slowest_write()
     }
 
     pub(super) fn time_since(&self, began: Timestamp) -> Duration {
@@ -280,8 +279,11 @@ fn with_decision(step: ParticipateRequest, commit: Option<Commit>) -> Participat
 
 /// A snapshot needs several rounds of consensus in all shards without an abort. On busy nodes these take longer than
 /// [`LOCK_GRACE`], so each attempt gets more time than the previous one.
-fn grace_for_age(age: Duration) -> Duration {
-    age.saturating_mul(2).clamp(LOCK_GRACE, SNAPSHOT_GRACE_MAX)
+///
+/// The lower limit allows for two writes on this node, to lock and unlock. Another node's slow disk raises only the
+/// upper limit, because the snapshot may not depend on it.
+fn grace_for_age(age: Duration, own_write: Duration, slowest_write: Duration) -> Duration {
+    age.saturating_mul(2).min(SNAPSHOT_GRACE_MAX + slowest_write * 2).max(LOCK_GRACE + own_write * 2)
 }
 
 #[cfg(test)]
@@ -290,7 +292,16 @@ mod tests {
 
     #[test]
     fn writers_wait_longer_for_each_attempt_of_a_snapshot_up_to_a_limit() {
-        let grace_ms = |age_ms| grace_for_age(Duration::from_millis(age_ms)).as_millis();
+        let grace_ms =
+            |age_ms| grace_for_age(Duration::from_millis(age_ms), Duration::ZERO, Duration::ZERO).as_millis();
         assert_eq!([0, 100, 300, 900, 60_000, u64::MAX].map(grace_ms), [250, 250, 600, 1800, 2000, 2000]);
+    }
+
+    #[test]
+    fn a_slow_disk_elsewhere_extends_only_the_grace_of_a_snapshot_that_is_retried() {
+        let seconds = Duration::from_secs;
+        let grace = |age, own_write| grace_for_age(seconds(age), seconds(own_write), seconds(8));
+        assert_eq!([0, 4, 60].map(|age| grace(age, 0)), [LOCK_GRACE, seconds(8), seconds(18)]);
+        assert_eq!(grace(0, 8), LOCK_GRACE + seconds(16));
     }
 }
