@@ -20,6 +20,7 @@ use kv_tests::{raw, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 
 const SYNC_TIME: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: u64 = 4;
 
 /// Three nodes with one shard, whose disks can be made slow.
@@ -44,7 +45,7 @@ impl SlowCluster {
         }
         // Every write outlasts its first attempt.
         let client = Client::builder().endpoints(cluster.endpoints()).attempt_timeout(SYNC_TIME / 2);
-        let client = client.timeout(Duration::from_secs(60)).connect().await?;
+        let client = client.timeout(REQUEST_TIMEOUT).connect().await?;
         let keyspace = client.keyspace("default");
         keyspace.put("key", "old").await?;
         Ok(Self { cluster, disks, client, keyspace })
@@ -217,8 +218,9 @@ async fn on_slow_disks_leadership_is_transferred_in_one_election() -> Result<()>
     let before = nodes.leader().await?;
     let to_node_id = before.node_id % 3 + 1;
 
-    let request = TransferLeaderRequest { shard_id: before.shard_id, to_node_id, epoch: 0 };
-    nodes.cluster.admin().await?.service().transfer_leader(patient(request)).await?;
+    let mut request = tonic::Request::new(TransferLeaderRequest { shard_id: before.shard_id, to_node_id, epoch: 0 });
+    request.set_timeout(REQUEST_TIMEOUT);
+    nodes.cluster.admin().await?.service().transfer_leader(request).await?;
     nodes.keyspace.put("key", "new").await?;
     let after = nodes.leader().await?;
     ensure!((after.node_id, after.term) == (to_node_id, before.term + 1), "{before:?} became {after:?}");
