@@ -129,7 +129,6 @@ impl Replica {
         };
         // Check this last, because openraft responds only after it has saved a vote that was in progress.
         response.vote_granted &= !self.is_election_pending();
-        failpoint!("replica.voted");
         Ok(transport::encode_vote_response(&response))
     }
 
