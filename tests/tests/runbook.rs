@@ -68,14 +68,14 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
     for (heading, block) in blocks(&page) {
         let mut block = block.replace(TARGET, &target);
         if block.contains(MOMENT) {
-            let moment = datetime::format_millis(SystemTime::now());
-            let dry = ["backup", "restore", &target, "--rename", "default=x", "--at", &moment, "--dry-run"];
-            wait::until("the archive to reach this moment", Duration::from_secs(60), || async {
+            let now = datetime::format_millis(SystemTime::now());
+            let dry = ["backup", "restore", &target, "--rename", "default=x", "--at", &now, "--dry-run"];
+            wait::until("the archive to reach this time", Duration::from_secs(60), || async {
                 kvctl::expect(&cluster.endpoints(), &dry, 0).await.map(drop)
             })
             .await?;
             client.delete("user:ann").await?;
-            block = block.replace(MOMENT, &moment);
+            block = block.replace(MOMENT, &now);
         }
         lost |= heading == "The cluster is gone";
         let ran = run(&if lost { &new } else { &cluster }.endpoints(), folder.path(), &block).await;

@@ -314,11 +314,11 @@ async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_may_expire_at_a_moment() {
     let fake = Fake::start().await;
-    let moment = kv_proto::datetime::format_exact(std::time::SystemTime::now() + std::time::Duration::from_secs(7200));
+    let until = kv_proto::datetime::format_exact(std::time::SystemTime::now() + std::time::Duration::from_secs(7200));
     for arguments in [
-        &["put", "a", "1", "--until", &moment][..],
-        &["expire", "a", "--until", &moment],
-        &["cas", "a", "--exists", "--set", "2", "--until", &moment],
+        &["put", "a", "1", "--until", &until][..],
+        &["expire", "a", "--until", &until],
+        &["cas", "a", "--exists", "--set", "2", "--until", &until],
     ] {
         assert_eq!(run(&fake, arguments).await.code, 0, "{arguments:?}");
         let left = run(&fake, &["ttl", "a", "-o", "json"]).await.json()["ttl_ms"].as_u64().unwrap();
@@ -331,7 +331,7 @@ async fn a_key_may_expire_at_a_moment() {
         (&["expire", "a", "-1s"], "must be positive"),
         (&["expire", "a", "0s"], "must be positive"),
         (&["expire", "a"], "--until"),
-        (&["put", "a", "1", "--until", &moment, "--ttl", "1s"], "cannot be used with"),
+        (&["put", "a", "1", "--until", &until, "--ttl", "1s"], "cannot be used with"),
         (&["cas", "a", "--exists", "--delete", "--ttl", "1s"], "cannot be used with"),
     ] {
         let refused = run(&fake, arguments).await;
