@@ -58,6 +58,7 @@ pub struct Scan {
     pattern: Bytes,
     limit: Option<usize>,
     page_size: usize,
+    page_bytes: Option<u32>,
     keys_only: bool,
     reverse: bool,
     consistency: Consistency,
@@ -105,6 +106,7 @@ impl Scan {
             pattern: Bytes::new(),
             limit: None,
             page_size: PAGE_SIZE,
+            page_bytes: None,
             keys_only: false,
             reverse: false,
             consistency: Consistency::default(),
@@ -164,6 +166,13 @@ impl Scan {
     /// Sets the maximum number of entries per page, 1 to 10,000.
     pub fn page_size(mut self, entries: usize) -> Self {
         self.page_size = entries;
+        self
+    }
+
+    /// Ends each page once its keys and values have this many bytes, at most and by default 2 MiB. Small pages suit a
+    /// slow link. Older nodes ignore the limit.
+    pub fn page_bytes(mut self, bytes: usize) -> Self {
+        self.page_bytes = Some(u32::try_from(bytes).unwrap_or(u32::MAX));
         self
     }
 
@@ -321,6 +330,7 @@ impl Scan {
             pattern: self.pattern.clone(),
             reverse: self.reverse,
             count_only: false,
+            page_bytes: self.page_bytes,
         }
     }
 

@@ -84,6 +84,12 @@ pub fn entries_max(scan: &ScanRequest) -> usize {
     if scan.count_only { PAGE_ENTRIES_MAX } else { usize::try_from(scan.page_size).unwrap_or(1) }
 }
 
+/// Returns the size at which a page ends.
+fn bytes_max(scan: &ScanRequest) -> usize {
+    let asked = scan.page_bytes.filter(|bytes| *bytes > 0).and_then(|bytes| usize::try_from(bytes).ok());
+    asked.map_or(PAGE_BYTES_MAX, |bytes| bytes.min(PAGE_BYTES_MAX))
+}
+
 /// Returns the feature level from which every node understands the scan's options.
 #[must_use]
 pub fn needed_level(scan: &ScanRequest) -> u32 {
@@ -171,6 +177,7 @@ async fn read_page(
             within: call.shard.range.clone(),
             layout: call.space.layout,
             entries_max: entries_max(scan),
+            bytes_max: bytes_max(scan),
             keys_only: scan.keys_only || scan.count_only,
             at,
             // Leave half of the time for the response: a page that arrives too late would be retried forever.

@@ -1,6 +1,6 @@
 //! Reads one page of a scan from one shard. Blocks on disk I/O.
 //!
-//! Invariants: a page has at most the requested number of entries, and about [`PAGE_BYTES_MAX`] bytes; every page
+//! Invariants: a page has at most the requested number of entries, and about the requested bytes; every page
 //! advances the cursor, so a scan terminates.
 //!
 //! Not here: computing the key ranges (`ranges`); continuing in the next shard (`scan`).
@@ -10,7 +10,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
-use kv_proto::limits::PAGE_BYTES_MAX;
 use kv_proto::pb::v1::{KeyValue, ResponseHeader, ScanResponse};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
@@ -44,6 +43,8 @@ pub struct Job {
     pub layout: Layout,
     /// Maximum number of entries.
     pub entries_max: usize,
+    /// The size of keys and values at which the page ends.
+    pub bytes_max: usize,
     /// Whether to omit values.
     pub keys_only: bool,
     /// The snapshot timestamp, or `None` for the latest state.
@@ -84,7 +85,7 @@ impl Job {
         let spec = ScanSpec {
             range,
             limit_entries: self.entries_max,
-            limit_bytes: PAGE_BYTES_MAX,
+            limit_bytes: self.bytes_max,
             keys_only: self.keys_only,
             at: self.at,
             reverse: self.bounds.is_reverse(),
@@ -166,7 +167,7 @@ mod tests {
     use std::time::Duration;
 
     use kv_proto::ids::KeyspaceId;
-    use kv_proto::limits::{ANSWER_BYTES_MAX, VALUE_BYTES_MAX};
+    use kv_proto::limits::{ANSWER_BYTES_MAX, PAGE_BYTES_MAX, VALUE_BYTES_MAX};
     use kv_proto::pb::v1::ScanRequest;
     use kv_proto::slot::{SLOTS, Slot};
     use kv_raft::command::Versioned;
@@ -234,6 +235,7 @@ mod tests {
                 let bounds = bounds.clone();
                 let within = within.clone();
                 let job = Job {
+                    bytes_max: PAGE_BYTES_MAX,
                     bounds,
                     from: begin.clone(),
                     within,
@@ -262,6 +264,7 @@ mod tests {
         let data = (0..8).map(|key| (encode(key), value.clone())).collect();
         let bounds = Bounds::new(KEYSPACE, Layout::Range, &ScanRequest::default());
         let job = Job {
+            bytes_max: PAGE_BYTES_MAX,
             bounds: bounds.clone(),
             from: bounds.first(),
             within: KeyRange::all(),
@@ -329,7 +332,17 @@ mod tests {
     fn first_job(layout: Layout, request: &ScanRequest, deadline: Instant) -> Job {
         let bounds = Bounds::new(KEYSPACE, layout, request);
         let from = bounds.first();
-        Job { bounds, from, within: KeyRange::all(), layout, entries_max: 10_000, keys_only: true, at: None, deadline }
+        Job {
+            bytes_max: PAGE_BYTES_MAX,
+            bounds,
+            from,
+            within: KeyRange::all(),
+            layout,
+            entries_max: 10_000,
+            keys_only: true,
+            at: None,
+            deadline,
+        }
     }
 
     #[test]
