@@ -1,5 +1,5 @@
-//! Marks the requests of tools such as backups and imports, so that `kvctl advise` does not blame an application for
-//! them.
+//! Marks the requests of bulk tools such as backups and imports. Flow control gives their writes only the spare write
+//! rate, and `kvctl advise` does not blame an application for them.
 //!
 //! Not here: trace ids, which are scoped in the same way (`trace`).
 
