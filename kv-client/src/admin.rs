@@ -216,6 +216,8 @@ calls! { access: Latest with access => {
     Changes delete_role(DeleteRoleRequest) -> DeleteRoleResponse;
     /// Creates an API key for a user.
     Changes create_key(CreateKeyRequest) -> CreateKeyResponse;
+    /// Changes the rate limit of an API key.
+    Changes update_key(UpdateKeyRequest) -> UpdateKeyResponse;
     /// Revokes an API key.
     Changes delete_key(DeleteKeyRequest) -> DeleteKeyResponse;
     /// Queries the audit log.
@@ -258,6 +260,14 @@ calls! {
         Changes update_settings(UpdateSettingsRequest) -> UpdateSettingsResponse;
         /// Makes every node re-encrypt its files with a new storage key.
         Changes rotate_storage_keys(RotateStorageKeysRequest) -> RotateStorageKeysResponse;
+        /// Sets the webhook to which the cluster sends its alerts.
+        Changes set_alert_webhook(SetAlertWebhookRequest) -> SetAlertWebhookResponse;
+        /// Removes the webhook for alerts.
+        Changes delete_alert_webhook(DeleteAlertWebhookRequest) -> DeleteAlertWebhookResponse;
+        /// Describes the webhook without its secrets, and lists its alerts.
+        Reads get_alert_webhook(GetAlertWebhookRequest) -> GetAlertWebhookResponse;
+        /// Sends a test alert to the webhook.
+        Changes test_alert_webhook(TestAlertWebhookRequest) -> TestAlertWebhookResponse;
     }
 }
 

@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 16;
+pub const NEWEST: u32 = 17;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -75,6 +75,12 @@ pub const ENCRYPTION_AT_REST: u32 = 15;
 /// their key derivation parameters.
 pub const KEPT_TENANT_KEYS: u32 = 16;
 
+/// Users and API keys may have rate limits.
+pub const CALLER_RATE_LIMITS: u32 = 17;
+
+/// The catalog may hold a webhook for alerts.
+pub const ALERT_WEBHOOK: u32 = 17;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -92,6 +98,7 @@ const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST);
+const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST);
 
 impl crate::pb::access::v1::ListTenantsResponse {
     /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release
@@ -99,5 +106,12 @@ impl crate::pb::access::v1::ListTenantsResponse {
     #[must_use]
     pub fn keeps_deleted_keys(&self) -> bool {
         self.feature_level >= KEPT_TENANT_KEYS
+    }
+
+    /// Returns whether users and API keys may have rate limits. A node of an earlier release silently ignores a
+    /// request's limit.
+    #[must_use]
+    pub fn has_caller_rate_limits(&self) -> bool {
+        self.feature_level >= CALLER_RATE_LIMITS
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kv_client::latest::Latest;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
-    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, Tenant, User,
+    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, Tenant, UpdateKeyRequest, User,
 };
 use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
@@ -189,6 +189,7 @@ impl Users {
             add_roles: user.roles.clone(),
             remove_roles: surplus,
             tenant: Some(tenant.map(|tenant| tenant.name.clone()).unwrap_or_default()),
+            operations_per_second: Some(user.operations_per_second),
             ..SaveUserRequest::default()
         };
         admin.save_user(request).await.doing(doing)?;
@@ -199,7 +200,13 @@ impl Users {
         let now_ms = now_ms();
         for key in &user.keys {
             let is_over = key.expires_ms != 0 && key.expires_ms <= now_ms;
-            if is_over || known.is_some_and(|known| has(known, &key.key_id)) {
+            let existing = known.and_then(|known| known.keys.iter().find(|other| other.key_id == key.key_id));
+            if existing.is_some_and(|existing| existing.operations_per_second != key.operations_per_second) {
+                let operations_per_second = Some(key.operations_per_second);
+                let request = UpdateKeyRequest { key_id: key.key_id.clone(), operations_per_second };
+                admin.update_key(request).await.doing(doing)?;
+            }
+            if is_over || existing.is_some() {
                 continue;
             }
             let request = CreateKeyRequest {
@@ -208,6 +215,7 @@ impl Users {
                 valid_seconds: key.expires_ms.saturating_sub(now_ms).div_ceil(1000),
                 key_id: key.key_id.clone(),
                 hash: key.hash.clone(),
+                operations_per_second: key.operations_per_second,
             };
             admin.create_key(request).await.doing(doing)?;
         }

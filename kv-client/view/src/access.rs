@@ -11,7 +11,7 @@ use kv_proto::pb::access::v1::{
 };
 
 use crate::document::document;
-use crate::text;
+use crate::{human, text};
 
 /// Keyspace names by keyspace ID.
 pub type Names = BTreeMap<u32, String>;
@@ -77,6 +77,11 @@ pub fn describe(grant: &Grant, names: &Names) -> String {
     }
 }
 
+/// Formats the rate limit of a user or API key for a table.
+pub fn rate_limit(operations_per_second: u64) -> String {
+    if operations_per_second == 0 { human::NOTHING.to_owned() } else { human::grouped(operations_per_second) }
+}
+
 /// Returns the name of a security mode in JSON documents.
 pub fn mode_name(mode: SecurityMode) -> &'static str {
     match mode {
@@ -105,6 +110,8 @@ document! {
         roles: Vec<String> = user.roles.clone(),
         has_password: bool = !user.password_hash.is_empty(),
         keys: usize = user.keys.len(),
+        /// The user's rate limit; 0 for none.
+        operations_per_second: u64 = user.operations_per_second,
     }
 
     /// A role.
@@ -128,6 +135,8 @@ document! {
         note: String = key.note.clone(),
         created_ms: u64 = key.created_ms,
         expires_ms: u64 = key.expires_ms,
+        /// The key's own rate limit; 0 for none. Its user's limit also applies.
+        operations_per_second: u64 = key.operations_per_second,
     }
 
     /// A deleted encrypted tenant. The cluster keeps its keys for its backups until it is erased.

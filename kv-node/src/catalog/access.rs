@@ -65,6 +65,7 @@ pub struct Access {
     by_name: BTreeMap<String, u64>,
     /// User id by API key id.
     by_key: BTreeMap<String, u64>,
+    has_rate_limits: bool,
 }
 
 /// Returns the built-in [`ADMIN`] role.
@@ -84,6 +85,8 @@ impl Access {
             let rights = Permissions::of(user.roles.iter().filter_map(|role| roles.get(role)).flatten());
             Arc::new(Principal::new(user.clone(), rights))
         };
+        let is_limited =
+            |user: &User| user.operations_per_second > 0 || user.keys.iter().any(|key| key.operations_per_second > 0);
         Self {
             mode,
             users: users.iter().map(|user| (user.user_id, principal(user))).collect(),
@@ -92,6 +95,7 @@ impl Access {
                 .iter()
                 .flat_map(|user| user.keys.iter().map(|key| (key.key_id.clone(), user.user_id)))
                 .collect(),
+            has_rate_limits: users.iter().any(is_limited),
             roles,
         }
     }
@@ -100,6 +104,12 @@ impl Access {
     #[must_use]
     pub fn is_required(&self) -> bool {
         self.mode == SecurityMode::Required
+    }
+
+    /// Whether any user or API key has a rate limit.
+    #[must_use]
+    pub fn has_rate_limits(&self) -> bool {
+        self.has_rate_limits
     }
 
     /// Looks up a user by id.

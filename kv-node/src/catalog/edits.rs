@@ -56,7 +56,11 @@ fn cluster(records: &Records) -> Result<Cluster, ServiceError> {
 /// from records that they rewrite.
 fn require_level(records: &Records, level: u32, what: &str) -> Result<Cluster, ServiceError> {
     let cluster = cluster(records)?;
-    let (found, _) = levels::of_cluster(&cluster);
+    check_level(levels::of_cluster(&cluster).0, level, what)?;
+    Ok(cluster)
+}
+
+fn check_level(found: u32, level: u32, what: &str) -> Result<(), ServiceError> {
     if found < level {
         let why = format!(
             "{what} require feature level {level}, but the cluster is at {found}: run `kvctl upgrade finish` \
@@ -64,7 +68,7 @@ fn require_level(records: &Records, level: u32, what: &str) -> Result<Cluster, S
         );
         return Err(refused(why, ""));
     }
-    Ok(cluster)
+    Ok(())
 }
 
 fn forced(force: &[String], name: &str) -> bool {

@@ -263,6 +263,7 @@ impl Records {
             security: cluster.security,
             settings: cluster.settings,
             storage_key_generation: cluster.storage_key_generation,
+            alert_webhook: cluster.alert_webhook,
             users: self.users.into_values().collect(),
             roles: self.roles.into_values().collect(),
             tenants: self.tenants.into_values().collect(),

@@ -183,6 +183,7 @@ fn note(shared: &NodeShared, node: NodeId, have_replicas_version: u64, response:
         shared.audit.saw(node.0, mark);
     }
     shared.quotas.learn(node.0, response.tenants.clone(), std::time::Instant::now());
+    shared.quotas.callers.learn(node.0, &response.callers, std::time::Instant::now());
     shared.leaders.learn_report(node, have_replicas_version, response.replicas_version, &response.led);
 }
 

@@ -1,7 +1,7 @@
 //! Prometheus metrics of the node's edge, its client-facing layer: requests, connections, transactions and Redis.
 //!
-//! Invariants: labels never contain keys or client ids. Handles are resolved once, so a successful request takes no
-//! lock to find its series.
+//! Invariants: labels never contain data keys or client ids. Handles are resolved once, so a successful request takes
+//! no lock to find its series.
 //!
 //! Not here: Raft and storage metrics (kv-raft), gauges computed at scrape time (`listen::http::scrape`).
 
@@ -24,6 +24,7 @@ const BUCKETS: u16 = 19;
 
 type CallLabel = [(&'static str, &'static str); 1];
 type FailureLabels = [(&'static str, &'static str); 2];
+type OwnerLabels = [(&'static str, String); 2];
 
 /// The handles of one kind of call.
 #[derive(Debug)]
@@ -39,6 +40,7 @@ pub struct EdgeMetrics {
     /// Indexed by the kind of call.
     calls: Vec<CallHandles>,
     failures: Family<FailureLabels, Counter>,
+    rate_limited: Family<OwnerLabels, Counter>,
     /// Latency of requests forwarded to another node.
     pub forward: Histogram,
     /// Cross-shard transactions that this node coordinated, by outcome.
@@ -118,6 +120,7 @@ impl EdgeMetrics {
         let metrics = Self {
             calls: kinds.iter().map(handles).collect(),
             failures,
+            rate_limited: Family::default(),
             forward: stages.get_or_create(&[("stage", "forward")]).clone(),
             transactions: Family::default(),
             transactions_ended: Counter::default(),
@@ -131,6 +134,8 @@ impl EdgeMetrics {
             named_locks: NamedLockWaits::new(registry),
             redis: RedisMetrics::new(registry),
         };
+        let help = "Requests that a rate limit rejected, by the kind and name of the limit's owner";
+        registry.register("kv_requests_rate_limited", help, metrics.rate_limited.clone());
         let help = "Cross-shard transactions coordinated by this node, by outcome";
         registry.register("kv_transactions", help, metrics.transactions.clone());
         let help = "Abandoned or blocking transactions that this node resolved";
@@ -148,6 +153,11 @@ impl EdgeMetrics {
             metrics.stream_replies.clone(),
         );
         metrics
+    }
+
+    /// Counts a request that the rate limit of a tenant, user or API key rejected.
+    pub fn count_rate_limited(&self, kind: &str, name: &str) {
+        self.rate_limited.get_or_create(&[("kind", kind.to_owned()), ("name", name.to_owned())]).inc();
     }
 
     /// Records a completed call. `kind` is an index into the labels passed to [`EdgeMetrics::new`].

@@ -37,15 +37,12 @@ impl Redis {
         Ok(Some(Rights { read, write, user: principal.user.name.clone() }))
     }
 
-    /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
+    /// Charges a job to the limits of its caller and its tenant, and audits it if the keyspace's policy requires that.
     pub fn admit(&self, caller: &Caller, database: u32, job: &Job) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
-        if !view.policies().is_any() {
-            return Ok(());
-        }
-        let Some(policy) = view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id))
-        else {
-            return Ok(());
+        let policy = || view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id));
+        let Some(policy) = view.policies().is_any().then(policy).flatten() else {
+            return self.server.limit_caller(caller, &view);
         };
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
         let used = RequestUsage {

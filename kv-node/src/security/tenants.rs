@@ -3,6 +3,8 @@
 //! Not here: tenant records (`catalog`); applying quotas and encryption to a request (`serve::policy`).
 
 pub mod quotas;
+pub mod caller_rates;
+mod token_bucket;
 pub mod reclaim;
 pub mod key_store;
 mod wrapping;

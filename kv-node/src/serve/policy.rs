@@ -1,8 +1,9 @@
-//! Applies a keyspace's policy to a request: tenant rate limits and quotas, encryption at rest, maximum key age and
-//! auditing.
+//! Applies the caller's rate limits and the keyspace's policy to a request: tenant rate limits and quotas, encryption at
+//! rest, maximum key age and auditing.
 //!
 //! Invariants: the policy is applied once, by the node that the client contacted; values are encrypted before they are
-//! forwarded or proposed, and decrypted on their way back to the client.
+//! forwarded or proposed, and decrypted on their way back to the client; administrative calls do not pass here, so no
+//! limit blocks its own removal.
 //!
 //! Not here: authentication and authorization (`security::access`).
 
@@ -19,6 +20,7 @@ use crate::catalog::policies::Policy;
 use crate::requests::{self, encryption, max_age};
 use crate::security::access::caller::Caller;
 use crate::security::audit::chain::Event;
+use crate::security::tenants::caller_rates::LimitOwner;
 use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::quotas::RateDecision;
 use crate::time::now_ms;
@@ -46,13 +48,9 @@ impl Server {
         view: &CatalogView,
         request: &mut Request,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
-        // The forwarding node has already applied the policy.
-        if !view.policies().is_any() || requests::header(request).hops > 0 {
-            return Ok(None);
-        }
-        // Routing handles a keyspace that this node does not know.
-        let Ok(space) = self.shared.routing(view).space(requests::header(request)) else { return Ok(None) };
-        let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
+        let Some((keyspace, policy)) = self.policy_of(view, request) else {
+            return self.limit_caller(caller, view).map(|()| None);
+        };
         let is_write = requests::is_write(request);
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
@@ -62,12 +60,48 @@ impl Server {
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
         }
-        let Some(cipher) = self.shared.cipher(space.id.0)? else { return Ok(None) };
+        let Some(cipher) = self.shared.cipher(keyspace)? else { return Ok(None) };
         encryption::encrypt(request, &cipher)?;
         Ok(Some(cipher))
     }
 
-    /// Charges a request to its tenant's limits, and audits it if the policy requires that.
+    /// Returns the id and the policy of the request's keyspace, if this node must apply one.
+    fn policy_of<'v>(&self, view: &'v CatalogView, request: &Request) -> Option<(u32, &'v Policy)> {
+        // The forwarding node has already applied the policy.
+        if !view.policies().is_any() || requests::header(request).hops > 0 {
+            return None;
+        }
+        // Routing handles a keyspace that this node does not know.
+        let keyspace = self.shared.routing(view).space(requests::header(request)).ok()?.id.0;
+        Some((keyspace, view.policies().of(keyspace)?))
+    }
+
+    /// Charges one operation to the rate limits of the caller's API key and user. The key goes first, so that its
+    /// rejected requests take nothing from the user's other keys.
+    pub fn limit_caller(&self, caller: &Caller, view: &CatalogView) -> Result<(), ServiceError> {
+        if !view.access().has_rate_limits() {
+            return Ok(());
+        }
+        let Some((user, key)) = caller.records(view.access()) else { return Ok(()) };
+        let of_key = key.map(|key| (key.key_id.as_str(), key.operations_per_second));
+        let limits = of_key.into_iter().chain([("", user.operations_per_second)]);
+        for (key_id, limit) in limits.filter(|(_, limit)| *limit > 0) {
+            let owner = LimitOwner { user_id: user.user_id, key_id: key_id.to_owned() };
+            let decision = self.shared.quotas.callers.spend(owner, limit, Instant::now());
+            let RateDecision::RetryAfter(retry_after) = decision else { continue };
+            let who = if key_id.is_empty() {
+                self.metrics.count_rate_limited("user", &user.name);
+                format!("user {:?}", user.name)
+            } else {
+                self.metrics.count_rate_limited("api_key", key_id);
+                format!("API key {key_id} of user {:?}", user.name)
+            };
+            return Err(rate_limited(&who, limit, retry_after));
+        }
+        Ok(())
+    }
+
+    /// Charges a request to the limits of its caller and its tenant, and audits it if the policy requires that.
     pub fn account(
         &self,
         caller: &Caller,
@@ -76,7 +110,11 @@ impl Server {
         used: &RequestUsage<'_>,
     ) -> Result<(), ServiceError> {
         // A node's own requests sweep a Redis database, or serve a command that was counted when it arrived.
-        let spent = if *caller == Caller::Node { Ok(()) } else { self.spend(policy, used) };
+        let spent = if *caller == Caller::Node {
+            Ok(())
+        } else {
+            self.limit_caller(caller, view).and_then(|()| self.spend(policy, used))
+        };
         self.record(caller, view, (policy, &spent), used);
         spent
     }
@@ -85,11 +123,8 @@ impl Server {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
         if let RateDecision::RetryAfter(retry_after) = self.shared.quotas.spend(tenant, now) {
-            let message = format!(
-                "tenant {:?} exceeded its limit of {} operations/s: retry later",
-                tenant.name, tenant.operations_per_second
-            );
-            return Err(ServiceError::quota_exceeded(message, retry_after));
+            self.metrics.count_rate_limited("tenant", &tenant.name);
+            return Err(rate_limited(&format!("tenant {:?}", tenant.name), tenant.operations_per_second, retry_after));
         }
         if used.adds && self.shared.quotas.is_full(tenant, now) {
             let message = format!(
@@ -131,4 +166,8 @@ impl Server {
             ..Event::default()
         });
     }
+}
+
+fn rate_limited(who: &str, limit: u64, retry_after: Duration) -> ServiceError {
+    ServiceError::quota_exceeded(format!("{who} exceeded its limit of {limit} operations/s: retry later"), retry_after)
 }

@@ -29,7 +29,8 @@ use kv_proto::pb::access::v1::{
     LoginRequest, LoginResponse, OpenDataKeyRequest, OpenDataKeyResponse, QueryAuditRequest, QueryAuditResponse,
     RecordTenantKeyUseRequest, RecordTenantKeyUseResponse, RotateTenantKeyRequest, RotateTenantKeyResponse,
     SaveRoleRequest, SaveRoleResponse, SaveTenantRequest, SaveTenantResponse, SaveUserRequest, SaveUserResponse,
-    SecurityMode, SetSecurityRequest, SetSecurityResponse, User, VerifyAuditRequest, VerifyAuditResponse,
+    SecurityMode, SetSecurityRequest, SetSecurityResponse, UpdateKeyRequest, UpdateKeyResponse, User,
+    VerifyAuditRequest, VerifyAuditResponse,
 };
 use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
@@ -82,6 +83,17 @@ impl AccessApi {
         let version = version_of(&response);
         *response.get_mut().unreached() = self.admin.propagate(version).await;
         Ok(response)
+    }
+
+    /// Checks the feature level for a rate limit here too, because a catalog leader of an earlier release would ignore
+    /// the limit.
+    async fn check_rate_limit<M: AuditSubject + Sync>(
+        &self,
+        request: &Request<M>,
+        limit: u64,
+    ) -> Result<(), ServiceError> {
+        let (level, _) = self.admin.shared().view.load().feature_levels();
+        self.admin.audit_refusal(request, access::check_rate_limit(level, limit)).await
     }
 
     /// Audits a call that discloses a secret without changing the catalog.
@@ -152,6 +164,7 @@ propagated_responses!(
     SaveRoleResponse,
     DeleteRoleResponse,
     CreateKeyResponse,
+    UpdateKeyResponse,
     DeleteKeyResponse,
     SaveTenantResponse,
     RotateTenantKeyResponse,
@@ -239,6 +252,7 @@ impl AccessService for AccessApi {
     }
 
     async fn save_user(&self, request: Request<SaveUserRequest>) -> Result<Response<SaveUserResponse>, Status> {
+        self.check_rate_limit(&request, request.get_ref().operations_per_second()).await?;
         let hashed = self.hashed(request.get_ref().clone()).await?;
         let decide = |records: &Records, message: &SaveUserRequest| {
             let (change, user) = access::save_user(records, message)?;
@@ -275,6 +289,7 @@ impl AccessService for AccessApi {
     }
 
     async fn create_key(&self, request: Request<CreateKeyRequest>) -> Result<Response<CreateKeyResponse>, Status> {
+        self.check_rate_limit(&request, request.get_ref().operations_per_second).await?;
         let mut message = request.get_ref().clone();
         let mut text = String::new();
         if message.key_id.is_empty() {
@@ -290,6 +305,14 @@ impl AccessService for AccessApi {
         let mut response = self.propagate(with(request, message), decide).await?;
         response.get_mut().key = text;
         Ok(response)
+    }
+
+    async fn update_key(&self, request: Request<UpdateKeyRequest>) -> Result<Response<UpdateKeyResponse>, Status> {
+        let decide = |records: &Records, message: &UpdateKeyRequest| {
+            let (change, user) = access::update_key(records, message)?;
+            Ok((change, UpdateKeyResponse { user: Some(public(user)), ..Default::default() }))
+        };
+        self.propagate(request, decide).await
     }
 
     async fn delete_key(&self, request: Request<DeleteKeyRequest>) -> Result<Response<DeleteKeyResponse>, Status> {

@@ -190,8 +190,8 @@ impl AdminService for AdminApi {
     async fn get_catalog(&self, _: Request<GetCatalogRequest>) -> Result<Response<GetCatalogResponse>, Status> {
         let view = self.shared.view.load();
         let mut catalog = view.catalog().clone();
-        // Credential hashes are shared only between nodes.
-        (catalog.users, catalog.roles) = Default::default();
+        // Credential hashes and the webhook's secrets are shared only between nodes.
+        (catalog.users, catalog.roles, catalog.alert_webhook) = Default::default();
         let deleted_tenants = catalog.tenants.extract_if(.., |tenant| tenant.is_deleted).collect();
         Ok(Response::new(GetCatalogResponse {
             catalog: Some(catalog),

@@ -195,6 +195,7 @@ impl PeerApi {
             moved: moved.collect(),
             audit,
             tenants: self.shared.quotas.used(),
+            callers: self.shared.quotas.callers.used(),
             ..self.shared.current.answer(request)
         })
     }

@@ -136,6 +136,12 @@ fn activity(nodes: u64) -> pb::GetActivityResponse {
         failures: 0,
         p99_us: wave(step * 3, 4000),
         recorded: true,
+        cpu_millicores: wave(step, 2400),
+        resident_bytes: wave(step / 4, 6 << 30),
+        disk_used_bytes: (400 << 30) + (step << 26),
+        log_sync_us: wave(step * 2, 900),
+        level0_files: step % 5,
+        compaction_debt_bytes: (step % 5) << 27,
     };
     let node = |node_id: u64| pb::NodeActivity {
         node_id,

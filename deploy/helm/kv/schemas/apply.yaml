@@ -21,6 +21,7 @@ roles:
 users:
   roles: { type: list }
   tenant: { type: text }
+  ops: { type: count }
   password_file: { type: text }
   password_env: { type: text }
 backup_schedules:

@@ -3,14 +3,15 @@
 //! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
 use kv_proto::errors::{ServiceError, Violation};
-use kv_proto::levels::ACCESS;
+use kv_proto::levels::{ACCESS, CALLER_RATE_LIMITS};
 use kv_proto::limits::{NAME_BYTES_MAX, USER_NAME_BYTES_MAX};
 use kv_proto::pb::access::v1::{
-    CreateKeyRequest, Grant, Key, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, SecurityMode, User, Verb,
+    CreateKeyRequest, Grant, Key, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, SecurityMode, UpdateKeyRequest,
+    User, Verb,
 };
 use kv_proto::pb::admin::v1::Cluster;
 
-use super::{refused, require_level, tenants};
+use super::{check_level, levels, refused, require_level, tenants};
 use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -27,6 +28,7 @@ const PRINCIPALS_MAX: usize = 10_000;
 /// Creates or updates a user.
 pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change, User), ServiceError> {
     let mut cluster = ready(records)?;
+    let (level, _) = levels::of_cluster(&cluster);
     let mut change = Change::default();
     let known = records.users.values().find(|user| user.name == request.name);
     let mut user = match known {
@@ -62,6 +64,10 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     if let Some(name) = &request.tenant {
         user.tenant_id = if name.is_empty() { 0 } else { tenants::by_name(records, name)?.tenant_id };
         change.watch(RecordKey::Tenant(user.tenant_id));
+    }
+    if let Some(limit) = request.operations_per_second {
+        check_rate_limit(level, limit)?;
+        user.operations_per_second = limit;
     }
     if known != Some(&user) {
         change.put(Record::User(user.clone()));
@@ -146,7 +152,8 @@ pub fn delete_role(records: &Records, name: &str) -> Result<Change, ServiceError
 
 /// Adds an API key to a user.
 pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) -> Result<(Change, Key), ServiceError> {
-    ready(records)?;
+    let (level, _) = levels::of_cluster(&ready(records)?);
+    check_rate_limit(level, request.operations_per_second)?;
     let found = records.users.values().find(|user| user.name == request.user);
     let mut user = found.ok_or_else(|| missing("user", &request.user))?.clone();
     if request.note.len() > NOTE_BYTES_MAX {
@@ -165,6 +172,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
         note: request.note.clone(),
         created_ms: now_ms,
         expires_ms,
+        operations_per_second: request.operations_per_second,
     };
     // The key exists already if the request is a retry after a lost response.
     if !user.keys.iter().any(|known| known.key_id == key.key_id) {
@@ -175,11 +183,38 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
     Ok((change, key))
 }
 
+/// Changes the rate limit of an API key. Returns the key's user.
+pub fn update_key(records: &Records, request: &UpdateKeyRequest) -> Result<(Change, User), ServiceError> {
+    let (level, _) = levels::of_cluster(&ready(records)?);
+    let mut user = owner_of_key(records, &request.key_id)?.clone();
+    let mut change = Change::default();
+    if let Some(limit) = request.operations_per_second {
+        check_rate_limit(level, limit)?;
+        for key in user.keys.iter_mut().filter(|key| key.key_id == request.key_id) {
+            key.operations_per_second = limit;
+        }
+        change.put(Record::User(user.clone()));
+    }
+    Ok((change, user))
+}
+
+/// Refuses a rate limit of a user or API key while the cluster is at a feature level whose nodes would ignore it.
+pub fn check_rate_limit(level: u32, operations_per_second: u64) -> Result<(), ServiceError> {
+    if operations_per_second == 0 {
+        return Ok(());
+    }
+    check_level(level, CALLER_RATE_LIMITS, "rate limits of users and API keys")
+}
+
+fn owner_of_key<'a>(records: &'a Records, key_id: &str) -> Result<&'a User, ServiceError> {
+    let has = |user: &&User| user.keys.iter().any(|key| key.key_id == key_id);
+    records.users.values().find(has).ok_or_else(|| missing("key", key_id))
+}
+
 /// Revokes an API key.
 pub fn delete_key(records: &Records, key_id: &str) -> Result<Change, ServiceError> {
     ready(records)?;
-    let has = |user: &&User| user.keys.iter().any(|key| key.key_id == key_id);
-    let mut user = records.users.values().find(has).ok_or_else(|| missing("key", key_id))?.clone();
+    let mut user = owner_of_key(records, key_id)?.clone();
     user.keys.retain(|key| key.key_id != key_id);
     let mut change = Change::default();
     change.put(Record::User(user));

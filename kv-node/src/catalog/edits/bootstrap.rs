@@ -51,6 +51,7 @@ pub fn first_records(
         balance_paused: false,
         settings,
         storage_key_generation: 0,
+        alert_webhook: None,
         next_backup_schedule_id: 1,
     }));
     change.put(Record::Keyspace(Keyspace {

@@ -276,7 +276,8 @@ mod tests {
         }
         let window = Window { until_ms: 1000 * TICK_MS, step_ticks: 2, keyspace: Some(KeyspaceId(2)) };
         let all = sum(window, (1..=3).map(|node| (node, window.response(series.read(node, window), vec![]))).collect());
-        assert_eq!(all.points[59], ActivityPoint { reads: 594, writes: 6, failures: 0, p99_us: 1024, recorded: true });
+        let expected = ActivityPoint { reads: 594, writes: 6, p99_us: 1024, recorded: true, ..Default::default() };
+        assert_eq!(all.points[59], expected);
         assert_eq!(all.points.iter().map(|point| point.writes).sum::<u64>(), 9);
         let [row] = all.heat.as_slice() else { panic!("{:?}", all.heat) };
         assert_eq!((row.first_slot, row.last_slot, &row.requests[57..]), (512, 1023, &[0, 192, 384][..]));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::access::v1::{Key, User, Verb};
 
 use crate::catalog::access::{Access, Principal};
 use crate::catalog::rights::Permissions;
@@ -112,6 +112,19 @@ impl Caller {
             Self::Anonymous => Ok(CallerPermissions::Free),
             Self::User(credential) => user(credential, access, now_ms).map(CallerPermissions::Bound),
         }
+    }
+
+    /// Returns the catalog's records of the caller's user and API key, without checking its credentials. A caller whose
+    /// roles come from an identity provider has none.
+    #[must_use]
+    pub fn records<'a>(&self, access: &'a Access) -> Option<(&'a User, Option<&'a Key>)> {
+        let Self::User(credential) = self else { return None };
+        let principal = match credential {
+            UserCredential::Key { id, .. } => return access.key(id).map(|(owner, key)| (&owner.user, Some(key))),
+            UserCredential::Token(claims) => access.user(claims.user_id),
+            UserCredential::Named { name, roles, .. } => access.user_by_name(name).filter(|_| roles.is_empty()),
+        };
+        principal.map(|principal| (&principal.user, None))
     }
 
     /// Whether the credentials name a user, password or key that only a later version of the catalog could have.
@@ -237,7 +250,7 @@ pub fn split_denied_key(error: &ServiceError) -> Option<(String, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::access::v1::{Grant, Key, Role, SecurityMode, User};
+    use kv_proto::pb::access::v1::{Grant, Role, SecurityMode};
 
     use super::super::credentials::{Claims, NewApiKey};
     use super::*;

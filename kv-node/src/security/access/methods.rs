@@ -55,6 +55,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("SaveRole", Cluster(Manage)),
             ("DeleteRole", Cluster(Manage)),
             ("CreateKey", Cluster(Manage)),
+            ("UpdateKey", Cluster(Manage)),
             ("DeleteKey", Cluster(Manage)),
             ("ListTenants", Cluster(Manage)),
             ("SaveTenant", Cluster(Manage)),
@@ -119,6 +120,16 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("ListSettings", Cluster(Observe)),
             ("UpdateSettings", Cluster(Manage)),
             ("RotateStorageKeys", Cluster(Manage)),
+        ],
+    ),
+    (
+        "kv.admin.v1.AlertService",
+        &[
+            ("SetAlertWebhook", Cluster(Manage)),
+            ("DeleteAlertWebhook", Cluster(Manage)),
+            ("GetAlertWebhook", Cluster(Manage)),
+            ("TestAlertWebhook", Cluster(Manage)),
+            ("ExchangeAlerts", Node),
         ],
     ),
     (

@@ -1,99 +1,58 @@
 //! Distributed rate limiting and usage accounting for tenants.
 //!
-//! Nodes exchange their usage every second. Each node runs a token bucket per tenant, refilled with a share of the
-//! limit that is proportional to its local demand.
+//! Nodes exchange their usage every second, and each node runs a token bucket per tenant.
 //!
-//! Invariants: no request waits for another node; the cluster exceeds a limit by at most about one second's worth.
-//!
-//! Not here: storing the limits (`catalog`); exchanging usage (`node`).
+//! Not here: the rate limiter (`token_bucket`); storing the limits (`catalog`); exchanging usage (`node`).
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::raft::v1::TenantUse;
 use parking_lot::Mutex;
 
-/// Minimum demand assumed for this node, as a fraction of the limit, so that an idle node can start serving.
-const FLOOR: f64 = 0.05;
-
-/// How long a peer's usage report stays valid.
-const REPORT_TTL: Duration = Duration::from_secs(5);
-
-/// The rate limiter's decision on one operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RateDecision {
-    /// The operation is within the limit.
-    Allowed,
-    /// The limit is exceeded, and the next token is available after this delay.
-    RetryAfter(Duration),
-}
+use super::caller_rates::CallerRates;
+pub use super::token_bucket::RateDecision;
+use super::token_bucket::{REPORT_TTL, TokenBucket};
 
 #[derive(Debug)]
 struct Account {
-    tokens: f64,
-    filled: Instant,
-    /// Operations requested in the current second, including rejected ones.
-    asked: u64,
-    /// Operations requested in the previous second.
-    rate: u64,
+    bucket: TokenBucket,
     bytes: u64,
     streams: u64,
     others: BTreeMap<u64, (Instant, TenantUse)>,
 }
 
-/// The usage of all tenants, by tenant id.
+/// The usage of everything that can have a limit.
 #[derive(Debug, Default)]
-pub struct Quotas(Mutex<BTreeMap<u64, Account>>);
+pub struct Quotas {
+    /// By tenant id.
+    tenants: Mutex<BTreeMap<u64, Account>>,
+    /// The rate limits of users and API keys.
+    pub callers: CallerRates,
+}
 
 impl Account {
     fn new(now: Instant) -> Self {
-        Self { tokens: f64::INFINITY, filled: now, asked: 0, rate: 0, bytes: 0, streams: 0, others: BTreeMap::new() }
+        Self { bucket: TokenBucket::new(now), bytes: 0, streams: 0, others: BTreeMap::new() }
     }
 
     /// Iterates over the peers' usage reports that are still valid.
     fn others(&self, now: Instant) -> impl Iterator<Item = &TenantUse> {
         self.others.values().filter(move |(at, _)| now.duration_since(*at) < REPORT_TTL).map(|(_, used)| used)
     }
-
-    /// Returns this node's share of `limit`, in operations per second.
-    fn share(&self, limit: u64, now: Instant) -> f64 {
-        let limit = as_float(limit);
-        let floor = limit * FLOOR;
-        let own = as_float(self.rate.max(self.asked)).max(floor);
-        let others: f64 = self.others(now).map(|used| as_float(used.operations)).sum();
-        limit * own / (own + others)
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "rates and limits far below 2^52")]
-fn as_float(number: u64) -> f64 {
-    number as f64
 }
 
 impl Quotas {
     fn with<T>(&self, tenant: u64, now: Instant, run: impl FnOnce(&mut Account) -> T) -> T {
-        run(self.0.lock().entry(tenant).or_insert_with(|| Account::new(now)))
+        run(self.tenants.lock().entry(tenant).or_insert_with(|| Account::new(now)))
     }
 
     /// Takes one token from the tenant's bucket.
     pub fn spend(&self, tenant: &Tenant, now: Instant) -> RateDecision {
-        let limit = tenant.operations_per_second;
         self.with(tenant.tenant_id, now, |account| {
-            account.asked += 1;
-            if limit == 0 {
-                return RateDecision::Allowed;
-            }
-            let share = account.share(limit, now).max(1.0);
-            let passed = now.duration_since(account.filled).as_secs_f64();
-            // The burst size is one second's worth.
-            account.tokens = (account.tokens + passed * share).min(share);
-            account.filled = now;
-            if account.tokens >= 1.0 {
-                account.tokens -= 1.0;
-                return RateDecision::Allowed;
-            }
-            RateDecision::RetryAfter(Duration::from_secs_f64((1.0 - account.tokens) / share))
+            let elsewhere = account.others(now).map(|used| used.operations).fold(0, u64::saturating_add);
+            account.bucket.take(tenant.operations_per_second, elsewhere, now)
         })
     }
 
@@ -112,7 +71,9 @@ impl Quotas {
     /// Returns the tenant's requested operations per second across the cluster, by the latest reports.
     #[must_use]
     pub fn operations(&self, tenant: u64, now: Instant) -> u64 {
-        self.with(tenant, now, |account| account.rate + account.others(now).map(|used| used.operations).sum::<u64>())
+        self.with(tenant, now, |account| {
+            account.bucket.rate + account.others(now).map(|used| used.operations).sum::<u64>()
+        })
     }
 
     /// Returns the tenant's open streams across the cluster, by the latest reports.
@@ -130,7 +91,7 @@ impl Quotas {
 
     /// Sets each tenant's stored bytes in the shards that this node leads.
     pub fn note_bytes(&self, bytes: &BTreeMap<u64, u64>) {
-        for (tenant, account) in self.0.lock().iter_mut() {
+        for (tenant, account) in self.tenants.lock().iter_mut() {
             account.bytes = bytes.get(tenant).copied().unwrap_or_default();
         }
         bytes.iter().for_each(|(tenant, bytes)| self.with(*tenant, Instant::now(), |account| account.bytes = *bytes));
@@ -138,18 +99,19 @@ impl Quotas {
 
     /// Starts the next one-second measurement window.
     pub fn tick(&self) {
-        for account in self.0.lock().values_mut() {
-            account.rate = std::mem::take(&mut account.asked);
+        for account in self.tenants.lock().values_mut() {
+            account.bucket.tick();
         }
+        self.callers.tick(Instant::now());
     }
 
     /// Returns this node's usage report for its peers.
     #[must_use]
     pub fn used(&self) -> Vec<TenantUse> {
-        let accounts = self.0.lock();
+        let accounts = self.tenants.lock();
         let used = accounts.iter().map(|(tenant_id, account)| TenantUse {
             tenant_id: *tenant_id,
-            operations: account.rate.max(account.asked),
+            operations: account.bucket.demand(),
             bytes: account.bytes,
             streams: account.streams,
         });
@@ -166,6 +128,8 @@ impl Quotas {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn served(quotas: &Quotas, tenant: &Tenant, from: Instant, seconds: u64) -> usize {

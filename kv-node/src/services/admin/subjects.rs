@@ -4,14 +4,15 @@ mod values;
 
 use kv_proto::pb::access::v1::{
     CreateKeyRequest, DeleteKeyRequest, DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest, EraseTenantRequest,
-    RotateTenantKeyRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, SetSecurityRequest,
+    RotateTenantKeyRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, SetSecurityRequest, UpdateKeyRequest,
 };
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
-    DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest,
-    MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, RotateStorageKeysRequest,
-    RunBackupScheduleRequest, SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest,
-    UpdateNodeRequest, UpdateSettingsRequest,
+    DeleteAlertWebhookRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest,
+    FinishUpgradeRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest,
+    RemoveReplicaRequest, RotateStorageKeysRequest, RunBackupScheduleRequest, SetAlertWebhookRequest,
+    SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
+    UpdateSettingsRequest,
 };
 
 use self::values::pairs;
@@ -46,11 +47,12 @@ macro_rules! subjects {
 }
 
 subjects! {
-    SaveUserRequest "SaveUser": name create add_roles remove_roles;
+    SaveUserRequest "SaveUser": name create add_roles remove_roles operations_per_second;
     DeleteUserRequest "DeleteUser": name;
     SaveRoleRequest "SaveRole": name create add remove;
     DeleteRoleRequest "DeleteRole": name;
-    CreateKeyRequest "CreateKey": user key_id note valid_seconds;
+    CreateKeyRequest "CreateKey": user key_id note valid_seconds operations_per_second;
+    UpdateKeyRequest "UpdateKey": key_id operations_per_second;
     DeleteKeyRequest "DeleteKey": key_id;
     SaveTenantRequest "SaveTenant": name create operations_per_second bytes connections sealed;
     RotateTenantKeyRequest "RotateTenantKey": name key_id only_opens;
@@ -78,5 +80,7 @@ subjects! {
     RunBackupScheduleRequest "RunBackupSchedule": name;
     UpdateSettingsRequest "UpdateSettings": set reset;
     RotateStorageKeysRequest "RotateStorageKeys": ;
+    SetAlertWebhookRequest "SetAlertWebhook": hold_seconds;
+    DeleteAlertWebhookRequest "DeleteAlertWebhook": ;
     FinishUpgradeRequest "FinishUpgrade": ;
 }

@@ -1,7 +1,7 @@
-//! The console's page for managing users, roles and tenants.
+//! The console's page for managing users, API keys, roles and tenants.
 
 use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode, Verb};
-use kv_view::access::{Names, QuotaView, TenantView, UserView, describe};
+use kv_view::access::{ApiKeyView, Names, QuotaView, TenantView, UserView, describe, rate_limit};
 use kv_view::human;
 use maud::{Markup, html};
 
@@ -14,6 +14,7 @@ use crate::url;
 
 const ADMIN: &str = "admin";
 const GRANT: &str = "read,write:orders:app/";
+const LIMIT_UNCHANGED: &str = "unchanged; 0 for no limit";
 
 fn buttons(noun: &str, name: &str) -> Markup {
     html! { (button("Edit", &format!("{noun}/edit"), name)) (button("Delete", &format!("{noun}/delete"), name)) }
@@ -31,11 +32,19 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     let tenants = call.ask(ListTenantsRequest {}).await?;
     let keyspaces = context.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
     let names: Names = keyspaces.map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
+    let keys = users.users.iter().flat_map(|user| user.keys.iter().map(move |key| ApiKeyView::of(user, key)));
+    let keys = Table::new("api-keys", keys)
+        .text("ID", |key| key.id.clone())
+        .text("User", |key| key.user.clone())
+        .prose("Note", |key| key.note.clone())
+        .right("Limit, operations/s", |key| rate_limit(key.operations_per_second))
+        .buttons(true, |key| buttons("api-key", &key.id));
     let users = Table::new("users", users.users.iter().map(UserView::of))
         .text("Name", |user| user.name.clone())
         .prose("Roles", |user| user.roles.join(", "))
         .text("Password", |user| known(user.has_password.then_some("set")))
         .right("API keys", |user| user.keys)
+        .right("Limit, operations/s", |user| rate_limit(user.operations_per_second))
         .buttons(true, |user| buttons("user", &user.name));
     let roles = Table::new("roles", roles.roles)
         .text("Name", |role| role.name.clone())
@@ -67,6 +76,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
             p.notice.warn { (state(Tone::Warn, "Insecure")) " Any client that can connect has full access. See " code { "kvctl security" } "." }
         }
         (card("Users", button("New user", "user/new", ""), users.render(context, "There are no users.")))
+        (card("API keys", html! {}, keys.render(context, "There are no API keys. kvctl api-key create makes one.")))
         (card("Roles", button("New role", "role/new", ""), roles.render(context, "Only the built-in admin role exists. It has all permissions.")))
         (card("Tenants", button("New tenant", "tenant/new", ""), html! { (tenants.render(context, "No tenants. A tenant is a group of keyspaces with shared quotas.")) (kept) }))
     })
@@ -94,20 +104,20 @@ pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form
         |description| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), description).irreversible();
     let password =
         |hint| html! { input type="password" name="password" autocomplete="new-password" placeholder=(hint); };
-    let limits = |form: Form, hint| {
-        form.number("Operations per second", "operations_per_second", hint).number("Bytes", "bytes", hint).number(
-            "Connections",
-            "connections",
-            hint,
-        )
-    };
+    let rate = |form: Form, hint| form.number("Operations per second", "operations_per_second", hint);
+    let limits =
+        |form: Form, hint| rate(form, hint).number("Bytes", "bytes", hint).number("Connections", "connections", hint);
     Some(match (noun, verb) {
-        ("user", "new") => new().field("Password", password("none, for a service account")).list("Roles", "roles", ""),
-        ("user", "edit") => edit().field("Password", password("unchanged")).list("Add roles", "add_roles", "").list(
-            "Remove roles",
-            "remove_roles",
-            "",
+        ("user", "new") => rate(
+            new().field("Password", password("none, for a service account")).list("Roles", "roles", ""),
+            "no limit",
         ),
+        ("user", "edit") => {
+            let form = edit().field("Password", password("unchanged")).list("Add roles", "add_roles", "");
+            rate(form.list("Remove roles", "remove_roles", ""), LIMIT_UNCHANGED)
+        }
+        ("api-key", "edit") => rate(edit(), LIMIT_UNCHANGED),
+        ("api-key", "delete") => delete("The API key will be revoked, also on open connections."),
         ("user", "delete") => delete("The user's login tokens and API keys will be revoked."),
         ("role", "new") => new().list("Grants", "grants", GRANT),
         ("role", "edit") => edit().list("Grant", "grant", GRANT).list("Revoke", "revoke", ""),
@@ -117,7 +127,7 @@ pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form
             "sealed",
             [(false, "unencrypted"), (true, "encrypted at rest (permanent)")],
         ),
-        ("tenant", "edit") => limits(edit(), "unchanged; 0 for no limit"),
+        ("tenant", "edit") => limits(edit(), LIMIT_UNCHANGED),
         ("tenant", "delete") => delete(
             "The tenant will be deleted. It must have no keyspaces. If it is encrypted, the cluster keeps its keys for its backups.",
         ),

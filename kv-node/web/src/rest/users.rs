@@ -24,6 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("DELETE /v1/roles/{name}", delete_role, "DeleteRole", "Delete a role"),
         route("GET /v1/api-keys", list_api_keys, "ListUsers", "List API keys"),
         route("POST /v1/api-keys", create_api_key, "CreateKey", "Create an API key, which is shown only once"),
+        route("PATCH /v1/api-keys/{id}", update_api_key, "UpdateKey", "Change an API key's rate limit"),
         route("DELETE /v1/api-keys/{id}", delete_api_key, "DeleteKey", "Revoke an API key"),
         route("PUT /v1/security", set_security, "SetSecurity", "Set whether authentication is required"),
     ]
@@ -37,6 +38,8 @@ inputs! {
         #[serde(default)]
         roles: Vec<String>,
         tenant: Option<String>,
+        /// The rate limit over all nodes. 0 means no limit.
+        operations_per_second: Option<u64>,
     }
     struct UserChange {
         name: String,
@@ -48,6 +51,8 @@ inputs! {
         #[serde(default)]
         remove_roles: Vec<String>,
         tenant: Option<String>,
+        /// The rate limit over all nodes. 0 means no limit.
+        operations_per_second: Option<u64>,
     }
     struct NewRole {
         name: String,
@@ -69,6 +74,14 @@ inputs! {
         /// How long the API key is valid. 0 means until it is deleted.
         #[serde(default)]
         valid_seconds: u64,
+        /// The rate limit over all nodes, in addition to the user's. 0 means no limit.
+        #[serde(default)]
+        operations_per_second: u64,
+    }
+    struct KeyChange {
+        id: String,
+        /// The rate limit over all nodes, in addition to the user's. 0 means no limit.
+        operations_per_second: Option<u64>,
     }
     struct ApiKeyPath { id: String }
     struct Security {
@@ -93,6 +106,7 @@ outputs! {
     struct DeletedRole { role: String, unreached_nodes: Vec<u64> }
     struct ApiKeys { keys: Vec<ApiKeyView> }
     struct MadeApiKey { key: String, id: String, user: String, expires_ms: u64 }
+    struct OneApiKey { key: ApiKeyView, unreached_nodes: Vec<u64> }
     struct DeletedApiKey { key: String, unreached_nodes: Vec<u64> }
     struct SecurityMode { security: &'static str, unreached_nodes: Vec<u64> }
 }
@@ -125,19 +139,37 @@ async fn save_user(call: &Call, request: pb::SaveUserRequest) -> RestResult<OneU
     Ok(OneUser { user: UserView::of(&saved.user.unwrap_or_default()), unreached_nodes: saved.unreached_node_ids })
 }
 
-async fn create_user(call: Arc<Call>, NewUser { name, password, roles, tenant }: NewUser) -> RestResult<OneUser> {
+async fn create_user(call: Arc<Call>, input: NewUser) -> RestResult<OneUser> {
+    let NewUser { name, password, roles, tenant, operations_per_second } = input;
     save_user(
         &call,
-        pb::SaveUserRequest { name, create: true, password, add_roles: roles, tenant, ..Default::default() },
+        pb::SaveUserRequest {
+            name,
+            create: true,
+            password,
+            add_roles: roles,
+            tenant,
+            operations_per_second,
+            ..Default::default()
+        },
     )
     .await
 }
 
 async fn update_user(call: Arc<Call>, input: UserChange) -> RestResult<OneUser> {
-    let UserChange { name, password, clear_password, add_roles, remove_roles, tenant } = input;
+    let UserChange { name, password, clear_password, add_roles, remove_roles, tenant, operations_per_second } = input;
     save_user(
         &call,
-        pb::SaveUserRequest { name, password, clear_password, add_roles, remove_roles, tenant, ..Default::default() },
+        pb::SaveUserRequest {
+            name,
+            password,
+            clear_password,
+            add_roles,
+            remove_roles,
+            tenant,
+            operations_per_second,
+            ..Default::default()
+        },
     )
     .await
 }
@@ -186,10 +218,19 @@ async fn list_api_keys(call: Arc<Call>, _: NoInput) -> RestResult<ApiKeys> {
     Ok(ApiKeys { keys: users.iter().flat_map(|user| user.keys.iter().map(|key| ApiKeyView::of(user, key))).collect() })
 }
 
-async fn create_api_key(call: Arc<Call>, NewKey { user, note, valid_seconds }: NewKey) -> RestResult<MadeApiKey> {
-    let made =
-        call.change(pb::CreateKeyRequest { user: user.clone(), note, valid_seconds, ..Default::default() }).await?;
+async fn create_api_key(call: Arc<Call>, input: NewKey) -> RestResult<MadeApiKey> {
+    let NewKey { user, note, valid_seconds, operations_per_second } = input;
+    let request =
+        pb::CreateKeyRequest { user: user.clone(), note, valid_seconds, operations_per_second, ..Default::default() };
+    let made = call.change(request).await?;
     Ok(MadeApiKey { key: made.key, id: made.key_id, user, expires_ms: made.expires_ms })
+}
+
+async fn update_api_key(call: Arc<Call>, KeyChange { id, operations_per_second }: KeyChange) -> RestResult<OneApiKey> {
+    let updated = call.change(pb::UpdateKeyRequest { key_id: id.clone(), operations_per_second }).await?;
+    let user = updated.user.unwrap_or_default();
+    let key = user.keys.iter().find(|key| key.key_id == id).cloned().unwrap_or_default();
+    Ok(OneApiKey { key: ApiKeyView::of(&user, &key), unreached_nodes: updated.unreached_node_ids })
 }
 
 async fn delete_api_key(call: Arc<Call>, ApiKeyPath { id }: ApiKeyPath) -> RestResult<DeletedApiKey> {

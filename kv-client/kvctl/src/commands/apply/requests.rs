@@ -97,6 +97,7 @@ pub(super) fn user(change: &Change) -> SaveUserRequest {
         add_roles: after.difference(&before).cloned().collect(),
         remove_roles: before.difference(&after).cloned().collect(),
         tenant: change.changed.text("tenant").map(str::to_owned),
+        operations_per_second: change.changed.number("ops"),
         ..SaveUserRequest::default()
     }
 }

@@ -109,6 +109,7 @@ impl Kind {
             Self::User => &[
                 ("roles", Names, Mutable),
                 ("tenant", Text, Mutable),
+                ("ops", Count, Mutable),
                 ("password_file", Text, Mutable),
                 ("password_env", Text, Mutable),
             ],

@@ -30,6 +30,8 @@ pub(super) struct ClusterState {
     pub(super) has_cluster_secret: bool,
     /// Whether the cluster keeps the encryption keys of a deleted tenant.
     pub(super) keeps_tenant_keys: bool,
+    /// Whether the cluster's feature level allows rate limits of users.
+    pub(super) has_caller_rate_limits: bool,
     /// The tenants whose encryption keys were destroyed.
     pub(super) erased_tenants: BTreeSet<String>,
     pub(super) nodes: Vec<Node>,
@@ -51,11 +53,12 @@ impl Context {
         let caller = admin.get_caller(GetCallerRequest {}).await.map_err(failed)?;
         let request = GetNodeStatusRequest { brief: true, without_sizes: true };
         let status = admin.get_node_status(request).await.map_err(failed)?.status.unwrap_or_default();
-        let keeps_tenant_keys = admin.list_tenants(ListTenantsRequest {}).await.map_err(failed)?.keeps_deleted_keys();
+        let tenants = admin.list_tenants(ListTenantsRequest {}).await.map_err(failed)?;
         Ok(ClusterState {
             caller,
             has_cluster_secret: status.is_secured,
-            keeps_tenant_keys,
+            keeps_tenant_keys: tenants.keeps_deleted_keys(),
+            has_caller_rate_limits: tenants.has_caller_rate_limits(),
             ..ClusterState::of(&catalog)
         })
     }
@@ -152,7 +155,10 @@ fn role_fields(role: &Role, keyspaces: &Names) -> Fields {
 }
 
 fn user_fields(user: &User, tenant: &str) -> Fields {
-    Fields([("roles", names(&user.roles)), ("tenant", text(tenant))].into())
+    Fields(
+        [("roles", names(&user.roles)), ("tenant", text(tenant)), ("ops", Value::Count(user.operations_per_second))]
+            .into(),
+    )
 }
 
 fn schedule_fields(schedule: &BackupSchedule) -> Fields {

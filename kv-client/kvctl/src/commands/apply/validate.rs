@@ -14,6 +14,7 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
+use crate::commands::security::user::RATE_LIMITS_NEED_UPGRADE;
 use crate::io::exit::{Explain as _, Failure};
 
 /// Rewrites the file's settings as the cluster would store them, since only nodes know their types.
@@ -62,6 +63,10 @@ pub(super) async fn rehearse(
                 let error = dry_run.create_backup_schedule(CreateBackupScheduleRequest { schedule }).await.err();
                 // The cluster looks for conflicts last, and still has the schedules that the plan deletes or replaces.
                 error.filter(|error| !(frees_schedule && is_conflict(error)))
+            }
+            (Kind::User, _) if !state.has_caller_rate_limits && change.changed.number("ops").unwrap_or(0) > 0 => {
+                problems.push(manifest.problem(&change.id, "ops", RATE_LIMITS_NEED_UPGRADE.to_owned()));
+                None
             }
             _ => None,
         };

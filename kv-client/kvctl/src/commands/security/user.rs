@@ -1,10 +1,10 @@
-//! `kvctl user`: manages the cluster's users, with their passwords and roles.
+//! `kvctl user`: manages the cluster's users, with their passwords, roles and rate limits.
 
 use std::io::IsTerminal as _;
 
 use clap::Subcommand;
-use kv_client::latest::access::{DeleteUserRequest, ListUsersRequest, SaveUserRequest, User};
-use kv_view::access::UserView;
+use kv_client::latest::access::{DeleteUserRequest, ListTenantsRequest, ListUsersRequest, SaveUserRequest, User};
+use kv_view::access::{UserView, rate_limit};
 use kv_view::human;
 use serde_json::json;
 
@@ -13,6 +13,10 @@ use crate::context::trust;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, Text};
 use crate::io::password;
+
+/// Why a cluster that is not fully upgraded takes no rate limit.
+pub(crate) const RATE_LIMITS_NEED_UPGRADE: &str =
+    "rate limits of users and API keys require feature level 17: upgrade every node, and run `kvctl upgrade finish`";
 
 /// Subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
@@ -36,8 +40,11 @@ pub(crate) enum UserCommand {
         /// Set no password, for an application that uses an API key (kvctl api-key create)
         #[arg(long)]
         no_password: bool,
+        /// Rate limit in operations per second, over all nodes; 0 for no limit
+        #[arg(long, value_name = "N")]
+        ops: Option<u64>,
     },
-    /// Change a user's roles or password
+    /// Change a user's roles, password or rate limit
     Update {
         /// User name
         name: String,
@@ -50,6 +57,9 @@ pub(crate) enum UserCommand {
         /// Change the password, which invalidates the user's logins
         #[arg(long)]
         password: bool,
+        /// Rate limit in operations per second, over all nodes; 0 for no limit
+        #[arg(long, value_name = "N")]
+        ops: Option<u64>,
     },
     /// Delete a user and the user's API keys
     #[command(visible_alias = "rm")]
@@ -68,7 +78,8 @@ impl Context {
                 let json = json!({ "users": users.iter().map(UserView::of).collect::<Vec<_>>() });
                 self.output.show(json, |style| table(&users).render(style))?;
             }
-            UserCommand::Create { name, roles, admin, tenant, no_password } => {
+            UserCommand::Create { name, roles, admin, tenant, no_password, ops } => {
+                self.check_rate_limit(*ops).await?;
                 let mut add_roles = roles.clone();
                 add_roles.extend(admin.then(|| "admin".to_owned()));
                 let password = if *no_password { None } else { Some(new_password(name)?) };
@@ -78,16 +89,19 @@ impl Context {
                     password,
                     add_roles,
                     tenant: tenant.clone(),
+                    operations_per_second: *ops,
                     ..Default::default()
                 };
                 self.save_user(&format!("create user {name}"), request, "is created").await?;
             }
-            UserCommand::Update { name, add_role, remove_role, password } => {
+            UserCommand::Update { name, add_role, remove_role, password, ops } => {
+                self.check_rate_limit(*ops).await?;
                 let request = SaveUserRequest {
                     name: name.clone(),
                     password: if *password { Some(new_password(name)?) } else { None },
                     add_roles: add_role.clone(),
                     remove_roles: remove_role.clone(),
+                    operations_per_second: *ops,
                     ..Default::default()
                 };
                 self.save_user(&format!("change user {name}"), request, "is changed").await?;
@@ -106,6 +120,18 @@ impl Context {
     pub(crate) async fn users(&self) -> Result<Vec<User>, Failure> {
         let listed = self.admin().list_users(ListUsersRequest {}).await;
         Ok(listed.map_err(|error| error.read("list users"))?.users)
+    }
+
+    /// Fails if the cluster cannot store this rate limit, which a node of an earlier release would silently ignore.
+    pub(crate) async fn check_rate_limit(&self, ops: Option<u64>) -> Result<(), Failure> {
+        if ops.unwrap_or(0) == 0 {
+            return Ok(());
+        }
+        let listed = self.admin().list_tenants(ListTenantsRequest {}).await;
+        if listed.map_err(|error| error.read("read the feature level"))?.has_caller_rate_limits() {
+            return Ok(());
+        }
+        Err(Failure::no("REFUSED", RATE_LIMITS_NEED_UPGRADE))
     }
 
     async fn save_user(&self, doing: &str, request: SaveUserRequest, done: &str) -> Result<(), Failure> {
@@ -136,11 +162,17 @@ fn new_password(name: &str) -> Result<String, Failure> {
 }
 
 fn table(users: &[User]) -> Grid {
-    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">API KEYS"]);
+    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">API KEYS", ">OPS/S LIMIT"]);
     for user in users {
         let roles = if user.roles.is_empty() { human::NOTHING.to_owned() } else { user.roles.join(", ") };
         let password = if user.password_hash.is_empty() { human::NOTHING } else { "set" };
-        grid.row(vec![Text::from(&user.name), roles.into(), password.into(), user.keys.len().into()]);
+        grid.row(vec![
+            Text::from(&user.name),
+            roles.into(),
+            password.into(),
+            user.keys.len().into(),
+            rate_limit(user.operations_per_second).into(),
+        ]);
     }
     grid
 }
@@ -159,10 +191,11 @@ mod tests {
             ..User::default()
         };
         let expected = "\
-NAME  ROLES          PASSWORD  API KEYS
-ann   admin, orders  set              0
-app   -              -                0";
-        let users = [user("ann", &["admin", "orders"], "set"), user("app", &[], "")];
+NAME  ROLES          PASSWORD  API KEYS  OPS/S LIMIT
+ann   admin, orders  set              0            -
+app   -              -                0          500";
+        let users =
+            [user("ann", &["admin", "orders"], "set"), User { operations_per_second: 500, ..user("app", &[], "") }];
         assert_eq!(table(&users).render(Style::default()), expected);
     }
 }
