@@ -467,7 +467,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
              --atomic"
         }
         ServiceError::NotLeader { .. } | ServiceError::StaleRoute { .. } | ServiceError::NoLeader { .. } => {
-            "an election takes about a second: try again, and run kvctl doctor if the error persists"
+            "an election may be under way: try again, and run kvctl doctor if the error persists"
         }
         ServiceError::DeadlineExceeded { .. } => SLOW_HINT,
         ServiceError::Locked { .. } => "kvctl doctor lists stuck transactions and the shards that they wait for",
@@ -568,7 +568,7 @@ error: pause balancing failed: the server does not implement this call
         let expected = "\
 error: put user:1 failed: shard 4 has no leader now
   nothing was applied
-  hint: an election takes about a second: try again, and run kvctl doctor if the error persists";
+  hint: an election may be under way: try again, and run kvctl doctor if the error persists";
         assert_eq!(failure.render(Style::default()), expected);
         let json = failure.json();
         assert_eq!(json.pointer("/error/exit_code"), Some(&Value::from(3)));

@@ -230,7 +230,10 @@ fn no_leader(shards: &AffectedShards, alive: usize, voters: usize) -> Finding {
     let what = format!("{} {} no leader, though {alive} of {voters} voters answer", shards.title, shards.verbs.0);
     let id = shards.first();
     finding(Severity::Critical, "no-leader", shards.subject(), what)
-        .help("an election takes about a second; check again", format!("kvctl shard describe {id}"))
+        .help(
+            "an election takes a second, or several syncs on slow disks; check again",
+            format!("kvctl shard describe {id}"),
+        )
         .help(shards.each("choose a leader manually"), format!("kvctl shard transfer-leader {id}"))
 }
 
