@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::ids::SYSTEM_SHARD;
-use kv_proto::pb::admin::v1::{BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest};
+use kv_proto::pb::admin::v1::{
+    BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest, SetBalanceRequest,
+};
 use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
@@ -234,6 +236,8 @@ async fn a_requested_backup_waits_for_a_running_one_and_outlasts_a_leader_change
     let dir = tempfile::tempdir()?;
     let cluster =
         Cluster::start(Settings::default().shards(1).line(format!("backup_folder = {:?}", dir.path()))).await?;
+    // Otherwise the controller may move the leadership back after the transfer.
+    cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
     // At this rate, each page of 500 keys but the last delays the backup by about a second.
     let client = cluster.client().await?;
     for part in
