@@ -1,6 +1,7 @@
-//! Observability: request records and traces, readiness, and metrics.
+//! Observability: request records and traces, alerts, readiness, and metrics.
 
 pub mod activity;
+pub mod alerts;
 pub mod readiness;
 pub mod metrics;
 pub mod named_locks;

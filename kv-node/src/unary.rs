@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kv_proto::codec::BytesCodec;
 use kv_proto::encoded::{PendingResponse, Service, decode, encode};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::admin::v1::GetNodeStatusRequest;
+use kv_proto::pb::admin::v1::{GetCatalogRequest, GetNodeStatusRequest, ListNodesRequest, ListShardsRequest};
 use kv_proto::pb::raft::v1::{FetchCatalogRequest, FetchStatusRequest, JoinRequest};
 use kv_proto::rpc::Rpc;
 use tonic::service::Routes;
@@ -25,8 +25,15 @@ pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4 << 20;
 const CATALOG_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
 
 /// The methods whose responses grow with the catalog.
-const CATALOG_METHODS: [&str; 4] =
-    [JoinRequest::PATH, FetchCatalogRequest::PATH, FetchStatusRequest::PATH, GetNodeStatusRequest::PATH];
+const CATALOG_METHODS: [&str; 7] = [
+    JoinRequest::PATH,
+    FetchCatalogRequest::PATH,
+    FetchStatusRequest::PATH,
+    GetNodeStatusRequest::PATH,
+    GetCatalogRequest::PATH,
+    ListNodesRequest::PATH,
+    ListShardsRequest::PATH,
+];
 
 /// Adds a service to `routes`.
 pub(crate) fn add_service(routes: Routes, service: Service, request_bytes_max: usize) -> Routes {

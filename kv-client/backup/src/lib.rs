@@ -59,3 +59,4 @@ pub mod progress;
 pub mod error;
 
 pub use kv_proto::bookmark;
+pub use s3::post::JsonPoster;

@@ -5,6 +5,7 @@
 //!
 //! Not here: what is requested (target); which variables and files configure the client (`s3_settings`).
 
+pub(crate) mod post;
 mod service;
 mod credentials;
 mod providers;
@@ -95,6 +96,10 @@ fn tls_config(ca_bundle: Option<&str>) -> Result<ClientConfig, String> {
     if let Some(error) = system.errors.first().filter(|_| roots.is_empty()) {
         return Err(format!("cannot read the system's CA certificates: {error}"));
     }
+    trusting(roots)
+}
+
+fn trusting(roots: RootCertStore) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
     let verifier = Arc::new(RootsVerifier::new(Arc::new(roots)));

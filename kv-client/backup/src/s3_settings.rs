@@ -100,6 +100,13 @@ impl S3Settings {
 }
 
 impl Proxies {
+    /// Reads the proxy variables of this process, and no file.
+    pub(crate) fn of_process() -> Self {
+        let lookup = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+        let environment = Environment::load(&lookup, &|_| Err(io::ErrorKind::NotFound.into()));
+        environment.map(|environment| Self::read(&environment)).unwrap_or_default()
+    }
+
     /// A variable that is unusable, such as a SOCKS proxy, may be set for other programs, and so does not fail a
     /// backup.
     fn read(environment: &Environment<'_>) -> Self {

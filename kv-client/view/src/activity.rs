@@ -70,7 +70,7 @@ document! {
         points: Vec<PointView> = activity.points.iter().map(PointView::of).collect(),
     }
 
-    /// The requests of one time step.
+    /// The requests and the use of resources in one time step.
     PointView(point: &ActivityPoint) {
         reads: u64 = point.reads,
         writes: u64 = point.writes,
@@ -79,6 +79,14 @@ document! {
         p99_us: u64 = point.p99_us,
         /// Whether a node was running, which distinguishes an idle step from a gap.
         recorded: bool = point.recorded,
+        /// This field and the following ones are the highest sample of the step, and in the cluster's points the
+        /// highest of any node. They are 0 for nodes of earlier releases.
+        cpu_millicores: u64 = point.cpu_millicores,
+        resident_bytes: u64 = point.resident_bytes,
+        disk_used_bytes: u64 = point.disk_used_bytes,
+        log_sync_us: u64 = point.log_sync_us,
+        level0_files: u64 = point.level0_files,
+        compaction_debt_bytes: u64 = point.compaction_debt_bytes,
     }
 
     /// Sampled request counts for one part of a keyspace, per time step.

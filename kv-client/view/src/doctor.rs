@@ -23,6 +23,7 @@ use crate::document::document;
 use crate::human;
 use crate::shards::leader_of;
 
+pub mod alerts;
 mod backups;
 mod disks;
 mod distance;
@@ -37,6 +38,7 @@ mod security;
 mod shards;
 mod unreachable;
 mod standbys;
+mod storage;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -224,6 +226,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
             findings.extend(disks::filling(&cluster));
         }
         findings.extend(nodes::findings(&cluster));
+        findings.extend(storage::findings(&cluster));
         findings.extend(distance::findings(&cluster));
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));

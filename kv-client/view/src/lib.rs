@@ -15,6 +15,7 @@ pub mod shards;
 pub mod keyspaces;
 pub mod loads;
 pub mod activity;
+pub mod webhook;
 pub mod settings;
 pub mod restore_needs;
 pub mod encryption;

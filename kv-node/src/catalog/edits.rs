@@ -21,6 +21,7 @@ pub mod balance;
 pub mod backups;
 pub mod settings;
 pub mod voters;
+pub mod webhook;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};

@@ -109,7 +109,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "keys" => keys::page(context).await,
         "keyspaces" => keyspaces::page(context),
         "slow" => slow::page(context).await,
-        "alerts" => alerts::page(context),
+        "alerts" => alerts::page(context).await,
         "settings" => settings::page(context).await,
         "users" => users::page(context).await,
         "backups" => backups::page(context),
@@ -126,6 +126,7 @@ async fn form(name: &str, context: &PageContext) -> PageResult {
         ("keyspace", verb) => keyspaces::form(verb, context),
         ("setting", verb) => settings::form(verb, context).await?,
         ("schedule", verb) => backups::form(verb, context),
+        ("webhook", verb) => alerts::form(verb),
         (noun, verb) => users::form(noun, verb, context),
     };
     form.map(|form| form.render()).ok_or_else(|| Reason::NoRoute.with("the item no longer exists: reload the page"))

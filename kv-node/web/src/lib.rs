@@ -9,6 +9,7 @@ mod web;
 mod guard;
 mod console;
 mod rest;
+mod observer;
 mod summary;
 mod restore_checks;
 mod call;
@@ -18,5 +19,6 @@ mod problem;
 mod url;
 
 pub use call::{ActionAttempt, Node};
+pub use observer::Observer;
 pub use problem::Problem;
 pub use web::Web;

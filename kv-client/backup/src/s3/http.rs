@@ -63,20 +63,25 @@ impl Http {
     }
 
     /// Sends a request whose body is one `Bytes`, and reads the whole response.
-    pub(super) async fn send(
-        &self,
-        mut request: HttpRequest,
-        stall_timeout: Duration,
-    ) -> Result<Response<Bytes>, Failure> {
+    pub(super) async fn send(&self, request: HttpRequest, stall_timeout: Duration) -> Result<Response<Bytes>, Failure> {
+        let request = self.for_proxy(request.map(|body| body.as_bytes().cloned().unwrap_or_default()));
+        let response = upload(request, stall_timeout, |request| self.client.request(request)).await?;
+        let (parts, body) = response.into_parts();
+        Ok(Response::from_parts(parts, download(body, stall_timeout).await?))
+    }
+
+    /// Sends a request and returns the status of the response, without reading its body.
+    pub(super) async fn status(&self, request: Request<Bytes>, stall_timeout: Duration) -> Result<u16, Failure> {
+        let response = upload(self.for_proxy(request), stall_timeout, |request| self.client.request(request)).await?;
+        Ok(response.status().as_u16())
+    }
+
+    fn for_proxy(&self, mut request: Request<Bytes>) -> Request<Bytes> {
         if let Some(authorization) = self.forwarding_proxy(request.uri()).and_then(|proxy| proxy.basic_auth().cloned())
         {
             request.headers_mut().insert(PROXY_AUTHORIZATION, authorization);
         }
-        let (parts, body) = request.into_parts();
-        let request = Request::from_parts(parts, body.as_bytes().cloned().unwrap_or_default());
-        let response = upload(request, stall_timeout, |request| self.client.request(request)).await?;
-        let (parts, body) = response.into_parts();
-        Ok(Response::from_parts(parts, download(body, stall_timeout).await?))
+        request
     }
 }
 

@@ -14,7 +14,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::cli::help;
-use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
+use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade, webhook};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
 use crate::commands::diagnose::{advise, bench, capacity, debug, doctor, slow, status};
 use crate::commands::security::{
@@ -250,6 +250,9 @@ pub(crate) enum Command {
     Advise(advise::AdviseArgs),
     /// Show settings, or change them at runtime
     Settings(settings::SettingsArgs),
+    /// Send alerts to a webhook, without Prometheus
+    #[command(subcommand)]
+    Webhook(webhook::WebhookCommand),
     /// Measure throughput and latency under load
     Bench(Box<bench::BenchArgs>),
     /// Print a completion script for a shell

@@ -99,6 +99,7 @@ impl Context {
             Command::Explain(args) => self.explain(args).await,
             Command::Advise(args) => self.advise(args).await,
             Command::Settings(args) => self.settings(args).await,
+            Command::Webhook(command) => self.webhook(command).await,
             Command::Bench(args) => self.bench(args).await,
             Command::Completions { shell } => {
                 let mut script = Vec::new();

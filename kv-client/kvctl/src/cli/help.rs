@@ -33,7 +33,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "cluster-secret",
         ],
     ),
-    ("DIAGNOSTICS", &["status", "health", "doctor", "capacity", "debug", "slow", "explain", "advise", "bench"]),
+    (
+        "DIAGNOSTICS",
+        &["status", "health", "doctor", "webhook", "capacity", "debug", "slow", "explain", "advise", "bench"],
+    ),
     ("SHELL", &["shell", "completions", "man"]),
 ];
 

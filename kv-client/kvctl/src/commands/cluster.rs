@@ -1,8 +1,9 @@
-//! Commands that administer keyspaces, nodes, shards, settings and upgrades.
+//! Commands that administer keyspaces, nodes, shards, settings, upgrades and the alert webhook.
 
 pub(crate) mod keyspace;
 pub(crate) mod upgrade;
 pub(crate) mod settings;
+pub(crate) mod webhook;
 pub(crate) mod balance;
 pub(crate) mod node;
 pub(crate) mod node_view;

@@ -14,7 +14,7 @@ use super::form::{Form, button};
 use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
 use super::shards::condition;
 use super::table::Table;
-use super::traffic::{self, ChartScope};
+use super::traffic;
 use crate::problem::Problem;
 use crate::summary::Summary;
 
@@ -80,10 +80,10 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     let word = context.text("q").trim();
     let rows = rows(summary);
     if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == context.number("node")) {
-        let charts = traffic::charts(context, ChartScope::Node(row.node.node_id), html! {}).await?;
+        let charts = traffic::node_charts(context, Some(row.node.node_id)).await?;
         return Ok(one(row, charts, summary, context));
     }
-    let charts = traffic::charts(context, ChartScope::EachNode, html! {}).await?;
+    let charts = traffic::node_charts(context, None).await?;
     let seeds: Vec<_> =
         rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
     let secret = if context.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };

@@ -1,4 +1,4 @@
-//! The console's card of request charts: for the cluster, by node, or for one node.
+//! The console's cards of charts: requests for the cluster, by node or for one node, and the nodes' use of resources.
 //!
 //! Not here: drawing a chart (`chart`).
 
@@ -13,12 +13,15 @@ use super::PageResult;
 use super::chart::{self, Line};
 use super::context::PageContext;
 use super::parts::{card, tabs};
+use crate::problem::Problem;
 
 const WINDOWS: [(&str, &str); 3] = [("600", "10 min"), ("3600", "1 hour"), ("86400", "1 day")];
 /// The style sheet has a colour and a dash pattern for this many lines.
 const LINES_MAX: usize = 5;
 /// Two minutes at the finest resolution, so that the three labels of the time axis differ.
 const POINTS_MIN: usize = 13;
+const MIB: u32 = 1 << 20;
+const GIB: u32 = 1 << 30;
 
 /// The nodes that the charts show.
 #[derive(Clone, Copy)]
@@ -28,21 +31,38 @@ pub(super) enum ChartScope {
     Node(u64),
 }
 
-/// Renders the card, with `controls` in its header.
+/// Renders the card of requests, with `controls` in its header.
 pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: Markup) -> PageResult {
+    Ok(requests(context, &activity(context).await?, scope, controls))
+}
+
+/// Renders the cards of requests and of resources, for one node or for each.
+pub(super) async fn node_charts(context: &PageContext, node: Option<u64>) -> PageResult {
+    let activity = activity(context).await?;
+    let scope = node.map_or(ChartScope::EachNode, ChartScope::Node);
+    Ok(
+        html! { (requests(context, &activity, scope, html! {})) (card("Resources", html! {}, resources(&activity, node))) },
+    )
+}
+
+async fn activity(context: &PageContext) -> Result<ActivityView, Problem> {
     let window_seconds = context.text("window").parse().unwrap_or(0);
     let mut activity =
         ActivityView::of(&context.call.ask(GetActivityRequest { window_seconds, ..Default::default() }).await?);
     trim_start(&mut activity);
+    Ok(activity)
+}
+
+fn requests(context: &PageContext, activity: &ActivityView, scope: ChartScope, controls: Markup) -> Markup {
     let content = match scope {
-        ChartScope::Cluster => totals(&activity, &activity.points, "slowest node"),
-        ChartScope::EachNode => by_node(&activity),
+        ChartScope::Cluster => totals(activity, &activity.points, "slowest node"),
+        ChartScope::EachNode => by_node(activity),
         ChartScope::Node(id) => {
             let points = activity.nodes.iter().find(|node| node.node == id).map(|node| node.points.as_slice());
-            totals(&activity, points.unwrap_or_default(), "all requests")
+            totals(activity, points.unwrap_or_default(), "all requests")
         }
     };
-    Ok(card("Requests", html! { (controls) (tabs(context, "window", &WINDOWS)) }, content))
+    card("Requests", html! { (controls) (tabs(context, "window", &WINDOWS)) }, content)
 }
 
 /// Drops the steps before the history begins, so that a new cluster's lines fill the charts.
@@ -71,12 +91,45 @@ fn totals(activity: &ActivityView, points: &[PointView], latency_name: &str) -> 
     )
 }
 
+/// Keeps the nodes with the highest peaks, as many as a chart can show.
+fn highest(mut nodes: Vec<&NodeActivityView>, measure: Measure) -> Vec<&NodeActivityView> {
+    nodes.sort_by_cached_key(|node| Reverse(node.points.iter().map(measure).max()));
+    nodes.truncate(LINES_MAX);
+    nodes.sort_by_key(|node| node.node);
+    nodes
+}
+
+fn resources(activity: &ActivityView, only: Option<u64>) -> Markup {
+    let draw = |title: &str, measure: Measure, divisor: u32, show: fn(f64) -> String| {
+        let nodes = activity.nodes.iter().filter(|node| only.is_none_or(|id| id == node.node)).collect();
+        // A step without a sample has no resident memory.
+        let value = |point: &PointView| (point.resident_bytes > 0).then(|| measure(point) as f64 / f64::from(divisor));
+        let line = |node: &NodeActivityView| Line {
+            name: format!("node {}", node.node),
+            values: node.points.iter().map(value).collect(),
+        };
+        chart::lines(title, activity, &highest(nodes, measure).into_iter().map(line).collect::<Vec<_>>(), show)
+    };
+    let mebibytes: fn(f64) -> String = |mib| human::size(human::whole(mib * f64::from(MIB)));
+    let gibibytes: fn(f64) -> String = |gib| human::size(human::whole(gib * f64::from(GIB)));
+    // The axis is rounded in the unit of its labels.
+    let bytes = |title: &str, measure: Measure| {
+        let is_large = activity.points.iter().any(|point| measure(point) >= u64::from(GIB));
+        if is_large { draw(title, measure, GIB, gibibytes) } else { draw(title, measure, MIB, mebibytes) }
+    };
+    html! { div.charts {
+        (draw("CPU, percent of one core", |point| point.cpu_millicores, 10, |percent| format!("{percent:.0}%")))
+        (bytes("Resident memory", |point| point.resident_bytes))
+        (bytes("Disk space used", |point| point.disk_used_bytes))
+        (draw("Log sync time", |point| point.log_sync_us, 1000, |ms| human::micros(human::whole(ms * 1000.0))))
+        (bytes("Compaction debt", |point| point.compaction_debt_bytes))
+        (draw("Files in level 0", |point| point.level0_files, 1, |files| format!("{files:.0}")))
+    } }
+}
+
 fn by_node(activity: &ActivityView) -> Markup {
     let lines = |measure: Measure, divisor: u32| -> Vec<Line> {
-        let mut nodes: Vec<&NodeActivityView> = activity.nodes.iter().collect();
-        nodes.sort_by_cached_key(|node| Reverse(node.points.iter().map(measure).max()));
-        nodes.truncate(LINES_MAX);
-        nodes.sort_by_key(|node| node.node);
+        let nodes = highest(activity.nodes.iter().collect(), measure);
         nodes.iter().map(|node| line(&format!("node {}", node.node), &node.points, measure, divisor)).collect()
     };
     let requests = lines(|point| point.reads.saturating_add(point.writes), activity.step_seconds);

@@ -1,6 +1,7 @@
 //! REST routes for the whole cluster: health, capacity, settings, balancing, backup schedules and upgrades.
 
 mod encryption;
+mod webhook;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,6 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
             .is(Kind::Previewed),
     ];
     routes.extend(encryption::routes());
+    routes.extend(webhook::routes());
     routes
 }
 

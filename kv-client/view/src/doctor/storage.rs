@@ -1,0 +1,100 @@
+//! Doctor rules for a disk that does not keep up with the writes: slow syncs, and compactions that fall behind.
+//!
+//! Not here: disk space (`disks`).
+
+use kv_proto::pb::admin::v1::StorageStatus;
+
+use super::{ClusterState, Finding, Severity, finding};
+use crate::human;
+
+/// A write waits for one or two syncs, and a healthy disk needs a few milliseconds for each.
+const SLOW_SYNC_US: u64 = 250_000;
+
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (&id, &(_, status)) in &cluster.nodes {
+        let Some(storage) = status.and_then(|status| status.storage.as_ref()) else { continue };
+        let name = cluster.name(id);
+        let found = slow_disk(id, &name, storage).into_iter().chain(compaction_behind(&name, storage));
+        findings.extend(found.map(|found| found.of_nodes(&[id])));
+    }
+    findings
+}
+
+fn slow_disk(id: u64, name: &str, storage: &StorageStatus) -> Option<Finding> {
+    (storage.log_sync_us >= SLOW_SYNC_US).then(|| {
+        let time = human::micros(storage.log_sync_us);
+        let what =
+            format!("the disk of {name} takes {time} to sync the log, which delays the writes that need this node");
+        finding(Severity::Warning, "disk-slow", "", what)
+            .help("on its machine, look for throttling or another user of the disk", "iostat -x 1")
+            .help("or move its replicas to other nodes", format!("kvctl node drain {id}"))
+    })
+}
+
+fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
+    let (severity, problem, effect) = if storage.writes_stopped {
+        (Severity::Critical, "writes-stalled", "RocksDB has stopped all its writes".to_owned())
+    } else if storage.writes_delayed {
+        (Severity::Warning, "writes-stalled", "RocksDB delays all its writes".to_owned())
+    } else {
+        let rate = human::size(storage.paced_bytes_per_second?);
+        (Severity::Warning, "writes-paced", format!("its writes are paced to {rate}/s"))
+    };
+    let what = format!(
+        "the compactions of {name} are behind, with {} to rewrite and {} in level 0: {effect}",
+        human::size(storage.compaction_debt_bytes),
+        human::count(usize::try_from(storage.level0_files).unwrap_or(usize::MAX), "file"),
+    );
+    let found = finding(severity, problem, "", what)
+        .help("this ends by itself after a bulk load; otherwise find the busiest shards", "kvctl shard top")
+        .help("limit a client that writes too much", "kvctl user update NAME --ops N")
+        .help("if the load is normal, see what the cluster lacks", "kvctl capacity");
+    Some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::{Node, NodeListing, NodeStatus};
+
+    use super::super::{Facts, diagnose};
+    use super::*;
+
+    fn found(storage: Option<StorageStatus>) -> Vec<String> {
+        let node = Node { node_id: 2, address: "b:1".to_owned(), ..Node::default() };
+        let status = NodeStatus { node_id: 2, storage, ..NodeStatus::default() };
+        let listing = NodeListing { node: Some(node), status: Some(status), ..NodeListing::default() };
+        let findings = diagnose(&Facts { nodes: vec![listing], ..Facts::default() }).into_iter();
+        let own = findings.filter(|found| found.problem == "disk-slow" || found.problem.starts_with("writes-"));
+        own.map(|found| format!("{} {} {}: {}", found.severity.name(), found.problem, found.subject, found.what))
+            .collect()
+    }
+
+    #[test]
+    fn a_node_that_keeps_up_or_reports_nothing_has_no_finding() {
+        let busy = StorageStatus {
+            log_sync_us: SLOW_SYNC_US - 1,
+            level0_files: 6,
+            compaction_debt_bytes: 1 << 30,
+            ..Default::default()
+        };
+        assert!(found(None).is_empty() && found(Some(busy)).is_empty());
+    }
+
+    #[test]
+    fn slow_syncs_pacing_and_stalls_are_reported() {
+        let slow = StorageStatus { log_sync_us: 500_000, ..Default::default() };
+        let paced = StorageStatus { level0_files: 12, paced_bytes_per_second: Some(1 << 20), ..Default::default() };
+        let delayed = StorageStatus { writes_delayed: true, ..paced };
+        let stopped = StorageStatus { writes_stopped: true, ..delayed };
+        for (storage, start, part) in [
+            (slow, "warning disk-slow node 2", "takes 500ms to sync"),
+            (paced, "warning writes-paced node 2", "12 files in level 0: its writes are paced to 1"),
+            (delayed, "warning writes-stalled node 2", "RocksDB delays"),
+            (stopped, "critical writes-stalled node 2", "RocksDB has stopped"),
+        ] {
+            let found = found(Some(storage));
+            assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(part)), "{found:?}");
+        }
+    }
+}
