@@ -183,6 +183,6 @@ json_text() {
     sed -n "s/.*\"$1\":\"\([^\"]*\)\".*/\1/p" "$2"
 }
 
-PROOF_PARTS=(cluster storms disks failpoints simulation outside servers mutants fuzz coverage leaks soak)
+PROOF_PARTS=(cluster storms disks pressure failpoints simulation outside servers mutants fuzz coverage leaks soak)
 # Options of cargo-nextest for the tier.
 RUN_OPTIONS=()

@@ -48,6 +48,7 @@ pub mod files;
 pub mod disk;
 pub mod image;
 pub mod bad_disk;
+pub mod cpu_limit;
 pub mod clock;
 pub mod gate;
 pub mod wait;

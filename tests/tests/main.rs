@@ -77,6 +77,7 @@ mod phantoms;
 mod plain_clients;
 mod point_in_time;
 mod power_cut;
+mod pressure;
 mod privacy;
 mod product;
 mod readiness;

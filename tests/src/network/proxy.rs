@@ -155,6 +155,11 @@ impl Direction {
         if rate > 0 {
             sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
         }
+        let link_rate = self.rule().link_bytes_per_second;
+        if link_rate > 0 {
+            let duration = Duration::from_secs_f64(bytes as f64 / link_rate as f64);
+            sleep_until(self.traffic.reserve(self.from, self.to, duration)).await;
+        }
         if self.rule().blocked {
             self.clone().whole().await;
         }

@@ -28,8 +28,10 @@ pub struct Rule {
     pub delay: Duration,
     /// And up to this long in addition, at random.
     pub jitter: Duration,
-    /// Most bytes per second; 0: no limit.
+    /// Most bytes per second of each connection; 0: no limit.
     pub bytes_per_second: u64,
+    /// Most bytes per second of all connections together; 0: no limit.
+    pub link_bytes_per_second: u64,
 }
 
 /// What happens at once to all connections of a node that are open now.
@@ -71,7 +73,7 @@ impl Rule {
     }
 
     fn and(self, other: Self) -> Self {
-        let slower = match (self.bytes_per_second, other.bytes_per_second) {
+        let slower = |one: u64, two: u64| match (one, two) {
             (0, limit) | (limit, 0) => limit,
             (one, two) => one.min(two),
         };
@@ -80,7 +82,8 @@ impl Rule {
             refused: self.refused || other.refused,
             delay: self.delay.max(other.delay),
             jitter: self.jitter.max(other.jitter),
-            bytes_per_second: slower,
+            bytes_per_second: slower(self.bytes_per_second, other.bytes_per_second),
+            link_bytes_per_second: slower(self.link_bytes_per_second, other.link_bytes_per_second),
         }
     }
 }

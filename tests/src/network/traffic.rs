@@ -1,24 +1,38 @@
-//! Counts the TCP payload that passes the proxies.
+//! Counts the TCP payload that passes the proxies, and lets the connections of a slow link take turns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::rules::Party;
 
-/// The bytes by sender and receiver; clones share them.
+/// The state of each link, by sender and receiver; clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Traffic(Arc<Mutex<BTreeMap<(Party, Party), u64>>>);
+pub struct Traffic {
+    bytes: Arc<Mutex<BTreeMap<(Party, Party), u64>>>,
+    busy_until: Arc<Mutex<BTreeMap<(Party, Party), Instant>>>,
+}
 
 impl Traffic {
     pub(super) fn add(&self, from: Party, to: Party, bytes: usize) {
-        *self.0.lock().entry((from, to)).or_default() += bytes as u64;
+        *self.bytes.lock().entry((from, to)).or_default() += bytes as u64;
+    }
+
+    /// Occupies a link for `duration` after its earlier reservations, and returns when that ends.
+    pub(super) fn reserve(&self, from: Party, to: Party, duration: Duration) -> Instant {
+        let now = Instant::now();
+        let mut links = self.busy_until.lock();
+        let end = links.entry((from, to)).or_insert(now);
+        *end = now.max(*end) + duration;
+        *end
     }
 
     /// Sets all counts to zero.
     pub fn reset(&self) {
-        self.0.lock().clear();
+        self.bytes.lock().clear();
     }
 
     /// The bytes that nodes have sent to each other.
@@ -34,7 +48,7 @@ impl Traffic {
     }
 
     fn sum(&self, of_clients: bool) -> u64 {
-        let counts = self.0.lock();
+        let counts = self.bytes.lock();
         let chosen = counts.iter().filter(|((from, to), _)| [*from, *to].contains(&Party::Clients) == of_clients);
         chosen.map(|(_, bytes)| bytes).sum()
     }

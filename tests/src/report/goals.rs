@@ -192,6 +192,35 @@ const GOALS: &[Goal] = &[
         },
     },
     Goal {
+        name: "operations under pressure",
+        target: "5 bulk operations complete under each of 4 conditions; the log grows by at most 1.2 times the \
+                 acknowledged bytes; memory stays within 1.25 times the budget",
+        part: "pressure",
+        kinds: &["pressure", "pressure-operation"],
+        reached: |sum| {
+            let operations = sum.of_kind("pressure-operation");
+            let conditions = operations.grouped(|run| run.text("condition"));
+            let ratio = |sum: &Sum<'_>| sum.total("log_bytes") as f64 / sum.total("acknowledged_bytes") as f64;
+            let log = conditions.values().map(ratio).fold(0.0, f64::max);
+            let memory = operations.most("peak_bytes") as f64 / operations.least("budget_bytes").max(1) as f64;
+            let completed = counted(operations.count(), "operation");
+            let figure = format!("{completed}, log {log:.2} times, memory {memory:.2} times");
+            at_full_size(sum, (figure, operations.count() >= 20 && log <= 1.2 && memory <= 1.25))
+        },
+    },
+    Goal {
+        name: "bulk loads",
+        target: "at budgets of 128 and 512 MiB: RocksDB never stops writes, a put to another keyspace takes at most \
+                 0.5 s, and a repair sends data within 5 s",
+        part: "pressure",
+        kinds: &["bulk-load"],
+        reached: |sum| {
+            let [stops, put, repair] = ["write_stops", "slowest_ms", "repair_delay_ms"].map(|name| sum.most(name));
+            let figure = format!("{}, slowest put {put} ms, repair after {}", counted(stops, "stop"), seconds(repair));
+            at_full_size(sum, (figure, sum.count() >= 2 && stops == 0 && put <= 500 && repair <= 5000))
+        },
+    },
+    Goal {
         name: "failpoints",
         target: "70 failpoints, each hit with a crash and with a delay",
         part: "failpoints",
@@ -293,6 +322,14 @@ const GOALS: &[Goal] = &[
         },
     },
 ];
+
+/// A run with less data than the default does not reach a goal.
+fn at_full_size(sum: &Sum<'_>, (figure, is_reached): Reached) -> Reached {
+    match sum.least("percent") {
+        100.. => (figure, is_reached),
+        share => (format!("{figure}, with {share}% of the data"), false),
+    }
+}
 
 /// "1 seed, 2 splits".
 fn listed(counts: &[(u64, &str)]) -> String {

@@ -29,6 +29,8 @@ pub(super) fn title(kind: &str) -> &str {
         "data-calls" => "storm: counters and range deletions",
         "disk" => "disk faults",
         "power-cut" => "power cuts",
+        "pressure" => "bulk operations under pressure",
+        "bulk-load" => "bulk loads",
         "leaks" => "leak check",
         _ => kind,
     }

@@ -15,10 +15,11 @@ use serde::Deserialize;
 use super::sums::{Run, Sum};
 
 /// All parts, in the order of the page.
-pub(super) const NAMES: [&str; 12] = [
+pub(super) const NAMES: [&str; 13] = [
     "cluster",
     "storms",
     "disks",
+    "pressure",
     "failpoints",
     "simulation",
     "outside",
@@ -36,6 +37,7 @@ pub(super) fn title(name: &str) -> &str {
         "cluster" => "the unit and cluster tests",
         "storms" => "fault storms",
         "disks" => "disk faults",
+        "pressure" => "bulk operations under pressure",
         "failpoints" => "crashes at chosen points in the code",
         "simulation" => "deterministic simulation",
         "outside" => "the client and deployment tests",

@@ -21,6 +21,7 @@ pub(super) fn all(parts: &[Part]) -> String {
     [
         operations(&runs),
         simulation(&runs.of_kind("simulation").only(Run::is_judged)),
+        pressure(&runs),
         soak(&runs),
         fuzzing(&runs.of_kind("fuzz")),
         mutants(&runs.of_kind("mutants")),
@@ -66,6 +67,47 @@ fn simulation(seeds: &Sum<'_>) -> String {
     });
     let introduction = "Each seed of the [simulation](testing/simulation.md) draws its workloads.";
     section("Simulation", introduction, &table(["workload", "seeds:", "operations checked:"], rows))
+}
+
+fn pressure(runs: &Sum<'_>) -> String {
+    let mebibytes = |run: &Run, field| format!("{:.1}", run.count(field) as f64 / f64::from(1 << 20));
+    let memory = |run: &Run| format!("{} of {}", run.count("peak_bytes") >> 20, run.count("budget_bytes") >> 20);
+    let conditions = runs.of_kind("pressure-operation").grouped(|run| run.text("condition"));
+    let operations = conditions.into_values().flat_map(|sum| sum.runs).map(|run| {
+        [
+            run.text("condition").to_owned(),
+            run.text("name").to_owned(),
+            seconds(run.count("duration_ms")),
+            mebibytes(run, "acknowledged_bytes"),
+            mebibytes(run, "log_bytes"),
+            memory(run),
+        ]
+    });
+    let titles = ["condition", "operation", "time:", "acknowledged, MiB:", "log, MiB:", "peak memory, MiB:"];
+    let operations = table(titles, operations);
+    let loads = runs.of_kind("bulk-load").only(|run| run.count("duration_ms") > 0).runs.into_iter().map(|run| {
+        [
+            number(run.count("acknowledged_bytes") >> 20),
+            seconds(run.count("duration_ms")),
+            memory(run),
+            number(run.count("level0_files")),
+            number(run.count("write_stops")),
+            format!("{} ms", number(run.count("slowest_ms"))),
+            seconds(run.count("repair_delay_ms")),
+        ]
+    });
+    let titles = [
+        "bulk load, MiB:",
+        "time:",
+        "peak memory, MiB:",
+        "most level-0 files:",
+        "write stops:",
+        "slowest other put:",
+        "repair sends data after:",
+    ];
+    let introduction =
+        "Log growth and memory are those of the node with the most. The [method](testing/pressure.md) has the details.";
+    section("Pressure", introduction, &format!("{operations}\n{}", table(titles, loads)))
 }
 
 fn soak(runs: &Sum<'_>) -> String {

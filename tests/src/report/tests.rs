@@ -137,7 +137,7 @@ fn the_summary_names_what_has_not_run_and_leaves_goals_to_the_page() {
     assert_shows(&summary, "for the unit and cluster tests, for fault storms,");
     assert_shows(&summary, "\nThere is no result for mutation tests, fuzzing, line coverage or leak checks.\n");
     assert!(!summary.contains("missed"), "{summary}");
-    assert_shows(&page(&parts), "goals: 1 met, 20 not run, 1 missed (soak).");
+    assert_shows(&page(&parts), "goals: 1 met, 22 not run, 1 missed (soak).");
 }
 
 #[test]
@@ -240,6 +240,23 @@ fn each_protocol_and_each_resource_of_the_soak_must_reach_the_goal() {
     assert_shows(&page, "| 99.900% of gRPC and 99.900% of Redis seconds | yes |");
     assert_shows(&page, "| memory flat, open files undecided, disk growing | **no** |");
     assert_shows(&page, "| Redis | 1,000,000 | 101 | 1,000 | 1 |");
+}
+
+#[test]
+fn operations_under_pressure_reach_their_goal_only_at_full_size_and_within_their_limits() {
+    let page_of = |percent: u64, log_mib: u64| {
+        let operation = json!({
+            "kind": "pressure-operation", "condition": "slow", "name": "import", "duration_ms": 1500,
+            "acknowledged_bytes": 10 << 20, "log_bytes": log_mib << 20, "peak_bytes": 96 << 20, "budget_bytes": 128 << 20,
+        });
+        let mut runs = vec![operation.to_string(); 20];
+        runs.push(json!({"kind": "pressure", "percent": percent}).to_string());
+        page(&parts_of(&[("pressure", "passed", &Vec::from_iter(runs.iter().map(String::as_str)))]))
+    };
+    assert_shows(&page_of(100, 11), "| 20 operations, log 1.10 times, memory 0.75 times | yes |");
+    assert_shows(&page_of(100, 11), "| slow | import | 1.5 s | 10.0 | 11.0 | 96 of 128 |");
+    assert_shows(&page_of(100, 13), "log 1.30 times, memory 0.75 times | **no** |");
+    assert_shows(&page_of(10, 11), ", with 10% of the data | **no** |");
 }
 
 #[test]
