@@ -97,10 +97,10 @@ impl Attempts {
     }
 }
 
-fn standalone_results(Record { mut runs, mut tables, capacity, .. }: Record) -> Record {
+fn standalone_results(Record { mut runs, mut tables, capacity, overload, .. }: Record) -> Record {
     runs.retain(|run| is_standalone(&run.benchmark));
     tables.retain(|name, _| is_standalone(name));
-    Record { runs, tables, capacity, ..Record::default() }
+    Record { runs, tables, capacity, overload, ..Record::default() }
 }
 
 #[cfg(test)]

@@ -20,6 +20,8 @@ mod goals;
 
 mod benchmarks;
 mod cli;
+mod overload_report;
+mod overload;
 mod capacity;
 mod compression;
 mod against;

@@ -12,12 +12,12 @@ use anyhow::{Context as _, Result};
 use crate::goals::goals;
 use crate::markdown::{header, line};
 use crate::record::Record;
-use crate::{capacity, connection_tables, load_tables, plot, scale_tables, sizing, summary};
+use crate::{capacity, connection_tables, load_tables, overload_report, plot, scale_tables, sizing, summary};
 
 const END: &str = "<!-- end of figures -->";
 const PERFORMANCE: &str = "performance.md";
 
-/// Updates the pages and the chart in `docs`, and the README beside it.
+/// Updates the pages and the charts in `docs`, and the README beside it.
 pub(crate) fn publish(record: &Record, docs: &Path) -> Result<()> {
     for (page, name, figures) in blocks(record) {
         let page = docs.join(page);
@@ -25,6 +25,9 @@ pub(crate) fn publish(record: &Record, docs: &Path) -> Result<()> {
         let text = replaced(&text, name, &figures)
             .with_context(|| format!("{} lacks the markers of the block {name:?}", page.display()))?;
         fs::write(page, text)?;
+    }
+    if let Some(results) = &record.overload {
+        fs::write(docs.join("images/overload.svg"), overload_report::svg(results))?;
     }
     Ok(fs::write(docs.join("images/performance.svg"), plot::svg(record))?)
 }
@@ -59,6 +62,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         block("connections.md", "memory model", &[], record.connections.as_deref().map(connection_tables::model)),
         benchmark("profiling.md", "limits", Some(load_tables::limits(record))),
         benchmark("capacity.md", "capacity", record.capacity.as_deref().map(capacity::table)),
+        benchmark("overload.md", "overload", record.overload.as_ref().map(overload_report::section)),
         benchmark("memory-node.md", "dev", None),
         benchmark("compression.md", "compression", None),
     ]
