@@ -475,7 +475,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         ServiceError::Overloaded { .. } => {
             "reduce the load or raise the limit; kvctl doctor lists tenants that have reached a quota"
         }
-        ServiceError::ReadOnly { .. } => "free space on that node; kvctl doctor names it",
+        ServiceError::ReadOnly { .. } => "delete data, or free space on that node; kvctl doctor names it",
         ServiceError::SnapshotUnavailable { .. } => {
             "snapshot reads need a keyspace with retention and a timestamp within the retention period"
         }
