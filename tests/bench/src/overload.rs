@@ -27,9 +27,10 @@ use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
 
 const CORES: f64 = 0.1;
-const VALUE_BYTES: usize = 4096;
+/// Large, so that the generator needs few requests to overload the nodes.
+const VALUE_BYTES: usize = 16 << 10;
 /// Few keys, so that the capacity does not shrink as the data grows.
-const KEYS: u64 = 1000;
+const KEYS: u64 = 256;
 /// Independent clients, each with its own connections and retry budget, and with the default timeouts.
 const CLIENTS: usize = 16;
 /// Puts in flight in the closed loop. A throttled node responds after 100 ms or more, so it takes many to saturate it.
@@ -114,25 +115,29 @@ impl Load {
         for (index, factor) in (0_u32..).zip(FACTORS) {
             let interval = Duration::from_secs_f64(1.0 / (factor * capacity));
             let mut scheduled = length * index;
-            // Puts that a slow generator has not begun by the end of the phase are never offered.
-            while start.elapsed() < length * (index + 1) {
+            let end = scheduled + length;
+            while start.elapsed() < end {
                 let now = start.elapsed();
                 while scheduled <= now {
                     let put = self.put(number);
                     pending.spawn(async move {
                         let began = start.elapsed();
-                        Put { scheduled, began, completed: put.await.then(|| start.elapsed()) }
+                        // A generator that has fallen behind must not carry this load into the next phase.
+                        if began >= end {
+                            return None;
+                        }
+                        Some(Put { scheduled, began, completed: put.await.then(|| start.elapsed()) })
                     });
                     scheduled += interval;
                     number += 1;
                 }
                 while let Some(put) = pending.try_join_next() {
-                    puts.push(put.context("a put panicked")?);
+                    puts.extend(put.context("a put panicked")?);
                 }
                 sleep(PACING_INTERVAL).await;
             }
         }
-        puts.extend(pending.join_all().await);
+        puts.extend(pending.join_all().await.into_iter().flatten());
         Ok(puts)
     }
 }
