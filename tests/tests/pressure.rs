@@ -47,7 +47,7 @@ async fn run_all_operations(scenario: &mut Scenario, data: &DataSet) -> Result<(
 async fn bulk_operations_complete_on_a_tenth_of_a_core() -> Result<()> {
     let mut scenario = Scenario::start("a tenth of a core", Settings::default(), &["imported"]).await?;
     scenario.site.limit_cpus(CORES)?;
-    run_all_operations(&mut scenario, &DataSet::random(64)).await?;
+    run_all_operations(&mut scenario, &DataSet::random(128)).await?;
     let cores = scenario.mean_cores();
     ensure!(cores <= CORES * CORES_TOLERANCE, "the CPU limit does not work: the busiest node used {cores:.3} cores");
     scenario.site.lift_cpu_limits();
