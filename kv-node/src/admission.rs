@@ -3,8 +3,12 @@
 //! Requests and unsent responses have separate memory budgets of the same size. Clients that stop reading therefore
 //! block only requests that would return more data.
 //!
+//! Each limit keeps a reserve for its own remedy: administrators may exceed the request budget a little, and a
+//! read-only node accepts deletions and snapshots.
+//!
 //! Invariants:
-//! - only the responses of accepted writes can exceed a budget, because a write's result is always sent;
+//! - apart from that reserve, only the responses of accepted writes can exceed a budget, because a write's result is
+//!   always sent;
 //! - dropping a [`Permit`] releases all of its charge, however the request ended.
 //!
 //! Not here: a request's cost (`requests`); a replica's queues (kv-raft); limits per connection or stream
@@ -27,6 +31,32 @@ const READ_ONLY_RETRY: Duration = Duration::from_secs(2);
 /// Bytes charged to every request for its task state and response, in addition to its payload.
 const REQUEST_OVERHEAD: u64 = 512;
 
+/// The requests by which administrators may exceed `requests_max`.
+const RESERVED_REQUESTS: u64 = 64;
+
+/// The bytes by which administrators may exceed the request budget: one request of any size.
+const RESERVED_BYTES: u64 = MESSAGE_BYTES_MAX as u64;
+
+/// What a write does to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskUse {
+    /// It deletes keys or pins a snapshot, and needs space only for its log entry.
+    Frees,
+    /// It deletes keys whose values are kept as old versions, and so need their space twice until a compaction.
+    CopiesToHistory,
+    /// It stores values.
+    Adds,
+}
+
+/// The state of a read-only node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadOnly {
+    /// The shortage and its remedy.
+    pub why: String,
+    /// Writes of this and the more demanding kinds are refused.
+    pub refuses_from: DiskUse,
+}
+
 /// A node's request and response budgets.
 #[derive(Debug)]
 pub struct Admission {
@@ -36,7 +66,7 @@ pub struct Admission {
     bytes: AtomicU64,
     answer_bytes: AtomicU64,
     decompression: DecompressionBudget,
-    read_only: ArcSwapOption<String>,
+    read_only: ArcSwapOption<ReadOnly>,
 }
 
 /// A charge against the request budget while a request runs, then against the response budget until the response is
@@ -94,7 +124,17 @@ impl Admission {
 
     /// Admits a request of `cost` bytes, or rejects it without waiting.
     pub fn admit(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
-        if self.requests.fetch_add(1, Ordering::Relaxed) >= self.requests_max.load(Ordering::Relaxed) {
+        self.admit_within(cost, self.requests_max.load(Ordering::Relaxed), self.bytes_max)
+    }
+
+    /// Like [`Self::admit`], but may use the reserve for administrators.
+    pub fn admit_reserved(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
+        let requests_max = self.requests_max.load(Ordering::Relaxed) + RESERVED_REQUESTS;
+        self.admit_within(cost, requests_max, self.bytes_max.saturating_add(RESERVED_BYTES))
+    }
+
+    fn admit_within(self: &Arc<Self>, cost: u64, requests_max: u64, bytes_max: u64) -> Result<Permit, ServiceError> {
+        if self.requests.fetch_add(1, Ordering::Relaxed) >= requests_max {
             self.requests.fetch_sub(1, Ordering::Relaxed);
             return Err(overloaded("the node's budget of requests"));
         }
@@ -102,7 +142,7 @@ impl Admission {
         // Create the permit first, so that dropping it on rejection restores both counters.
         let permit = Permit { admission: Arc::clone(self), held: Charge::Request { bytes } };
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before.saturating_add(bytes) > self.bytes_max {
+        if before.saturating_add(bytes) > bytes_max {
             return Err(overloaded("the node's budget of request bytes"));
         }
         Ok(permit)
@@ -123,11 +163,13 @@ impl Admission {
         self.requests_max.store(most.into(), Ordering::Relaxed);
     }
 
-    /// Fails if the node is read-only.
-    pub fn admit_write(&self) -> Result<(), ServiceError> {
-        match self.read_only.load().as_deref() {
+    /// Fails if the node has too little disk space for a write. Calls `disk_use` only on a read-only node.
+    pub fn admit_write(&self, disk_use: impl FnOnce() -> DiskUse) -> Result<(), ServiceError> {
+        match self.read_only.load().as_deref().filter(|read_only| disk_use() >= read_only.refuses_from) {
             None => Ok(()),
-            Some(why) => Err(ServiceError::ReadOnly { why: why.clone(), retry_after: READ_ONLY_RETRY }),
+            Some(ReadOnly { why, .. }) => {
+                Err(ServiceError::ReadOnly { why: why.clone(), retry_after: READ_ONLY_RETRY })
+            }
         }
     }
 
@@ -142,15 +184,15 @@ impl Admission {
         self.held_answers() > self.bytes_max / 2
     }
 
-    /// Makes the node read-only for the given reason, or writable again with `None`.
-    pub fn set_read_only(&self, why: Option<String>) {
-        self.read_only.store(why.map(Arc::new));
+    /// Makes the node read-only, or writable again with `None`.
+    pub fn set_read_only(&self, read_only: Option<ReadOnly>) {
+        self.read_only.store(read_only.map(Arc::new));
     }
 
     /// Returns why the node is read-only, or `None` if it accepts writes.
     #[must_use]
     pub fn read_only(&self) -> Option<String> {
-        self.read_only.load().as_deref().cloned()
+        self.read_only.load().as_deref().map(|read_only| read_only.why.clone())
     }
 
     /// Returns the number of requests in flight and their total bytes.
@@ -248,11 +290,26 @@ mod tests {
     #[test]
     fn a_read_only_node_refuses_writes_with_the_reason_and_takes_them_again() {
         let admission = Admission::new(1, 1);
-        assert!(admission.admit_write().is_ok());
-        admission.set_read_only(Some("disk".to_owned()));
-        let refused = admission.admit_write().unwrap_err();
+        assert!(admission.admit_write(|| DiskUse::Adds).is_ok());
+        admission.set_read_only(Some(ReadOnly { why: "disk".to_owned(), refuses_from: DiskUse::CopiesToHistory }));
+        assert!(admission.admit_write(|| DiskUse::Frees).is_ok());
+        assert!(admission.admit_write(|| DiskUse::CopiesToHistory).is_err());
+        let refused = admission.admit_write(|| DiskUse::Adds).unwrap_err();
         assert_eq!((refused.reason(), refused.to_string().as_str()), ("READ_ONLY", "the node is read-only: disk"));
         admission.set_read_only(None);
-        assert!(admission.admit_write().is_ok());
+        assert!(admission.admit_write(|| DiskUse::Adds).is_ok());
+    }
+
+    #[test]
+    fn administrators_have_a_bounded_reserve_beyond_both_limits() {
+        let admission = Arc::new(Admission::new(1, 1024));
+        let _client = admission.admit(500).unwrap();
+        assert!(admission.admit(0).is_err());
+        drop(admission.admit_reserved(RESERVED_BYTES / 2).unwrap());
+        assert!(admission.admit_reserved(2 * RESERVED_BYTES).is_err());
+        let reserved: Vec<_> = (0..RESERVED_REQUESTS).map(|_| admission.admit_reserved(0).unwrap()).collect();
+        assert!(admission.admit_reserved(0).is_err());
+        drop(reserved);
+        assert_eq!(admission.held().0, 1);
     }
 }

@@ -105,7 +105,8 @@ pub fn incoming(
     config: &Config,
     serving: &Serving,
 ) -> (ReceiverStream<io::Result<Connection>>, Arc<ConnectionLimiter>) {
-    let limits = Arc::new(ConnectionLimiter::new(config.connection_limit(), OpenFiles::of_process().nodes));
+    let files = OpenFiles::of_process();
+    let limits = Arc::new(ConnectionLimiter::new(config.connection_limit(), files.nodes, files.administrators));
     (accept(port, &limits, (config.handshake_timeout, config), serving), limits)
 }
 

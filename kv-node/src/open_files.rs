@@ -1,6 +1,7 @@
-//! Divides the process's file descriptor limit (`ulimit -n`) among storage, peers, HTTP and clients.
+//! Divides the process's file descriptor limit (`ulimit -n`) among storage, peers, HTTP, administrators and clients.
 //!
-//! Invariants: client connections cannot use the descriptors that the Raft log, table files and peers need.
+//! Invariants: client connections cannot use the descriptors that the Raft log, table files, peers and
+//! administrators need.
 //!
 //! Not here: enforcing the connection limits (`connections`).
 
@@ -24,6 +25,9 @@ const NODES: Share = Share { divisor: 8, max: 1024 };
 /// For HTTP connections, such as health probes.
 const PROBES: Share = Share { divisor: 16, max: 256 };
 
+/// For the connections of administrators while clients are at their limit.
+const ADMINISTRATORS: Share = Share { divisor: 64, max: 32 };
+
 /// The shares of a process's file descriptor limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenFiles {
@@ -35,6 +39,8 @@ pub struct OpenFiles {
     pub nodes: u32,
     /// Connections over HTTP.
     pub probes: u32,
+    /// Connections of administrators beyond the limit of clients.
+    pub administrators: u32,
     /// Connections of clients.
     pub clients: u32,
 }
@@ -48,11 +54,12 @@ impl OpenFiles {
 
     fn of(limit: u64) -> Self {
         let share = |Share { divisor, max }| (limit / divisor).clamp(1, max);
-        let [tables, nodes, probes] = [TABLES, NODES, PROBES].map(share);
-        let clients = limit.saturating_sub(RESERVED + tables + nodes + probes).max(1);
-        let [tables, nodes, probes, clients] =
-            [tables, nodes.div_ceil(2), probes, clients].map(|files| u32::try_from(files).unwrap_or(u32::MAX));
-        Self { limit, tables, nodes, probes, clients }
+        let [tables, nodes, probes, administrators] = [TABLES, NODES, PROBES, ADMINISTRATORS].map(share);
+        let clients = limit.saturating_sub(RESERVED + tables + nodes + probes + administrators).max(1);
+        let [tables, nodes, probes, administrators, clients] =
+            [tables, nodes.div_ceil(2), probes, administrators, clients]
+                .map(|files| u32::try_from(files).unwrap_or(u32::MAX));
+        Self { limit, tables, nodes, probes, administrators, clients }
     }
 
     /// Returns a warning if the limit allows fewer client connections than `connections_max`.
@@ -83,21 +90,22 @@ mod tests {
     #[test]
     fn clients_get_what_the_node_itself_leaves() {
         for limit in [0, 64, 256, 1024, 4096, 20_000, 1 << 30, u64::MAX] {
-            let OpenFiles { tables, nodes, probes, clients, .. } = OpenFiles::of(limit);
-            let all = RESERVED + [tables, 2 * nodes, probes, clients].map(u64::from).iter().sum::<u64>();
+            let OpenFiles { tables, nodes, probes, administrators, clients, .. } = OpenFiles::of(limit);
+            let all =
+                RESERVED + [tables, 2 * nodes, probes, administrators, clients].map(u64::from).iter().sum::<u64>();
             assert!(limit < 256 || all <= limit, "{limit}: {all}");
-            assert!([tables, nodes, probes, clients].iter().all(|share| *share > 0), "{limit}");
+            assert!([tables, nodes, probes, administrators, clients].iter().all(|share| *share > 0), "{limit}");
         }
-        assert_eq!(OpenFiles::of(1024).clients, 448);
+        assert_eq!(OpenFiles::of(1024).clients, 432);
     }
 
     #[test]
     fn a_limit_below_what_is_configured_is_told_with_its_remedy() {
         let files = OpenFiles::of(1024);
-        assert_eq!(files.too_few_for(448), None);
+        assert_eq!(files.too_few_for(432), None);
         let told = files.too_few_for(8192).unwrap();
         assert!(
-            ["1024 files", "448 for clients", "connections_max = 8192", "LimitNOFILE="]
+            ["1024 files", "432 for clients", "connections_max = 8192", "LimitNOFILE="]
                 .iter()
                 .all(|part| told.contains(part)),
             "{told}"

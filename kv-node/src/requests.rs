@@ -24,6 +24,7 @@ pub mod scan;
 
 pub mod encryption;
 pub mod lease_access;
+pub mod reserve;
 pub mod local;
 pub mod max_age;
 pub mod observations;
@@ -110,7 +111,7 @@ trait Kind {
         FIRST
     }
 
-    /// Returns whether a write is rejected while the disk is nearly full.
+    /// Returns false for a write that even a full disk must accept.
     fn needs_disk_space(&self) -> bool {
         true
     }
@@ -144,8 +145,8 @@ trait Write {
     /// Returns whether the write is subject to the storage quota of `keyspace`.
     fn adds_data(&self, keyspace: &str) -> bool;
 
-    /// Returns whether a full memory node refuses the write. Unlike a quota, this also applies to a node's own writes.
-    fn needs_memory(&self, keyspace: &str) -> bool {
+    /// Returns whether a read-only node refuses the write. Unlike a quota, this also applies to a node's own writes.
+    fn stores_values(&self, keyspace: &str) -> bool {
         self.adds_data(keyspace)
     }
 
@@ -376,10 +377,10 @@ pub fn changes_keys(request: &Request) -> bool {
     kind(request).write().is_some_and(Write::changes_keys)
 }
 
-/// Returns whether a request may increase the storage that `keyspace` uses.
+/// Returns whether a request is subject to the storage quota of `keyspace`.
 #[must_use]
 pub fn adds_data(request: &Request, keyspace: &str) -> bool {
-    kind(request).write().is_some_and(|write| write.adds_data(keyspace))
+    !header(request).uses_disk_reserve && kind(request).write().is_some_and(|write| write.adds_data(keyspace))
 }
 
 /// Returns the user keys to record in the audit log.
@@ -405,7 +406,7 @@ pub fn level(request: &Request) -> u32 {
     if header(request).lease_caller.is_some() { own.max(LEASE_OWNERS) } else { own }
 }
 
-/// Returns whether a write is rejected while the disk is nearly full.
+/// Returns false for a write that even a full disk must accept.
 #[must_use]
 pub fn needs_disk_space(request: &Request) -> bool {
     kind(request).needs_disk_space()

@@ -239,10 +239,11 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
     watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
-    let report_disk = move |room, why: Option<String>| {
+    let report_disk = move |room, shortage: Option<_>| {
+        let (why, read_only) = shortage.unzip();
         shared.host.context().set_room(room);
-        shared.host.set_disk(why.clone());
-        shared.admission.set_read_only(why);
+        shared.host.set_disk(why);
+        shared.admission.set_read_only(read_only);
     };
     watchers.spawn_boxed(supervise(
         "key files",
@@ -253,7 +254,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         },
     ));
     let measured = Arc::clone(node.shared());
-    let measure = move || disk::node_space(&measured);
+    let measure = move || disk::measure(&measured);
     // A memory node measures its engines, which close during the shutdown.
     let until = if config.is_in_memory() { serving.clone() } else { cancel.clone() };
     watchers.spawn_boxed(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));

@@ -16,6 +16,7 @@ mod forward;
 mod lag;
 mod lease_access;
 mod leases;
+mod pacing;
 mod policy;
 mod queries;
 mod record;
@@ -31,6 +32,7 @@ use futures::future::BoxFuture;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::key_range::KeyRange;
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, RequestHeader, TransactionState};
@@ -280,13 +282,21 @@ impl Server {
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
+        if *caller != Caller::Node && requests::header(request).hops == 0 {
+            requests::reserve::mark(request, || permissions.may(Verb::Manage, "").is_ok());
+        }
         let cipher = self.apply_policy(caller, &view, request)?;
         if cipher.is_some() {
             // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
         let cost = requests::cost(request);
-        let permit = self.shared.admission.admit(cost)?;
+        let permit = self.shared.admission.admit(cost).or_else(|refused| {
+            // Without authentication every client has all permissions, and none is known to be an administrator.
+            let is_known = matches!(caller, Caller::Operator | Caller::User(_));
+            let is_administrator = is_known && permissions.may(Verb::Operate, "").is_ok();
+            if is_administrator { self.shared.admission.admit_reserved(cost) } else { Err(refused) }
+        })?;
         if requests::asks_for_values(request) {
             self.shared.admission.admit_answer()?;
         }
@@ -420,6 +430,9 @@ impl Server {
         if let Some(response) = self.accept_heartbeat(request) {
             return Ok(response);
         }
+        if pacing::is_paced(target, request) {
+            Box::pin(self.pace(target, request, deadline)).await?;
+        }
         let mut waiter = Waiter::default();
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
@@ -473,7 +486,7 @@ fn moved(error: &ServiceError) -> bool {
 /// Makes the last checks before a write enters the Raft log.
 fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
     if requests::needs_disk_space(request) {
-        call.check_disk_space(request)?;
+        requests::reserve::check_disk_space(call, request)?;
     }
     call.check_level(requests::level(request))?;
     call.check_link(request)

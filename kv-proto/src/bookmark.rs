@@ -21,6 +21,10 @@ pub const RESTORE_MARKER_KEY: &[u8] = b"\xffu{replicate:state}restore";
 /// key in an ordinary keyspace.
 pub const MAGIC: &[u8] = b"\xffkvstate1";
 
+/// Ends the bookmark's value in the batches of a rollback, which nodes accept although a quota or disk is full. It is a
+/// Protobuf field that readers of the bookmark skip.
+pub const ROLLBACK_SUFFIX: &[u8] = b"\x7a\x08rollback";
+
 /// Whether a standby reserves this key for its bookmark or undo log.
 #[must_use]
 pub fn is_reserved(key: &[u8]) -> bool {

@@ -89,6 +89,7 @@ struct StoredState {
     /// An older build drops this field with its first write, so it cannot leave an outdated log valid.
     #[prost(message, optional, tag = "8")]
     undo: Option<UndoLog>,
+    // Tag 15 is taken by `kv_proto::bookmark::ROLLBACK_SUFFIX`.
 }
 
 impl State {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::{Batch, BatchResult, Keyspace, Timestamp};
+use kv_proto::bookmark::ROLLBACK_SUFFIX;
 use kv_proto::timestamp::now_ms;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -49,6 +50,8 @@ pub(crate) struct FencedWriter {
     version: Timestamp,
     /// Whether writes that leave the keyspace inconsistent are logged for a rollback.
     pub(crate) keeps_undo_log: bool,
+    /// Whether the batches restore previous values, which a full quota or disk must not prevent.
+    is_rolling_back: bool,
 }
 
 /// Reads the replication state of a standby keyspace, with its undo log and version.
@@ -113,8 +116,14 @@ impl FencedWriter {
         (state, undo, version): (State, UndoLog, Timestamp),
         owner: u64,
     ) -> Result<Self> {
-        let mut writer =
-            Self { keyspace: keyspace.clone(), state: State { owner, ..state }, undo, version, keeps_undo_log: false };
+        let mut writer = Self {
+            keyspace: keyspace.clone(),
+            state: State { owner, ..state },
+            undo,
+            version,
+            keeps_undo_log: false,
+            is_rolling_back: false,
+        };
         writer.heartbeat().await?;
         Ok(writer)
     }
@@ -127,6 +136,7 @@ impl FencedWriter {
             undo: UndoLog::default(),
             version: Timestamp(0),
             keeps_undo_log: false,
+            is_rolling_back: false,
         };
         writer.heartbeat().await?;
         Ok(writer)
@@ -208,6 +218,7 @@ impl FencedWriter {
         let name = target.keyspace.name();
         // The checkpoint is ahead of the restored data, so a replicator that resumes must compare all keys.
         self.state.compared = Some(Bytes::new());
+        self.is_rolling_back = true;
         while let Some(last) = self.undo.segments.checked_sub(1) {
             let rows = self.keyspace.batch_get(segment_keys(last)).timeout(WRITE_TIMEOUT).await;
             let rows = rows.doing(|| format!("read the undo log of keyspace {name}"))?;
@@ -222,6 +233,7 @@ impl FencedWriter {
             }
             self.truncate_undo_log(last).await?;
         }
+        self.is_rolling_back = false;
         let place = self.state.place.clone().with_all_up_to(self.state.whole);
         Ok(State { compared: None, ..self.state.at(place) })
     }
@@ -244,7 +256,11 @@ impl FencedWriter {
 
     /// Sends one batch with the writes and the state.
     async fn commit(&mut self, writes: Vec<Write>, state: State, undo: UndoLog) -> Result<()> {
-        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, state.to_bytes(undo));
+        let mut stored = state.to_bytes(undo);
+        if self.is_rolling_back {
+            stored.extend_from_slice(ROLLBACK_SUFFIX);
+        }
+        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, stored);
         let is_first = self.version == Timestamp(0);
         let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };
         let written =

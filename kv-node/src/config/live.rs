@@ -21,6 +21,9 @@ const RATE_MIN: u64 = 1 << 20;
 /// The name of the setting that turns encryption at rest on.
 pub const ENCRYPT_AT_REST: &str = "encrypt_at_rest";
 
+/// Settings that nodes before feature level [`kv_proto::levels::LIVE_LIMITS`] read only when they start.
+pub const LIMITS: [&str; 2] = ["connections_max", "disk_free_min"];
+
 /// Returns the cluster setting that turns encryption at rest on, in its canonical form.
 #[must_use]
 pub fn encryption_enabled() -> Setting {
@@ -45,6 +48,10 @@ pub fn apply(own: &Config, of_cluster: &[Setting]) -> Config {
     for Setting { name, value } in of_cluster {
         // The value was validated before it was stored.
         let _ = find(name).and_then(|setting| (setting.set)(&mut config, value));
+    }
+    if own.is_in_memory() {
+        // It is a fixed share of the memory budget.
+        config.disk_free_min = own.disk_free_min;
     }
     config
 }

@@ -257,14 +257,14 @@ settings! {
         "Rate limit for the reads of consistency checks; 0: no limit";
 
     ["Disk space"]
-    disk_free_min: u64 = 256 << 20, size "SIZE", OnRestart,
-        "The node refuses writes while it has less free disk space than this";
+    disk_free_min: u64 = 256 << 20, size "SIZE", Live,
+        "With less free disk space than this, the node accepts only deletions, backups and administration";
     disk_check_interval: Duration = Duration::from_secs(1), duration "DURATION", OnRestart,
         "Interval between checks of the free disk space";
 
     ["Connections, requests and shutdown"]
-    connections_max: u32 = 0, plain "NUMBER", OnRestart,
-        "Maximum number of client connections; connections from other nodes are counted separately; 0: one per \
+    connections_max: u32 = 0, plain "NUMBER", Live,
+        "Maximum number of client connections; other nodes and administrators have a reserve; 0: one per \
          384KiB of memory_budget and at least 8192, if the open file limit allows";
     connection_requests_max: u32 = 1024, plain "NUMBER", OnRestart,
         "Maximum number of concurrent requests per connection";

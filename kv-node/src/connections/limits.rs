@@ -6,10 +6,15 @@
 //! are few, and a new one evicts the oldest. A node identifies itself as soon as it connects, so reconnecting clients
 //! cannot crowd it out.
 //!
+//! Administrators need no client permit either. An overflow connection serves health checks, logins and the
+//! administrative calls. One that kvctl opened, or that has an operator's certificate, moves to a small *reserve* where
+//! it serves all calls. The reserve cannot be used up, because a new member evicts the oldest. It grants no permission.
+//!
 //! Not here: sockets and handshakes (`connections`).
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -40,14 +45,39 @@ const NODE_RPC_PREFIX: &str = "/kv.raft.v1.";
 /// The `User-Agent` by which a node identifies itself in RPCs that clients also call.
 pub const NODE_AGENT: &str = concat!("kv-node/", env!("CARGO_PKG_VERSION"));
 const NODE_AGENTS: &[u8] = b"kv-node/";
+const KVCTL_AGENTS: &[u8] = b"kvctl/";
+
+/// Path prefixes of the RPCs that an overflow connection serves.
+const ADMINISTRATIVE_RPC_PREFIXES: [&str; 3] = ["/kv.admin.v1.", "/kv.access.v1.", "/grpc.health.v1."];
 
 /// The connection permits of a node.
 pub struct ConnectionLimiter {
-    clients: Arc<Semaphore>,
+    clients: Arc<AtomicU32>,
+    clients_max: AtomicU32,
     nodes: Arc<Semaphore>,
+    reserve: Arc<Reserve>,
+    /// The overflow connections, oldest first.
     overflow: Mutex<VecDeque<Weak<ConnectionPermit>>>,
-    /// File descriptors for overflow connections.
+    /// A permit for each open overflow connection, including evicted ones.
     overflow_files: Arc<Semaphore>,
+}
+
+/// The connections of administrators beyond the client limit.
+#[derive(Debug)]
+struct Reserve {
+    capacity: usize,
+    /// Oldest first.
+    members: Mutex<VecDeque<Weak<ConnectionPermit>>>,
+}
+
+/// Counts as a client connection until dropped.
+#[derive(Debug)]
+struct ClientPermit(Arc<AtomicU32>);
+
+impl Drop for ClientPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The remote end of a connection.
@@ -86,32 +116,57 @@ pub struct ConnectionPermit {
     /// Whether the connection's requests are served. Its first request decides.
     is_served: OnceLock<bool>,
     nodes: Arc<Semaphore>,
+    reserve: Arc<Reserve>,
     /// Set only if the connection began as an overflow connection.
     evicted: Option<CancellationToken>,
 }
 
 #[derive(Debug)]
 enum PermitKind {
-    /// A permit from the client pool or the node pool.
-    Regular { _permit: OwnedSemaphorePermit },
+    Client {
+        _permit: ClientPermit,
+    },
+    Node {
+        _permit: OwnedSemaphorePermit,
+    },
+    /// A member of the reserve for administrators.
+    Reserved,
     /// An overflow connection: the client pool was exhausted.
-    Overflow { _file: Option<OwnedSemaphorePermit> },
+    Overflow {
+        _file: Option<OwnedSemaphorePermit>,
+    },
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter with the given numbers of client and node connections.
+    /// Creates a limiter with the given numbers of client, node and administrator connections.
     #[must_use]
-    pub fn new(clients: u32, nodes: u32) -> Self {
-        let limits =
-            |count| Arc::new(Semaphore::new(usize::try_from(count).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)));
-        let overflow_files = Arc::new(Semaphore::new(OVERFLOW_MAX + CLOSING_MAX));
-        Self { clients: limits(clients), nodes: limits(nodes), overflow: Mutex::default(), overflow_files }
+    pub fn new(clients: u32, nodes: u32, administrators: u32) -> Self {
+        Self {
+            clients: Arc::default(),
+            clients_max: AtomicU32::new(clients),
+            nodes: Arc::new(Semaphore::new((nodes as usize).min(Semaphore::MAX_PERMITS))),
+            reserve: Arc::new(Reserve { capacity: administrators as usize, members: Mutex::default() }),
+            overflow: Mutex::default(),
+            overflow_files: Arc::new(Semaphore::new(OVERFLOW_MAX + CLOSING_MAX)),
+        }
+    }
+
+    /// Changes the client limit. Lowering it closes no connection.
+    pub fn set_clients_max(&self, clients: u32) {
+        self.clients_max.store(clients, Ordering::Relaxed);
+    }
+
+    /// Returns the number of connections that count toward the client limit.
+    #[must_use]
+    pub fn clients(&self) -> u32 {
+        self.clients.load(Ordering::Relaxed)
     }
 
     /// Waits until another connection can be accepted without using the file descriptors that the log and the tables
     /// need.
     pub async fn await_capacity(&self) {
-        while self.clients.available_permits() == 0 && self.overflow_files.available_permits() == 0 {
+        while self.clients() >= self.clients_max.load(Ordering::Relaxed) && self.overflow_files.available_permits() == 0
+        {
             tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;
         }
     }
@@ -119,8 +174,9 @@ impl ConnectionLimiter {
     /// Returns a permit for a newly accepted connection, which is an overflow permit if the client pool is exhausted.
     #[must_use]
     pub fn take(&self) -> Arc<ConnectionPermit> {
-        let held = match Arc::clone(&self.clients).try_acquire_owned() {
-            Ok(_permit) => PermitKind::Regular { _permit },
+        let add = |open: u32| (open < self.clients_max.load(Ordering::Relaxed)).then(|| open + 1);
+        let held = match self.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+            Ok(_) => PermitKind::Client { _permit: ClientPermit(Arc::clone(&self.clients)) },
             Err(_) => PermitKind::Overflow { _file: Arc::clone(&self.overflow_files).try_acquire_owned().ok() },
         };
         let is_overflow = matches!(held, PermitKind::Overflow { .. });
@@ -128,6 +184,7 @@ impl ConnectionLimiter {
             held: Mutex::new(held),
             is_served: OnceLock::new(),
             nodes: Arc::clone(&self.nodes),
+            reserve: Arc::clone(&self.reserve),
             evicted: is_overflow.then(CancellationToken::new),
         };
         let permit = Arc::new(permit);
@@ -152,7 +209,8 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Returns whether the connection exceeds the client limit and has not been identified as a node's.
+    /// Returns whether the connection exceeds the client limit and has not been identified as a node's or an
+    /// administrator's.
     #[must_use]
     pub fn is_overflow(&self) -> bool {
         matches!(*self.held.lock(), PermitKind::Overflow { .. })
@@ -182,10 +240,27 @@ impl ConnectionPermit {
             let permit = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
             let mut held = self.held.lock();
             if let Some(_permit) = permit.filter(|_| !self.is_evicted()) {
-                *held = PermitKind::Regular { _permit };
+                *held = PermitKind::Node { _permit };
             }
-            matches!(*held, PermitKind::Regular { .. })
+            !matches!(*held, PermitKind::Overflow { .. })
         })
+    }
+
+    /// Moves an overflow connection to the reserve. Returns false if it was evicted.
+    fn join_reserve(self: &Arc<Self>) -> bool {
+        let mut members = self.reserve.members.lock();
+        let mut held = self.held.lock();
+        if matches!(*held, PermitKind::Overflow { .. }) && !self.is_evicted() {
+            *held = PermitKind::Reserved;
+            members.retain(|member| member.strong_count() > 0);
+            members.push_back(Arc::downgrade(self));
+            if members.len() > self.reserve.capacity
+                && let Some(oldest) = members.pop_front().and_then(|oldest| oldest.upgrade())
+            {
+                oldest.evicted.iter().for_each(CancellationToken::cancel);
+            }
+        }
+        !self.is_evicted()
     }
 }
 
@@ -194,6 +269,8 @@ pub async fn admit(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let serves = peer.is_none_or(|peer| {
         peer.permit.serves(|| if peer.is_asked { peer.proven == Some(Holder::Node) } else { is_of_node(&request) })
+            || (is_of_administrator(peer.proven.as_ref(), &request) && peer.permit.join_reserve())
+            || ADMINISTRATIVE_RPC_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix))
     });
     if serves { next.run(request).await } else { Status::from(errors::overloaded("connections_max")).into_http() }
 }
@@ -204,13 +281,18 @@ fn is_of_node(request: &Request) -> bool {
         || agent.is_some_and(|agent| agent.as_bytes().starts_with(NODE_AGENTS))
 }
 
+fn is_of_administrator(proven: Option<&Holder>, request: &Request) -> bool {
+    let agent = request.headers().get(USER_AGENT);
+    proven == Some(&Holder::Operator) || agent.is_some_and(|agent| agent.as_bytes().starts_with(KVCTL_AGENTS))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn nodes_take_no_places_of_clients_and_clients_none_of_nodes() {
-        let limits = ConnectionLimiter::new(1, 2);
+        let limits = ConnectionLimiter::new(1, 2, 0);
         let node = limits.take();
         assert!(node.serves(|| true));
         let client = limits.take();
@@ -226,7 +308,7 @@ mod tests {
 
     #[test]
     fn clients_that_come_again_and_again_push_each_other_out_and_no_node_that_spoke() {
-        let limits = ConnectionLimiter::new(0, 1);
+        let limits = ConnectionLimiter::new(0, 1, 0);
         let node = limits.take();
         assert!(node.serves(|| true));
         let clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| limits.take()).collect();
@@ -235,9 +317,33 @@ mod tests {
         assert!(!node.is_evicted());
     }
 
+    #[test]
+    fn leaked_connections_cannot_use_up_the_reserve() {
+        let limits = ConnectionLimiter::new(0, 0, 2);
+        let members: Vec<_> = (0..3).map(|_| limits.take()).collect();
+        assert!(members.iter().all(ConnectionPermit::join_reserve));
+        let _clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| limits.take()).collect();
+        assert_eq!(members.iter().map(|member| member.is_evicted()).collect::<Vec<_>>(), [true, false, false]);
+        assert!(members[1].join_reserve() && !members[2].is_evicted(), "further requests take no further permit");
+    }
+
+    #[test]
+    fn a_changed_limit_applies_to_new_connections() {
+        let limits = ConnectionLimiter::new(1, 0, 0);
+        let first = limits.take();
+        limits.set_clients_max(2);
+        let second = limits.take();
+        limits.set_clients_max(1);
+        assert!(!second.is_overflow() && limits.clients() == 2);
+        drop(first);
+        assert!(limits.take().is_overflow());
+        drop(second);
+        assert!(!limits.take().is_overflow());
+    }
+
     #[tokio::test]
     async fn there_is_no_room_until_a_connection_that_was_pushed_out_has_closed() {
-        let limits = ConnectionLimiter::new(0, 1);
+        let limits = ConnectionLimiter::new(0, 1, 0);
         let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| limits.take()).collect();
         let mut room = std::pin::pin!(limits.await_capacity());
         assert!(futures::poll!(&mut room).is_pending());

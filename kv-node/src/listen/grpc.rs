@@ -82,6 +82,7 @@ impl Grpc {
         let feeds = Arc::clone(api.feeds());
         let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
+        shared.connection_limiter.get_or_init(|| Arc::clone(&grpc.limits)).set_clients_max(shared.connection_limit());
         let admission = Arc::clone(&shared.admission);
         let compression = services.server.metrics().compression.clone();
         let tasks = grpc.serving.tasks();

@@ -28,7 +28,6 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_web::{Problem, Web};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
 use self::bridge::Bridge;
 use self::connections::{ConnectionHandle, LimitedListener};
@@ -99,8 +98,7 @@ impl Http {
             .fallback(web)
             .layer(axum::middleware::from_fn(contain::respond))
             .with_state(Arc::clone(&status));
-        let listener =
-            LimitedListener { listener, tls, limits: Arc::new(Semaphore::new(connections_max as usize)), life };
+        let listener = LimitedListener::new(listener, tls, connections_max, life);
         let routes = routes.into_make_service_with_connect_info::<ConnectionHandle>();
         let server = axum::serve(listener, routes).with_graceful_shutdown(serving.stop().clone().cancelled_owned());
         serving.run("the HTTP listener", SHUTDOWN_TIMEOUT, server.into_future());
@@ -156,10 +154,18 @@ async fn web(
         return refuse(ServiceError::PermissionDenied { who: "another machine".to_owned(), what });
     }
     let (web, limits) = &*serving;
-    let Some(peer) = from.client(limits) else { return refuse(overloaded("connections_max")) };
+    let peer = from.client(limits);
+    if peer.permit.is_overflow() && is_data_path(request.uri().path()) {
+        return refuse(overloaded("connections_max"));
+    }
     request.extensions_mut().clear();
     request.extensions_mut().insert(peer);
     web.answer(request).await
+}
+
+/// Returns whether a path names the contents of a keyspace. All other paths are for administration.
+fn is_data_path(path: &str) -> bool {
+    path.strip_prefix("/v1/keyspaces/").is_some_and(|rest| rest.contains('/'))
 }
 
 /// Serves `/metrics`. Metrics reveal keyspace names and load, so in a secure cluster a remote caller needs the observe
@@ -263,17 +269,25 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let status = Arc::new(Status::new(Arc::default(), Arc::default()));
-        let http = Http::serve((listener, Arc::default()), status, (8, Duration::from_millis(100)));
+        let http = Http::serve((listener, Arc::default()), status, (8, Duration::from_secs(3600)));
         let mut silent = Vec::new();
-        for _ in 0..8 {
+        for _ in 0..12 {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
-        // The probe's own connection has the same short life, which a busy machine can outlast.
-        let deadline = std::time::Instant::now() + kv_tier::limit(Duration::ZERO);
-        while !try_ask(address, "/livez").await.is_ok_and(|answer| answer.starts_with("HTTP/1.1 200")) {
-            assert!(std::time::Instant::now() < deadline, "the probe is not answered");
-        }
+        let answer = tokio::time::timeout(kv_tier::HANG_TIMEOUT, ask(address, "/livez")).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         drop(silent);
+        http.close().await;
+    }
+
+    #[tokio::test]
+    async fn a_silent_connection_is_closed_at_the_end_of_its_life() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let status = Arc::new(Status::new(Arc::default(), Arc::default()));
+        let http = Http::serve((listener, Arc::default()), status, (8, Duration::from_millis(100)));
+        let read = tokio::time::timeout(kv_tier::HANG_TIMEOUT, silent.read(&mut [0])).await.unwrap();
+        assert_eq!(read.unwrap(), 0);
         http.close().await;
     }
 

@@ -1,6 +1,14 @@
 //! Monitors the free space and inodes of the data directory, so that the node refuses writes before the disk is full.
 //! The disk of a memory node is a share of its memory budget.
 //!
+//! The space below `disk_free_min` is a reserve, which fewer writes may use as it shrinks:
+//!
+//! | free space | accepted |
+//! |---|---|
+//! | below `disk_free_min` | deletions, snapshots and the catalog's changes |
+//! | below half of it | the same, except deletions that keep old versions |
+//! | below the [`floor`] | nothing |
+//!
 //! Invariants: the thresholds have hysteresis, so the state does not flap; the disk is polled again before writes could
 //! fill it to the next threshold.
 //!
@@ -17,6 +25,7 @@ use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
+use crate::admission::{DiskUse, ReadOnly};
 use crate::config::Config;
 use crate::observe::readiness::{Check, Readiness};
 
@@ -28,6 +37,34 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Minimum number of free inodes, on file systems that limit them. A node has a few hundred files.
 const FILES_MIN: u64 = 256;
+
+/// The limit of the [`floor`]: two segments of the Raft log.
+const FLOOR_BYTES_MAX: u64 = 32 << 20;
+
+const RETENTION_ADVICE: &str = "Old versions keep their space until snapshots have expired and the retention has \
+     passed: `kvctl keyspace update NAME --retention 0s` drops them";
+
+/// One reading of the disk.
+#[derive(Clone, Copy, Debug)]
+pub struct Measurement {
+    space: Space,
+    /// The current value of `disk_free_min`.
+    free_min: u64,
+    /// Data that the next flush writes.
+    unflushed: u64,
+}
+
+/// Reads the node's disk. Blocking.
+pub fn measure(node: &NodeShared) -> std::io::Result<Measurement> {
+    let unflushed = node.host.context().data().unflushed_bytes();
+    Ok(Measurement { space: node_space(node)?, free_min: node.disk_free_min(), unflushed })
+}
+
+/// Returns the free space that not even deletions and the catalog may use.
+#[must_use]
+pub fn floor(free_min: u64) -> u64 {
+    (free_min / 8).min(FLOOR_BYTES_MAX)
+}
 
 /// Returns the space for a node's files, on disk or in memory. Blocking.
 pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {
@@ -41,18 +78,35 @@ pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {
     Ok(Space { free: total.saturating_sub(used), total, files: None })
 }
 
-/// Classifies the free space: low below `free_min`, and exhausted below half of it. A level is left only at an eighth
-/// above its threshold.
+/// Classifies the free space: low below `free_min`, critical below half of it, and exhausted below the floor. A level is
+/// left only at an eighth above its threshold.
 #[must_use]
-fn level(was: DiskSpace, free: u64, free_min: u64) -> DiskSpace {
-    let is_below = |min: u64, was_below: bool| free < if was_below { min.saturating_add(min / 8) } else { min };
-    if is_below(free_min / 2, was == DiskSpace::None) {
+fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace {
+    let is_below = |min: u64, level: DiskSpace| free < if was >= level { min.saturating_add(min / 8) } else { min };
+    if is_below((floor(free_min) + unflushed).min(free_min / 2), DiskSpace::None) {
         DiskSpace::None
-    } else if is_below(free_min, was != DiskSpace::Plenty) {
+    } else if is_below(free_min / 2, DiskSpace::Critical) {
+        DiskSpace::Critical
+    } else if is_below(free_min, DiskSpace::Low) {
         DiskSpace::Low
     } else {
         DiskSpace::Plenty
     }
+}
+
+/// Returns which writes a durable node refuses while it is short of space, and what the client can do.
+fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Measurement, scarcity: &str) -> ReadOnly {
+    // The copies that deletions make are in memory at first, where the free space does not show them.
+    let has_room_for_copies = room == DiskSpace::Low && space.free.saturating_sub(unflushed) >= free_min / 2;
+    let (refuses_from, advice) = if room == DiskSpace::None {
+        (DiskUse::Frees, "even deletions need more: free other files, or grow the disk".to_owned())
+    } else if has_room_for_copies {
+        (DiskUse::Adds, format!("delete keys or a keyspace, add a node, or grow the disk. {RETENTION_ADVICE}"))
+    } else {
+        let advice = "delete a keyspace, or keys that keep no old versions, or grow the disk";
+        (DiskUse::CopiesToHistory, format!("{advice}. {RETENTION_ADVICE}"))
+    };
+    ReadOnly { why: format!("{scarcity}: {advice}"), refuses_from }
 }
 
 /// Returns the time until the next poll.
@@ -61,6 +115,7 @@ fn pause(room: DiskSpace, free: u64, free_min: u64, interval: Duration) -> Durat
     let next = match room {
         DiskSpace::Plenty => free_min,
         DiskSpace::Low => free_min / 2,
+        DiskSpace::Critical => floor(free_min),
         DiskSpace::None => return interval,
     };
     let left = Duration::from_secs_f64(free.saturating_sub(next) as f64 / FILLS_PER_SECOND as f64);
@@ -87,16 +142,16 @@ fn memory_scarcity(space: Space, free_min: u64) -> String {
     )
 }
 
-/// Polls `measure` until cancelled. Calls `report` after every poll, with a reason if space is short.
+/// Polls `measure` until cancelled. Calls `report` after every poll. If space is short, it gets the shortage and
+/// the effect on writes.
 pub async fn watch(
     config: Arc<Config>,
-    measure: impl Fn() -> std::io::Result<Space> + Clone + Send + 'static,
+    measure: impl Fn() -> std::io::Result<Measurement> + Clone + Send + 'static,
     readiness: Arc<Readiness>,
     stop: CancellationToken,
-    report: impl Fn(DiskSpace, Option<String>),
+    report: impl Fn(DiskSpace, Option<(String, ReadOnly)>),
 ) {
     let interval = config.disk_check_interval;
-    let free_min = config.disk_free_min;
     let medium = if config.is_in_memory() { "memory for data" } else { "disk" };
     let mut bytes = DiskSpace::Plenty;
     let mut files = DiskSpace::Plenty;
@@ -104,16 +159,17 @@ pub async fn watch(
     let mut until_next = Duration::ZERO;
     while stop.run_until_cancelled(ticks::sleep(until_next)).await.is_some() {
         until_next = interval;
-        let space = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
-            Ok(Ok(space)) => space,
+        let measured = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
+            Ok(Ok(measured)) => measured,
             Ok(Err(error)) => {
                 tracing::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
                 continue;
             }
             Err(_) => continue,
         };
-        bytes = level(bytes, space.free, free_min);
-        files = level(files, space.files.unwrap_or(u64::MAX), FILES_MIN);
+        let Measurement { space, free_min, unflushed } = measured;
+        bytes = level(bytes, space.free, free_min, unflushed);
+        files = level(files, space.files.unwrap_or(u64::MAX), FILES_MIN, 0);
         until_next = pause(bytes, space.free, free_min, interval);
         let was = std::mem::replace(&mut room, bytes.max(files));
         let why = (room != DiskSpace::Plenty).then(|| {
@@ -128,15 +184,24 @@ pub async fn watch(
             match room {
                 DiskSpace::Plenty => tracing::info!("the {medium} has free space again: the node accepts writes"),
                 DiskSpace::Low => tracing::error!(why, "the {medium} is nearly full: the node refuses writes"),
-                DiskSpace::None => {
-                    tracing::error!(why, "the {medium} is full: the node also refuses replicated entries")
+                DiskSpace::Critical => {
+                    tracing::error!(why, "the {medium} is full: the node also refuses replicated entries");
                 }
+                DiskSpace::None => tracing::error!(why, "the {medium} is full: the node has used up its reserve"),
             }
         }
         if room != was || room != DiskSpace::Plenty {
             readiness.set("disk", why.clone().map_or(Check::Passed, Check::Warned));
         }
-        report(room, why);
+        // Nothing but deletions can give a memory node space.
+        let read_only = |why: &str| {
+            if config.is_in_memory() {
+                ReadOnly { why: format!("{why}. {RETENTION_ADVICE}"), refuses_from: DiskUse::Adds }
+            } else {
+                restriction(room, measured, why)
+            }
+        };
+        report(room, why.map(|why| (why.clone(), read_only(&why))));
     }
 }
 
@@ -146,15 +211,31 @@ mod tests {
 
     #[test]
     fn a_level_is_left_only_once_there_is_an_eighth_more() {
-        assert_eq!(level(DiskSpace::Plenty, 800, 800), DiskSpace::Plenty);
-        assert_eq!(level(DiskSpace::Plenty, 799, 800), DiskSpace::Low);
-        assert_eq!(level(DiskSpace::Low, 899, 800), DiskSpace::Low);
-        assert_eq!(level(DiskSpace::Low, 900, 800), DiskSpace::Plenty);
-        assert_eq!(level(DiskSpace::Low, 399, 800), DiskSpace::None);
-        assert_eq!(level(DiskSpace::None, 449, 800), DiskSpace::None);
-        assert_eq!(level(DiskSpace::None, 450, 800), DiskSpace::Low);
-        assert_eq!(level(DiskSpace::None, 900, 800), DiskSpace::Plenty);
-        assert_eq!(level(DiskSpace::Plenty, 0, 0), DiskSpace::Plenty, "a threshold of 0 switches it off");
+        assert_eq!(level(DiskSpace::Plenty, 800, 800, 0), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Plenty, 799, 800, 0), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::Low, 899, 800, 0), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::Low, 900, 800, 0), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Low, 399, 800, 0), DiskSpace::Critical);
+        assert_eq!(level(DiskSpace::Critical, 449, 800, 0), DiskSpace::Critical);
+        assert_eq!(level(DiskSpace::Critical, 450, 800, 0), DiskSpace::Low);
+        assert_eq!(level(DiskSpace::Critical, 900, 800, 0), DiskSpace::Plenty);
+        assert_eq!(level(DiskSpace::Critical, 99, 800, 0), DiskSpace::None);
+        assert_eq!(level(DiskSpace::None, 111, 800, 0), DiskSpace::None);
+        assert_eq!(level(DiskSpace::None, 112, 800, 0), DiskSpace::Critical);
+        assert_eq!(level(DiskSpace::Critical, 299, 800, 200), DiskSpace::None, "a flush would pass the floor");
+        assert_eq!(level(DiskSpace::Plenty, 0, 0, 0), DiskSpace::Plenty, "a threshold of 0 switches it off");
+    }
+
+    #[test]
+    fn deletions_that_keep_old_versions_stop_before_their_flush_would_use_half_of_the_reserve() {
+        let refused = |room, free, unflushed| {
+            let measured = Measurement { space: Space { free, total: 9000, files: None }, free_min: 800, unflushed };
+            restriction(room, measured, "").refuses_from
+        };
+        assert_eq!(refused(DiskSpace::Low, 700, 300), DiskUse::Adds);
+        assert_eq!(refused(DiskSpace::Low, 700, 301), DiskUse::CopiesToHistory);
+        assert_eq!(refused(DiskSpace::Critical, 399, 0), DiskUse::CopiesToHistory);
+        assert_eq!(refused(DiskSpace::None, 99, 0), DiskUse::Frees);
     }
 
     #[test]
@@ -186,7 +267,6 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let config = Config {
             data_dir: folder.path().to_owned(),
-            disk_free_min: u64::MAX / 2,
             disk_check_interval: Duration::from_millis(1),
             ..Config::default()
         };
@@ -194,7 +274,7 @@ mod tests {
         let directory = config.data_dir.clone();
         let watching = watch(
             Arc::new(config),
-            move || space(&directory),
+            move || Ok(Measurement { space: space(&directory)?, free_min: u64::MAX / 2, unflushed: 0 }),
             Arc::default(),
             stop.clone(),
             |room, why| {
@@ -204,7 +284,7 @@ mod tests {
         );
         tokio::time::timeout(kv_tier::HANG_TIMEOUT, watching).await.unwrap();
         let (room, why) = reported.into_inner().unwrap();
-        assert_eq!(room, DiskSpace::None);
-        assert!(why.unwrap().contains("MiB are needed"));
+        assert!(room >= DiskSpace::Critical);
+        assert!(why.unwrap().0.contains("MiB are needed"));
     }
 }

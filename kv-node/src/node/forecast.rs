@@ -34,13 +34,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let node = Arc::clone(&shared);
         match kv_raft::blocking::spawn_blocking(move || {
             let file = node.directory.join(FILE);
-            sample_and_forecast(
-                &file,
-                node_space(&node)?,
-                node.config.disk_free_min,
-                now_ms() / 3_600_000,
-                should_record,
-            )
+            sample_and_forecast(&file, node_space(&node)?, node.disk_free_min(), now_ms() / 3_600_000, should_record)
         })
         .await
         {

@@ -1,5 +1,5 @@
-//! Compacts the replicas of tenants that have a space quota, so that deleted keys stop counting. A memory node
-//! compacts all replicas, or garbage could keep it full forever.
+//! Returns the space of deleted data. Compacts the replicas of tenants that have a space quota, so that deleted keys stop
+//! counting. A read-only node compacts all replicas and shrinks its log, or garbage could keep it full forever.
 //!
 //! Followers compact too: the leader's replica is measured, and any of them may become the leader.
 //!
@@ -14,6 +14,7 @@ use kv_raft::ticks;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::disk::floor;
 use super::shared::NodeShared;
 use super::tenants::measure;
 use crate::security::tenants::reclaim::{Candidate, Schedule};
@@ -23,17 +24,30 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A pass starts no further compaction after this time.
 const PASS_DURATION_MAX: Duration = Duration::from_secs(2);
 
+/// Fewer bytes of deleted replicas are not worth a compaction. The estimate is rarely zero.
+const ORPHANED_BYTES_MIN: u64 = 1 << 20;
+
 /// Runs until cancelled. Closing the data engine aborts a compaction in progress and waits for it.
 pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let passes = async {
         let mut schedule = Schedule::default();
+        let mut was_full = false;
         loop {
             ticks::sleep(POLL_INTERVAL).await;
+            let is_full = shared.is_read_only() && !shared.config.is_in_memory() && !cfg!(kv_sim);
+            if is_full {
+                shrink_log(&shared, !was_full).await;
+            }
+            was_full = is_full;
+            let has_orphans = is_full && schedule.may_start_urgent(Instant::now()) && has_orphans(&shared).await;
             let due = schedule.due(&candidates(&shared), Instant::now());
-            // A compaction writes its output before it deletes its input, so it needs free disk space. A memory node
-            // reserves that space.
-            if !due.is_empty() && (shared.config.is_in_memory() || !shared.is_read_only()) {
+            if has_orphans || !due.is_empty() {
+                let start = Instant::now();
+                if has_orphans {
+                    compact_orphans(&shared).await;
+                }
                 compact(&shared, &mut schedule, due).await;
+                schedule.note_pass(start, Instant::now());
                 measure(&shared).await;
             }
         }
@@ -44,7 +58,8 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
 fn candidates(shared: &NodeShared) -> Vec<Candidate> {
     let view = shared.view.load();
     let is_in_memory = shared.config.is_in_memory();
-    if !is_in_memory && !view.policies().tenants().any(|tenant| tenant.bytes > 0) {
+    let is_read_only = shared.is_read_only();
+    if !is_in_memory && !is_read_only && !view.policies().tenants().any(|tenant| tenant.bytes > 0) {
         return Vec::new();
     }
     let now = std::time::Instant::now();
@@ -54,19 +69,55 @@ fn candidates(shared: &NodeShared) -> Vec<Candidate> {
         Some(shared.quotas.is_full(tenant, now))
     };
     let candidate = |shard: ShardId| {
-        let is_full =
-            if is_in_memory { shared.is_read_only() || is_at_quota(shard) == Some(true) } else { is_at_quota(shard)? };
+        let is_full = is_read_only || is_at_quota(shard).or(is_in_memory.then_some(false))?;
         Some(Candidate { shard, churn: shared.host.context().data().churn(shard)?, is_full })
     };
     shared.host.replicas().into_iter().filter_map(|replica| candidate(replica.shard())).collect()
 }
 
+/// Only flushed entries can be purged. Further flushes come at their usual times, because each adds a file that RocksDB
+/// must compact.
+async fn shrink_log(shared: &Arc<NodeShared>, should_flush: bool) {
+    // Each engine reports its own failure.
+    if should_flush && let Err(error) = shared.host.context().flush().await {
+        tracing::debug!(%error, "the data was not flushed");
+    }
+    if let Err(error) = shared.blocking(|shared| shared.host.context().log().shrink_step()).await {
+        tracing::debug!(%error, "the log was not shrunk");
+    }
+}
+
+/// Returns the free disk space at which a compaction gives up. It leaves room for the deletions that go on meanwhile.
+fn compaction_free_min(shared: &NodeShared) -> u64 {
+    2 * floor(shared.disk_free_min())
+}
+
+async fn has_orphans(shared: &NodeShared) -> bool {
+    let data = shared.host.context().data().clone();
+    spawn_blocking(move || data.orphaned_bytes()).await.is_ok_and(|bytes| bytes >= ORPHANED_BYTES_MIN)
+}
+
+async fn compact_orphans(shared: &NodeShared) {
+    let data = shared.host.context().data().clone();
+    let free_min = compaction_free_min(shared);
+    if let Ok(Err(error)) = spawn_blocking(move || data.compact_orphaned(free_min)).await {
+        tracing::debug!(%error, "the rows of deleted replicas were not compacted");
+    }
+}
+
 async fn compact(shared: &NodeShared, schedule: &mut Schedule, due: Vec<ShardId>) {
     let start = Instant::now();
+    // A memory node reserves the space for compactions. The simulation allows no thread that would watch the disk.
+    let free_min = (!shared.config.is_in_memory() && !cfg!(kv_sim)).then(|| compaction_free_min(shared));
     for shard in due {
         let data = shared.host.context().data().clone();
-        match spawn_blocking(move || data.compact(shard)).await {
-            Ok(Ok(churn)) => schedule.note_compacted(shard, churn, Instant::now()),
+        match spawn_blocking(move || data.compact_while_free(shard, free_min)).await {
+            Ok(Ok((churn, true))) => schedule.note_compacted(shard, churn, Instant::now()),
+            Ok(Ok((_, false))) => {
+                if schedule.note_aborted(shard, Instant::now()) {
+                    tracing::warn!(%shard, "too little disk space to compact a replica: delete more data, or grow the disk");
+                }
+            }
             // The replica was removed, or the engine failed, which the engine reports.
             Ok(Err(error)) => tracing::debug!(%shard, %error, "a replica was not compacted"),
             Err(error) => tracing::debug!(%shard, %error, "a compaction was cancelled"),
@@ -75,5 +126,4 @@ async fn compact(shared: &NodeShared, schedule: &mut Schedule, due: Vec<ShardId>
             break;
         }
     }
-    schedule.note_pass(start, Instant::now());
 }

@@ -31,7 +31,8 @@ pub(super) fn node_resources(shared: &NodeShared) -> NodeResources {
         },
         disk_pool: config.data_dir.metadata().map(|directory| directory.dev().to_string()).unwrap_or_default(),
         connections: u32::try_from(shared.connections.get()).unwrap_or(0),
-        connection_limit: config.connection_limit(),
+        connection_limit: shared.connection_limit(),
+        client_connections: shared.connection_limiter.get().map_or(0, |limiter| limiter.clients()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Applies changes of the cluster-wide runtime settings (`kvctl settings`) to this node.
 //!
-//! Not here: the controller and the trace exporter, which read the settings in each of their rounds.
+//! Not here: the controller, the trace exporter and the disk monitor, which read the settings in each round.
 
 use std::sync::Arc;
 
@@ -20,6 +20,9 @@ pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             let config = live::apply(&shared.config, &settings);
             telemetry::set_filter(&config.log);
             shared.admission.set_requests_max(config.requests_max);
+            if let Some(limiter) = shared.connection_limiter.get() {
+                limiter.set_clients_max(config.connection_limit());
+            }
             shared.host.context().set_rates(config.snapshot_bytes_per_second, config.check_bytes_per_second);
             shared.activity.configure(&config);
             let said: Vec<_> = settings.iter().map(|setting| format!("{}={}", setting.name, setting.value)).collect();

@@ -3,7 +3,7 @@
 //! Not here: creating and stopping these parts (`start`, `node`).
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -27,7 +27,8 @@ use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
 use crate::cluster::peers::Peers;
-use crate::config::Config;
+use crate::config::{Config, live};
+use crate::connections::limits::ConnectionLimiter;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
@@ -81,6 +82,8 @@ pub struct NodeShared {
     pub admission: Arc<Admission>,
     /// The number of open gRPC and Redis connections.
     pub connections: Gauge,
+    /// The limits on connections, once the node serves clients.
+    pub connection_limiter: OnceLock<Arc<ConnectionLimiter>>,
     /// The queue of transactions that retry after a conflict.
     pub retry_queue: RetryQueue,
     /// Keys reserved for retrying transactions.
@@ -215,6 +218,18 @@ impl NodeShared {
     ) -> io::Result<T> {
         let shared = Arc::clone(self);
         kv_raft::blocking::spawn_blocking(move || work(&shared)).await?
+    }
+
+    /// Returns the current value of `disk_free_min`, which a cluster setting may override.
+    #[must_use]
+    pub fn disk_free_min(&self) -> u64 {
+        live::apply(&self.config, &self.view.load().catalog().settings).disk_free_min
+    }
+
+    /// Returns the current limit on client connections, which a cluster setting may override.
+    #[must_use]
+    pub fn connection_limit(&self) -> u32 {
+        live::apply(&self.config, &self.view.load().catalog().settings).connection_limit()
     }
 
     /// This node's id.

@@ -264,6 +264,7 @@ impl Node {
             pool: Opaque::new(pool),
             admission,
             connections,
+            connection_limiter: std::sync::OnceLock::new(),
             retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),

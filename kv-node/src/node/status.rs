@@ -58,7 +58,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         },
         pid: u64::from(std::process::id()),
         data_dir: shared.config.data_dir.display().to_string(),
-        disk_free_min_bytes: shared.config.disk_free_min,
+        disk_free_min_bytes: shared.disk_free_min(),
         refused: shared.host.context().transport().refused().into_iter().map(refused).collect(),
         known_feature_level: shared.config.known_feature_level,
         noted_feature_level: shared.host.context().data().noted_level(),

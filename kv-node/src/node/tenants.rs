@@ -6,13 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_keys::backup_key;
+use kv_proto::bookmark::UNDO_PREFIX;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::Tenant;
+use kv_proto::pb::admin::v1::LinkRole;
+use kv_proto::pb::v1::RequestHeader;
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::catalog::CatalogView;
+use crate::catalog::{CatalogView, ShardInfo};
 
 /// Interval between passes. A new catalog version triggers one sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +102,8 @@ pub(super) async fn measure(shared: &Arc<NodeShared>) {
             let Some(shard) = view.shard(replica.shard()) else { continue };
             let Some(policy) = view.policies().of(shard.keyspace().0) else { continue };
             if let Some(tenant) = &policy.tenant {
-                *bytes.entry(tenant.tenant_id).or_default() += replica.status().data_bytes;
+                let undo_log = undo_log_bytes(&node, &view, shard).unwrap_or(0);
+                *bytes.entry(tenant.tenant_id).or_default() += replica.status().data_bytes.saturating_sub(undo_log);
             }
         }
         bytes
@@ -107,4 +111,15 @@ pub(super) async fn measure(shared: &Arc<NodeShared>) {
     if let Ok(bytes) = kv_raft::blocking::spawn_blocking(sizes).await {
         shared.quotas.note_bytes(&bytes);
     }
+}
+
+/// Returns the size of a standby's undo log in a shard. It must not count toward a quota: it is deleted only when the
+/// standby has caught up, which a full quota would prevent.
+fn undo_log_bytes(shared: &NodeShared, view: &CatalogView, shard: &ShardInfo) -> Option<u64> {
+    let keyspace = view.keyspace_by_id(shard.keyspace())?;
+    keyspace.link.as_ref().filter(|link| link.role() == LinkRole::Follows)?;
+    let header = RequestHeader { keyspace: keyspace.name.clone(), ..RequestHeader::default() };
+    let space = shared.routing(view).space(&header).ok()?;
+    let range = kv_proto::keys::range(space.id, space.layout, UNDO_PREFIX, &[UNDO_PREFIX, b"\xff"].concat())?;
+    Some(shared.host.context().data().estimated_bytes_in(shard.id(), &range))
 }

@@ -76,21 +76,6 @@ impl Call<'_> {
         self.shared.routing(self.catalog)
     }
 
-    /// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
-    /// accepts writes: half of the disk reserve is kept for that.
-    pub fn check_disk_space(&self, request: &Request) -> Result<(), ServiceError> {
-        let hands_over = || !self.replica.may_lead() && !self.shared.host.context().refuses_entries();
-        let is_exempt = || hands_over() || self.suits_full_memory_node(request);
-        self.shared.admission.admit_write().or_else(|refused| if is_exempt() { Ok(()) } else { Err(refused) })
-    }
-
-    /// A memory node cannot be given more space, so it accepts deletions, and the snapshot that an export needs.
-    fn suits_full_memory_node(&self, request: &Request) -> bool {
-        let Some(keyspace) = self.catalog.keyspace_by_id(self.space.id) else { return false };
-        self.shared.config.is_in_memory()
-            && super::kind(request).write().is_some_and(|write| !write.needs_memory(&keyspace.name))
-    }
-
     /// Fails unless the cluster has reached feature level `needed`.
     pub fn check_level(&self, needed: u32) -> Result<(), ServiceError> {
         check_level(self.shared, self.catalog, needed)

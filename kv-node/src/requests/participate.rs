@@ -153,8 +153,8 @@ impl Write for ParticipateRequest {
         false
     }
 
-    fn needs_memory(&self, keyspace: &str) -> bool {
-        writes(self).needs_memory(keyspace)
+    fn stores_values(&self, keyspace: &str) -> bool {
+        writes(self).stores_values(keyspace)
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -80,8 +80,8 @@ impl Write for TransactRequest {
         writes(self).adds_data(keyspace)
     }
 
-    fn needs_memory(&self, keyspace: &str) -> bool {
-        writes(self).needs_memory(keyspace)
+    fn stores_values(&self, keyspace: &str) -> bool {
+        writes(self).stores_values(keyspace)
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

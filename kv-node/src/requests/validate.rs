@@ -51,6 +51,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     trace: None,
     lease_caller: None,
     maintenance: false,
+    uses_disk_reserve: false,
 };
 
 /// The parsed `grpc-timeout` header.

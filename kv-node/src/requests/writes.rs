@@ -87,7 +87,7 @@ impl<'a> Writes<'a> {
     }
 
     /// Like [`Self::adds_data`], but ignores the replies that every Redis write stores for its retries, even `DEL`.
-    pub(super) fn needs_memory(&self, keyspace: &str) -> bool {
+    pub(super) fn stores_values(&self, keyspace: &str) -> bool {
         let is_reply = |put: &PutOperation| Sort::Answers.matches(&put.key) && database(keyspace).is_some();
         self.any_put(|put| !frees_pages(put, keyspace) && !is_reply(put))
     }

@@ -1,4 +1,5 @@
-//! Makes RocksDB replace one of its files, through two calls of its C API that the rocksdb crate does not wrap.
+//! Makes RocksDB replace one of its files or abort a compaction, through calls of its C API that the rocksdb crate does
+//! not wrap.
 //!
 //! Not here: choosing the files (kv-raft, `data_engine`).
 
@@ -42,6 +43,15 @@ pub fn table_file(db: &DB, file: &LiveFile) -> io::Result<bool> {
         Ok(()) => Ok(true),
         Err(why) if why.starts_with("Operation aborted") || why.starts_with("Shutdown") || has_moved() => Ok(false),
         Err(why) => Err(io::Error::other(why)),
+    }
+}
+
+/// Aborts the running manual compactions, which discard their output, and waits for them.
+pub fn abort_manual_compactions(db: &DB) {
+    // SAFETY: the database outlives both calls, which RocksDB allows from any thread.
+    unsafe {
+        ffi::rocksdb_disable_manual_compaction(db.as_raw_ptr());
+        ffi::rocksdb_enable_manual_compaction(db.as_raw_ptr());
     }
 }
 

@@ -87,6 +87,10 @@ impl Directory {
         self.spares.iter().map(|(_, bytes)| bytes).sum()
     }
 
+    pub(super) fn delete_spares(&mut self) -> io::Result<()> {
+        self.spares.drain(..).try_for_each(|(spare, _)| std::fs::remove_file(spare))
+    }
+
     /// Starts segment `number` under the active key, for the records from sequence `first` on. The segment is durable
     /// after its first sync.
     pub(super) fn begin(&mut self, number: u64, first: u64, buffer: &mut Buffer) -> io::Result<ActiveSegment> {
@@ -101,7 +105,7 @@ impl Directory {
             None => None,
         };
         if key != self.key {
-            self.spares.drain(..).try_for_each(|(spare, _)| std::fs::remove_file(spare))?;
+            self.delete_spares()?;
             self.key = key;
         }
         if let Some((spare, _)) = self.spares.pop() {

@@ -25,7 +25,7 @@ use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
 use super::directory::Directory;
 use super::entry_index::{Location, SegmentUsage};
-use super::options::Sizes;
+use super::options::{Sizes, SpaceLimit};
 use super::queue::{Action, Change};
 use super::read::{EntryRun, Files};
 use super::record;
@@ -134,6 +134,17 @@ impl Disk {
                 return Ok(());
             }
         }
+    }
+
+    /// Deletes the spares, and writes one record towards freeing mostly dead segments. Returns false if there are none.
+    pub(super) fn shrink(&mut self) -> Result<bool, String> {
+        let is_due = self.exceeds(SpaceLimit::LOW_DISK);
+        if is_due {
+            self.commit(&[], true)?;
+        }
+        let path = self.dir.path.clone();
+        self.dir.delete_spares().map_err(failed(&path))?;
+        Ok(is_due)
     }
 
     /// Writes one record towards having only segments under the active key. Returns false if there are no others.
@@ -339,7 +350,11 @@ impl Disk {
     }
 
     fn takes_too_much(&self) -> bool {
-        let Sizes { segment, space, .. } = self.dir.sizes;
+        self.exceeds(self.dir.sizes.space)
+    }
+
+    fn exceeds(&self, space: SpaceLimit) -> bool {
+        let Sizes { segment, .. } = self.dir.sizes;
         self.sealed_bytes > self.live.bytes() * space.amplification + segment * space.slack_segments
     }
 

@@ -270,6 +270,16 @@ impl LogEngine {
         Ok(records > 0)
     }
 
+    /// Frees disk space that the log normally keeps for speed: spare files, and segments with few live entries. Rewrites
+    /// at most a few MiB. Blocking, like [`Self::reencrypt_step`].
+    pub fn shrink_step(&self) -> io::Result<()> {
+        let mut records = 0;
+        while records < REENCRYPT_RECORDS_MAX && self.0.with_disk(Disk::shrink)? {
+            records += 1;
+        }
+        Ok(())
+    }
+
     /// Returns the durable position: a counter that increases with every write and never decreases, even across
     /// crashes.
     #[must_use]

@@ -25,6 +25,8 @@ pub(super) struct SpaceLimit {
 impl SpaceLimit {
     /// A single client's entries take a block each, which is many times their size.
     pub(super) const DISK: Self = Self { amplification: 4, slack_segments: 16 };
+    /// On a nearly full disk.
+    pub(super) const LOW_DISK: Self = Self { slack_segments: 0, ..Self::DISK };
     /// In memory, space is scarce and rewriting is cheap.
     const MEMORY: Self = Self { amplification: 2, slack_segments: 2 };
 }

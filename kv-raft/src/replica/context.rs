@@ -20,6 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use super::errors::StartError;
 use super::load;
+use super::pacing::{self, Pacer};
 use super::purge::{self, PurgeCandidates};
 use super::replica_set::{Listing, ReplicaSet};
 use super::slow_replies::SlowReplies;
@@ -80,13 +81,16 @@ pub(super) struct Shared {
     /// The groups in which leaders confirm their reads.
     pub(super) read_groups: Grouping,
     pub(super) slow_replies: SlowReplies,
+    pub(super) pacer: Pacer,
     /// Bytes that went into the log since the process began.
     log_bytes: AtomicU64,
     /// The node's recent CPU usage, in cores.
     cores_used: Mutex<f64>,
     failure: Failure,
-    /// Set while the disk is so full that followers here take no entries.
+    /// Set at [`DiskSpace::Critical`] and below.
     refuses_entries: AtomicBool,
+    /// Set at [`DiskSpace::None`].
+    is_disk_exhausted: AtomicBool,
     tasks: TaskTracker,
 }
 
@@ -97,8 +101,11 @@ pub enum DiskSpace {
     Plenty,
     /// The node should not lead any shard, and reports this to its peers.
     Low,
-    /// Followers also reject entries and snapshots, so that the engines never hit a full disk. Leaders retry until
-    /// there is space. Heartbeats and votes still work.
+    /// Followers also reject snapshots and entries, so that the engines never hit a full disk. Leaders retry until
+    /// there is space. The rest of the disk is a reserve for the entries of the catalog, and for those of a leader that
+    /// is short of space itself and therefore proposes only deletions.
+    Critical,
+    /// Followers reject all entries. Heartbeats and votes still work.
     None,
 }
 
@@ -125,10 +132,12 @@ impl RaftContext {
             surplus: PurgeCandidates::default(),
             read_groups: Grouping::of_reads(),
             slow_replies: SlowReplies::default(),
+            pacer: Pacer::default(),
             log_bytes: AtomicU64::new(0),
             cores_used: Mutex::default(),
             failure: Failure::default(),
             refuses_entries: AtomicBool::new(false),
+            is_disk_exhausted: AtomicBool::new(false),
             tasks: TaskTracker::new(),
         });
         #[cfg(kv_sim)]
@@ -143,6 +152,11 @@ impl RaftContext {
         shared.tasks.spawn_boxed(maintenance::expire(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(purge::run(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(maintenance::follow_nodes(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(pacing::admit(Arc::clone(&shared)));
+        // RocksDB's backlog depends on real time, so it would break the replay of a simulation.
+        if !cfg!(kv_sim) {
+            shared.tasks.spawn_boxed(pacing::measure(Arc::clone(&shared)));
+        }
         if shared.timing.hibernate_after.is_some() {
             shared.tasks.spawn_boxed(maintenance::hibernate_idle(Arc::clone(&shared)));
         }
@@ -262,7 +276,8 @@ impl RaftContext {
     /// Sets the level of free disk space, which takes effect immediately for replicas and peers.
     pub fn set_room(&self, room: DiskSpace) {
         self.shared.transport.set_full(room != DiskSpace::Plenty);
-        self.shared.refuses_entries.store(room == DiskSpace::None, Ordering::Release);
+        self.shared.refuses_entries.store(room >= DiskSpace::Critical, Ordering::Release);
+        self.shared.is_disk_exhausted.store(room == DiskSpace::None, Ordering::Release);
     }
 
     /// Whether followers here refuse entries because the disk is full.
@@ -368,8 +383,9 @@ impl Shared {
     }
 
     /// Fails while the disk is too full for a follower to write.
-    pub(super) fn check_room(&self) -> Result<(), String> {
-        let refuses = self.refuses_entries.load(Ordering::Acquire);
+    pub(super) fn check_room(&self, may_use_reserve: impl FnOnce() -> bool) -> Result<(), String> {
+        let refuses = self.refuses_entries.load(Ordering::Acquire)
+            && (self.is_disk_exhausted.load(Ordering::Acquire) || !may_use_reserve());
         if refuses { Err("the disk is full: entries are rejected until space is freed".to_owned()) } else { Ok(()) }
     }
 

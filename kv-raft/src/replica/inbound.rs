@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kv_proto::ids::ReplicaId;
+use kv_proto::ids::{NodeId, ReplicaId, SYSTEM_SHARD};
 use kv_proto::pb::raft::v1::FrameKind;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
@@ -35,7 +35,7 @@ impl Inbound for Replica {
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         match kind {
-            FrameKind::Append => async move { self.append(body).await }.boxed(),
+            FrameKind::Append => async move { self.append(from.node, body).await }.boxed(),
             FrameKind::Vote => async move { self.vote(&body).await }.boxed(),
             FrameKind::PreVote => async move { self.pre_vote(&body).await }.boxed(),
             FrameKind::TransferLeader => async move { self.transferred(&body).await }.boxed(),
@@ -57,7 +57,7 @@ impl Inbound for Replica {
     }
 
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String> {
-        self.context.check_room()?;
+        self.context.check_room(|| self.shard == SYSTEM_SHARD)?;
         self.context.data.receive_snapshot(self.shard, meta).map_err(|e| e.to_string())
     }
 
@@ -78,12 +78,15 @@ impl Inbound for Replica {
 }
 
 impl Replica {
-    async fn append(&self, body: Bytes) -> Result<Bytes, String> {
+    async fn append(&self, leader: NodeId, body: Bytes) -> Result<Bytes, String> {
         let bytes = body.len();
         let request: AppendEntriesRequest<ShardRaft> = transport::decode_append(body).map_err(|e| e.to_string())?;
         self.heard_leader();
         if !request.entries.is_empty() {
-            self.context.check_room()?;
+            self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
+            if self.shard != SYSTEM_SHARD {
+                self.context.pacer.check_append(bytes)?;
+            }
             self.context.count_log_bytes(bytes);
             self.count_followed(&request.entries, bytes);
             self.touch();

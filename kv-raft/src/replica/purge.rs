@@ -6,7 +6,8 @@
 //! if necessary. For a log in memory, its memory budget limits each of the two kinds of retention.
 //!
 //! Invariants: a log is purged only up to the durably applied index, because only a flush reports that to openraft;
-//! nothing extra is retained for a stalled follower or on a nearly full disk.
+//! nothing extra is retained for a stalled follower. On a nearly full disk, a log keeps little beyond what its followers
+//! need, and they get only the normal retention of one shard together.
 //!
 //! Not here: deleting entries (`log_store`); detecting that a follower needs a snapshot (openraft).
 
@@ -33,13 +34,16 @@ const PURGE_ENTRIES_MIN: u64 = 256;
 const PURGE_BYTES_MIN: u64 = 256 << 10;
 
 /// A follower without progress for this long is stalled. Its disk may be full, or its replica stopped.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
+pub(super) const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// Extra retention is limited to 1/N of the disk. Small writes can occupy four times that, because records are padded.
 const DISK_SHARE: u64 = 8;
 
 /// Logs in memory normally retain 1/N of their budget. Unflushed entries and dead space in the segments need the rest.
 const MEMORY_SHARE: u64 = 8;
+
+/// The normal retention of a shard on a nearly full disk.
+const LOW_DISK_BYTES_KEPT: u64 = 1 << 20;
 
 /// The shards whose logs may exceed their normal size.
 #[derive(Debug, Default)]
@@ -85,14 +89,19 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let disk_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.total);
     let room = shared.log.memory_budget().unwrap_or_else(|| disk_bytes() / DISK_SHARE);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let has_room = shared.transport.has_room(shared.transport.node());
-        poll(&shared, if has_room { room } else { 0 }).await;
+        let kept = shared.timing.log_bytes_kept;
+        let (kept, room) = if shared.transport.has_room(shared.transport.node()) {
+            (kept, room)
+        } else {
+            (kept.min(LOW_DISK_BYTES_KEPT), kept.min(room))
+        };
+        poll(&shared, kept, room).await;
     }
 }
 
-/// Purges the logs, except for needed entries that fit in the budget and in `room` bytes of storage.
-async fn poll(shared: &Shared, room: u64) {
-    let bytes_kept = bytes_kept(shared.timing.log_bytes_kept, shared.log.memory_budget(), shared.log.shard_count());
+/// Purges the logs down to `kept` bytes, except for needed entries that fit in the budget and in `room` bytes of storage.
+async fn poll(shared: &Shared, kept: u64, room: u64) {
+    let bytes_kept = bytes_kept(kept, shared.log.memory_budget(), shared.log.shard_count());
     let mut logs = Vec::new();
     let mut needs = Vec::new();
     shared.surplus.0.lock().retain(|shard, remembered| {
@@ -103,7 +112,7 @@ async fn poll(shared: &Shared, room: u64) {
             // openraft may not know of the last flush yet.
             return !replica.raft_knows_flush(metrics.snapshot);
         };
-        let needed = if room > 0 { remembered.needed(&log, &metrics) } else { Vec::new() };
+        let needed = remembered.needed(&log, &metrics);
         needs.extend(needed.into_iter().filter(|from| (log.first..log.kept).contains(from)).map(|from| {
             RetentionNeed {
                 shard: *shard,

@@ -23,6 +23,9 @@ use crate::tasks::SpawnBoxed as _;
 /// A shard that was written to within this time is not idle.
 const IDLE_MS: u64 = 60_000;
 
+/// The same on a nearly full disk, where writes wait for the space of old versions.
+const LOW_DISK_IDLE_MS: u64 = 1000;
+
 /// The retention that the catalog requests.
 #[derive(Debug, Default)]
 pub(super) struct DesiredRetention {
@@ -65,7 +68,9 @@ impl Replica {
         }
         let progress = replica_state.progress();
         let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
-        (progress.is_idle_with_old_versions(at, before_ms.max(IDLE_MS)) && !is_done).then_some(RetentionWork::Release)
+        let transport = &self.context.transport;
+        let idle_ms = if transport.has_room(transport.node()) { IDLE_MS } else { LOW_DISK_IDLE_MS };
+        (progress.is_idle_with_old_versions(at, before_ms.max(idle_ms)) && !is_done).then_some(RetentionWork::Release)
     }
 
     /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.

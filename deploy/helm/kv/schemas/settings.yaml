@@ -55,9 +55,9 @@ snapshot_bytes_per_second: { type: size, live: true }
 compression: { type: choice, words: ["auto", "eager", "off"] }
 check_interval: { type: duration }
 check_bytes_per_second: { type: size, live: true }
-disk_free_min: { type: size }
+disk_free_min: { type: size, live: true }
 disk_check_interval: { type: duration }
-connections_max: { type: count }
+connections_max: { type: count, live: true }
 connection_requests_max: { type: count }
 handshake_timeout: { type: duration }
 keepalive_interval: { type: duration }

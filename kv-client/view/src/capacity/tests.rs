@@ -50,6 +50,7 @@ fn node(node_id: u64, shards: &[ShardListing]) -> NodeListing {
         disk_pool: "1".to_owned(),
         connections: 100,
         connection_limit: 1000,
+        client_connections: 94,
     };
     let status = NodeStatus {
         node_id,

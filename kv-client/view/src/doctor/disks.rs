@@ -112,6 +112,8 @@ fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, direc
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };
             finding(Severity::Critical, "disk-full", "", format!("{names} {refuse} disk is full: {space}"))
                 .help("free disk space on its machine; writes resume automatically", df_command)
+                .help("or delete keys or a keyspace; see which are the largest", "kvctl keyspace list")
+                .help("or drop the old versions of a keyspace", "kvctl keyspace update NAME --retention 0s")
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");

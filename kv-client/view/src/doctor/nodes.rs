@@ -1,4 +1,5 @@
-//! Doctor rules for nodes: clock skew, refusal to lead, network partitions, rejected processes and mixed versions.
+//! Doctor rules for nodes: clock skew, refusal to lead, network partitions, rejected processes, mixed versions and
+//! the connection limit.
 //!
 //! Not here: disk space (`disks`), unreachable nodes (`unreachable`), shards and replicas (`shards`).
 
@@ -27,6 +28,7 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
             findings.push(found);
         }
     }
+    findings.extend(connection_limits(cluster));
     findings.extend(leading(cluster));
     findings.extend(links(cluster));
     findings.extend(clocks(cluster));
@@ -65,6 +67,26 @@ fn refused<'a>(cluster: &'a ClusterState<'_>, id: u64) -> impl Iterator<Item = F
             )
         },
     )
+}
+
+/// Reports nodes whose clients use at least nine tenths of the connection limit.
+fn connection_limits<'a>(cluster: &'a ClusterState<'_>) -> impl Iterator<Item = Finding> + 'a {
+    cluster.nodes.iter().filter_map(|(&id, &(_, status))| {
+        let resources = status?.resources.as_ref()?;
+        let (open, limit) = (resources.client_connections, resources.connection_limit);
+        if open == 0 || open < limit - limit / 10 {
+            return None;
+        }
+        let (severity, state) =
+            if open >= limit { (Severity::Critical, "refuses") } else { (Severity::Warning, "will soon refuse") };
+        let what =
+            format!("{} {state} new clients: {open} connections are open, and its limit is {limit}", cluster.name(id));
+        let raise = format!("kvctl settings set connections_max={}", open.max(limit).saturating_mul(2));
+        let found = finding(severity, "connection-limit", format!("node {id}"), what)
+            .help("on its machine, look for an application that leaks connections", "ss -tn state established")
+            .help("or raise the limit, as far as the limit on open files allows", raise);
+        Some(found)
+    })
 }
 
 /// Reports nodes that refuse to lead, grouped by reason.

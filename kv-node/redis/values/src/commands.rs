@@ -95,6 +95,8 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
     if db.has_failed() {
         return ended();
     }
+    // A script's commands are judged one by one.
+    let caller_needs_storage = db.needs_storage;
     let ran = TABLE.find(words).and_then(|(spec, run)| {
         // Catch most permission errors before any change, because aborting after a change makes the whole round run
         // again.
@@ -104,9 +106,12 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
         {
             return Err(denied(key));
         }
+        db.needs_storage = spec.needs_storage(words);
         run(db, Args::new(spec.name, words.get(spec.name_words()..).unwrap_or_default()))
     });
-    match db.settle().and(ran) {
+    let settled = db.settle().and(ran);
+    db.needs_storage = caller_needs_storage;
+    match settled {
         Ok(reply) => reply,
         // Redis would accept this value, so no application expects its transaction to continue without it.
         Err(CommandError::Error(text)) if CommandError::Error(text.clone()) == TOO_LONG => {

@@ -51,6 +51,8 @@ pub struct Context {
     pub is_last_try: bool,
     /// If set, every job that tries to write fails with this error. Used after a write batch was refused permanently.
     pub refusal: Option<String>,
+    /// Exempts the commands that need no storage, such as `DEL` and `LPOP`, from `refusal`.
+    pub allows_removal: bool,
     /// Only the first job is evaluated.
     pub takes_one: bool,
     /// The cluster is below feature level [`kv_proto::levels::LARGE_REDIS`].
@@ -102,6 +104,8 @@ pub struct Db {
     edits: Vec<Edit>,
     /// A stored row was treated as missing because it has expired by this round's clock.
     saw_expired: bool,
+    /// The running command may use more storage.
+    pub(crate) needs_storage: bool,
     permissions: Option<Rights>,
     effects: Effects,
     functions: Option<functions::RegistryState>,
@@ -121,6 +125,7 @@ impl Db {
             lent,
             edits,
             saw_expired: false,
+            needs_storage: true,
             permissions: None,
             effects,
             functions: None,
@@ -376,7 +381,8 @@ impl Db {
 
     fn begin_write(&mut self) -> Result<()> {
         self.effects.wrote = true;
-        self.context.refusal.clone().map_or(Ok(()), |why| Err(CommandError::Abort(why)))
+        let is_exempt = self.context.allows_removal && !self.needs_storage;
+        self.context.refusal.clone().filter(|_| !is_exempt).map_or(Ok(()), |why| Err(CommandError::Abort(why)))
     }
 
     fn permit_write(&mut self, key: &[u8]) -> Result<()> {

@@ -3,7 +3,7 @@
 //! Not here: which settings can be changed, and their validation (`config::live`).
 
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{ENCRYPTION_AT_REST, SETTINGS};
+use kv_proto::levels::{ENCRYPTION_AT_REST, LIVE_LIMITS, SETTINGS};
 use kv_proto::pb::admin::v1::{Cluster, RotateStorageKeysResponse, UpdateSettingsRequest, UpdateSettingsResponse};
 
 use super::{refused, require_level};
@@ -21,6 +21,9 @@ pub fn update(
     let (settings, changes) = live::update(own, &cluster.settings, request)?;
     if settings.iter().any(|setting| setting.name == live::ENCRYPT_AT_REST) {
         require_level(records, ENCRYPTION_AT_REST, "encrypted files")?;
+    }
+    if settings.iter().any(|setting| live::LIMITS.contains(&setting.name.as_str())) {
+        require_level(records, LIVE_LIMITS, "changes of disk_free_min and connections_max without a restart")?;
     }
     for warning in live::warnings(request) {
         tracing::warn!("{warning}");

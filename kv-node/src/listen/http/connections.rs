@@ -3,13 +3,17 @@
 //! A new connection takes a permit from a small pool for half a minute, which is enough for probes and scrapers. Its
 //! first REST or console request moves it to the node's client pool, where it stays as long as it is in use.
 //!
-//! Invariants: REST clients cannot lock out probes; a connection that neither completes a request nor reads a response
-//! is closed.
+//! When the small pool is exhausted, its oldest connection is closed early. While the client pool is exhausted,
+//! administrative requests are served from the small pool.
+//!
+//! Invariants: REST clients and idle connections cannot lock out probes; a connection that neither completes a request
+//! nor reads a response is closed.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -25,6 +29,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::{Stream, begins};
@@ -32,13 +37,43 @@ use crate::connections::{Stream, begins};
 /// Idle timeout. It exceeds the longest request, and the idle timeouts of common HTTP client pools.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 
+/// A connection has this long for its request before a newer one may evict it.
+const EVICTION_AGE: Duration = Duration::from_secs(1);
+
 /// A listener that limits the number of new connections. Further ones wait in the kernel's accept queue.
 pub(super) struct LimitedListener {
-    pub(super) listener: TcpListener,
-    pub(super) tls: Arc<Acceptor>,
-    pub(super) limits: Arc<Semaphore>,
+    listener: TcpListener,
+    tls: Arc<Acceptor>,
+    limits: Arc<Semaphore>,
     /// Lifetime of a connection that never moves to the client pool.
-    pub(super) life: Duration,
+    life: Duration,
+    /// The connections that may hold a permit of `limits` and the times of their arrival, oldest first.
+    arrivals: VecDeque<(Instant, Weak<Mutex<State>>)>,
+}
+
+impl LimitedListener {
+    pub(super) fn new(listener: TcpListener, tls: Arc<Acceptor>, connections_max: u32, life: Duration) -> Self {
+        let limits = Arc::new(Semaphore::new(connections_max as usize));
+        Self { listener, tls, limits, life, arrivals: VecDeque::new() }
+    }
+
+    /// Waits for a permit. Evicts the oldest holder if none becomes free.
+    async fn permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.arrivals.retain(|(_, state)| state.upgrade().is_some_and(|state| state.lock().probe_permit.is_some()));
+        if let Some((arrived, oldest)) = self.arrivals.front() {
+            let freed = tokio::time::timeout_at(*arrived + EVICTION_AGE, Arc::clone(&self.limits).acquire_owned());
+            if let Ok(permit) = freed.await {
+                return permit.ok();
+            }
+            if let Some(oldest) = oldest.upgrade() {
+                let oldest = oldest.lock();
+                if oldest.probe_permit.is_some() {
+                    oldest.evicted.cancel();
+                }
+            }
+        }
+        Arc::clone(&self.limits).acquire_owned().await.ok()
+    }
 }
 
 /// A request's handle to its connection.
@@ -54,6 +89,7 @@ struct State {
     until: Instant,
     probe_permit: Option<OwnedSemaphorePermit>,
     permit: Option<Arc<ConnectionPermit>>,
+    evicted: CancellationToken,
 }
 
 impl ConnectionHandle {
@@ -61,15 +97,18 @@ impl ConnectionHandle {
         self.state.lock().is_secured
     }
 
-    /// Moves the connection to the client pool and returns its peer, or `None` if the pool is exhausted.
-    pub(super) fn client(&self, limits: &ConnectionLimiter) -> Option<Peer> {
+    /// Moves the connection to the client pool and returns its peer. If the pool is exhausted, the connection stays in
+    /// the small pool, and the peer has an overflow permit.
+    pub(super) fn client(&self, limits: &ConnectionLimiter) -> Peer {
         let mut state = self.state.lock();
-        let permit = state.permit.clone().or_else(|| Some(limits.take()).filter(|permit| !permit.is_overflow()))?;
-        state.probe_permit = None;
-        state.permit = Some(Arc::clone(&permit));
-        state.until = Instant::now() + IDLE_TIMEOUT;
+        let permit = state.permit.clone().unwrap_or_else(|| limits.take());
+        if !permit.is_overflow() {
+            state.probe_permit = None;
+            state.permit = Some(Arc::clone(&permit));
+            state.until = Instant::now() + IDLE_TIMEOUT;
+        }
         // Ignore client certificates, because a browser would present one on behalf of any web page.
-        Some(Peer { permit, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
+        Peer { permit, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true }
     }
 }
 
@@ -84,6 +123,7 @@ pub(super) struct TimedConnection {
     stream: HandshakeState,
     state: Arc<Mutex<State>>,
     life: Pin<Box<Sleep>>,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 /// The state of a connection's handshake. It runs on the first read, so that it does not delay the accept loop.
@@ -99,14 +139,21 @@ impl axum::serve::Listener for LimitedListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TimedConnection, SocketAddr) {
-        let probe_permit = Arc::clone(&self.limits).acquire_owned().await.ok();
+        let probe_permit = self.permit().await;
         let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
         let tls = Arc::clone(&self.tls);
         let until = Instant::now() + self.life;
         let stream =
             HandshakeState::Handshaking(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
-        let state = Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, permit: None }));
-        (TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, canonical(address))
+        let token = CancellationToken::new();
+        let evicted = Box::pin(token.clone().cancelled_owned());
+        let state =
+            Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, permit: None, evicted: token }));
+        self.arrivals.push_back((Instant::now(), Arc::downgrade(&state)));
+        (
+            TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)), evicted },
+            canonical(address),
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -116,6 +163,9 @@ impl axum::serve::Listener for LimitedListener {
 
 impl TimedConnection {
     fn check_life(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.evicted.as_mut().poll(cx).is_ready() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         while self.life.as_mut().poll(cx).is_ready() {
             let until = self.state.lock().until;
             if until <= self.life.deadline() {

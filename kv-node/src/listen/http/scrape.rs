@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use kv_proto::pb::admin::v1::BackupSchedule;
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
@@ -40,6 +40,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         let mut now = Registry::default();
         of_node(&mut now, node);
         of_caches(&mut now, node);
+        of_compactions(&mut now, node);
         of_expiry(&mut now, node);
         let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
         of_replicas(&mut now, &states);
@@ -70,7 +71,7 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
         gauge(now, "kv_certificate_expiry_seconds", "Time until the client-facing TLS certificate expires", left);
     }
     let help = "Free disk space below which the node becomes read-only";
-    gauge(now, "kv_disk_free_min_bytes", help, node.config.disk_free_min);
+    gauge(now, "kv_disk_free_min_bytes", help, node.disk_free_min());
     if let Some(days) = node.forecast.lock().and_then(|forecast| forecast.days_min) {
         let help = "Time until the disk is full at the faster observed growth rate; absent while usage is not growing";
         gauge(now, "kv_disk_full_in_seconds", help, u64::from(days) * 24 * 3600);
@@ -93,6 +94,33 @@ fn of_caches(now: &mut Registry, node: &NodeShared) {
     for (cache, lookups) in [("row", stats.rows), ("block", stats.blocks)] {
         hits.get_or_create(&[("cache", cache)]).inc_by(lookups.hits);
         misses.get_or_create(&[("cache", cache)]).inc_by(lookups.misses);
+    }
+}
+
+fn of_compactions(now: &mut Registry, node: &NodeShared) {
+    let context = node.host.context();
+    let stats = context.data().compaction_stats();
+    let [files, bytes] = [(); 2].map(|()| Family::<[(&str, usize); 1], Gauge>::default());
+    now.register("kv_data_level_files", "SST files in each level of RocksDB", files.clone());
+    now.register("kv_data_level_bytes", "Size of the SST files in each level of RocksDB", bytes.clone());
+    for (level, stats) in stats.levels.iter().enumerate() {
+        files.get_or_create(&[("level", level)]).set(signed(stats.files));
+        bytes.get_or_create(&[("level", level)]).set(signed(stats.bytes));
+    }
+    gauge(now, "kv_data_level0_files", "Level-0 files of the column family that has the most", stats.level0_files);
+    gauge(now, "kv_data_compaction_debt_bytes", "Estimated bytes that compactions must rewrite", stats.debt_bytes);
+    gauge(now, "kv_data_memtable_bytes", "Memory of the writes that RocksDB has not flushed", stats.memtable_bytes);
+    gauge(now, "kv_data_write_stalled", "1 while RocksDB delays or stops writes", stats.is_stalled.into());
+    let help = "Times that RocksDB decided to delay writes";
+    now.register("kv_data_write_delays", help, ConstCounter::new(stats.write_delays));
+    let help = "Times that RocksDB decided to stop writes";
+    now.register("kv_data_write_stops", help, ConstCounter::new(stats.write_stops));
+    let limits = Family::<[(&str, &str); 1], Gauge>::default();
+    let help = "Bytes per second that each leader may write to this node; 0 while writes are not paced";
+    now.register("kv_flow_write_rate_bytes", help, limits.clone());
+    let rates = context.transport().write_rates(node.node()).unwrap_or_default();
+    for (class, rate) in [("regular", rates.regular), ("bulk", rates.bulk)] {
+        limits.get_or_create(&[("class", class)]).set(rate.map_or(0, |rate| signed(rate.get())));
     }
 }
 

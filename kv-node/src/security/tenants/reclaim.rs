@@ -29,14 +29,14 @@ struct Pace {
     pause_min: Duration,
 }
 
-/// A replica on this node whose tenant has a space quota, or any replica of a memory node.
+/// A replica on this node whose tenant has a space quota, or any replica of a memory node or a read-only node.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
     /// Its shard.
     pub shard: ShardId,
     /// Its current counters.
     pub churn: Churn,
-    /// Whether its tenant has used up the quota, or its memory node is full.
+    /// Whether its tenant has used up the quota, or its node is read-only.
     pub is_full: bool,
 }
 
@@ -44,16 +44,19 @@ pub struct Candidate {
 #[derive(Debug, Default)]
 pub struct Schedule {
     compacted: BTreeMap<ShardId, (Churn, Instant)>,
+    /// The replicas whose last compaction ran out of disk space, and when.
+    aborted: BTreeMap<ShardId, Instant>,
     /// The start and the end of the last pass.
     last_pass: Option<(Instant, Instant)>,
 }
 
 impl Schedule {
     /// The shards to compact now, in order: those of full tenants first, then those with deletions, then by longest
-    /// wait.
+    /// wait. Replicas whose compaction was aborted come last, because the others may free the space for them.
     pub fn due(&mut self, candidates: &[Candidate], now: Instant) -> Vec<ShardId> {
         let present: BTreeSet<ShardId> = candidates.iter().map(|candidate| candidate.shard).collect();
         self.compacted.retain(|shard, _| present.contains(shard));
+        self.aborted.retain(|shard, _| present.contains(shard));
         let mut due = Vec::new();
         for &Candidate { shard, churn, is_full } in candidates {
             let last = self.compacted.get(&shard);
@@ -61,7 +64,7 @@ impl Schedule {
             let has_deletions = churn.deletions != before.deletions;
             let (has_changed, pace) = if is_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
             if has_changed && self.has_paused(&pace, now) {
-                due.push((!is_full, !has_deletions, last.map(|(_, at)| *at), shard));
+                due.push((self.aborted.get(&shard).copied(), !is_full, !has_deletions, last.map(|(_, at)| *at), shard));
             }
         }
         due.sort_unstable();
@@ -71,6 +74,18 @@ impl Schedule {
     /// Records that a replica was compacted up to these counters.
     pub fn note_compacted(&mut self, shard: ShardId, churn: Churn, now: Instant) {
         self.compacted.insert(shard, (churn, now));
+        self.aborted.remove(&shard);
+    }
+
+    /// Records that a compaction ran out of disk space. Returns false if the replica's previous one did too.
+    pub fn note_aborted(&mut self, shard: ShardId, now: Instant) -> bool {
+        self.aborted.insert(shard, now).is_none()
+    }
+
+    /// Returns whether the pause after the last pass is long enough for work that writers wait for.
+    #[must_use]
+    pub fn may_start_urgent(&self, now: Instant) -> bool {
+        self.has_paused(&URGENT, now)
     }
 
     /// Records a pass over one or more replicas.
@@ -109,6 +124,13 @@ mod tests {
             candidate(5, 0, 0, true),
         ];
         assert_eq!(Schedule::default().due(&candidates, Instant::now()), [4, 3, 2].map(ShardId));
+    }
+
+    #[test]
+    fn an_aborted_compaction_is_repeated_after_the_others() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        assert!(schedule.note_aborted(ShardId(1), now) && !schedule.note_aborted(ShardId(1), now));
+        assert_eq!(schedule.due(&[candidate(1, 5, 1, true), candidate(2, 5, 0, true)], now), [2, 1].map(ShardId));
     }
 
     #[test]

@@ -203,6 +203,8 @@ impl Server {
             own.reserve = header.reserve;
             own.seen_timestamp = header.seen_timestamp;
             own.link = header.link;
+            own.maintenance = header.maintenance;
+            own.uses_disk_reserve = header.uses_disk_reserve;
             own.trace.clone_from(&header.trace);
             own.lease_caller.clone_from(&header.lease_caller);
             self.prepare(request, part, by)

@@ -108,7 +108,9 @@ impl Server {
             let Request::BatchWrite(BatchWriteRequest { conditions, operations, .. }) = part else {
                 return Err(internal("a policy changed the kind of a request", Outcome::NotApplied));
             };
-            step.header.get_or_insert_default().reserve = header.reserve;
+            let own = step.header.get_or_insert_default();
+            own.reserve = header.reserve;
+            own.uses_disk_reserve = header.uses_disk_reserve;
             prepares.push(ParticipateRequest {
                 participants: participants.clone(),
                 began: began.0,

@@ -1,0 +1,91 @@
+//! Decides which writes a nearly full disk still accepts: those that free space, and the snapshots of backups.
+//!
+//! Most writes are classified by their content. The others carry the header field `uses_disk_reserve`, which only nodes
+//! set: for a Redis command that rewrites a value in order to shrink it, and for the writes that promote a standby.
+//!
+//! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::reclaim`).
+
+use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
+
+use super::local::Call;
+use super::{changes_keys, header, header_mut, kind};
+use crate::admission::DiskUse;
+
+/// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
+pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
+    let is_replicated = header(request).link != 0;
+    let uses_reserve =
+        is_replicated && matches!(&*request, Request::BatchWrite(batch) if unblocks_standby(batch, may_manage));
+    if header(request).uses_disk_reserve != uses_reserve {
+        header_mut(request).uses_disk_reserve = uses_reserve;
+    }
+}
+
+/// Every batch of a replication stores the bookmark. Returns whether a batch stores nothing else, or is part of an
+/// administrator's rollback, whose size the undo log bounds.
+fn unblocks_standby(batch: &BatchWriteRequest, may_manage: impl FnOnce() -> bool) -> bool {
+    let mut puts = batch.operations.iter().filter_map(|one| match &one.operation {
+        Some(Operation::Put(put)) => Some(put),
+        Some(Operation::Delete(_) | Operation::Expire(_)) | None => None,
+    });
+    let is_rollback = |put: &PutOperation| put.key == KEY && put.value.ends_with(ROLLBACK_SUFFIX);
+    puts.clone().all(|put| put.key == KEY) || (puts.any(is_rollback) && may_manage())
+}
+
+/// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
+/// accepts all writes: half of the disk reserve is kept for that.
+pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), ServiceError> {
+    let hands_over = || !call.replica.may_lead() && !call.shared.host.context().refuses_entries();
+    let admitted = call.shared.admission.admit_write(|| disk_use(call, request));
+    admitted.or_else(|refused| if hands_over() { Ok(()) } else { Err(refused) })
+}
+
+fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {
+    let Some(keyspace) = call.catalog.keyspace_by_id(call.space.id) else { return DiskUse::Adds };
+    let stores_values = kind(request).write().is_some_and(|write| write.stores_values(&keyspace.name));
+    let data = call.shared.host.context().data();
+    let now = call.shared.clock.stamp().unwrap_or_else(|| call.replica.last_commit());
+    if stores_values && !header(request).uses_disk_reserve {
+        DiskUse::Adds
+    } else if changes_keys(request) && data.keeps_history(call.shard.id(), now) {
+        DiskUse::CopiesToHistory
+    } else {
+        DiskUse::Frees
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kv_proto::pb::v1::{RequestHeader, WriteOperation};
+
+    use super::*;
+
+    /// Marks a batch of puts in which the client has claimed the reserve.
+    fn is_marked(link: u64, puts: &[(&'static [u8], &'static [u8])], may_manage: bool) -> bool {
+        let put = |&(key, value): &(&'static [u8], &'static [u8])| {
+            let put = PutOperation { key: Bytes::from_static(key), value: Bytes::from_static(value), expiry: None };
+            WriteOperation { operation: Some(Operation::Put(put)) }
+        };
+        let mut request = Request::BatchWrite(BatchWriteRequest {
+            header: Some(RequestHeader { link, uses_disk_reserve: true, ..RequestHeader::default() }),
+            operations: puts.iter().map(put).collect(),
+            conditions: Vec::new(),
+        });
+        mark(&mut request, || may_manage);
+        header(&request).uses_disk_reserve
+    }
+
+    #[test]
+    fn only_a_bookmark_and_an_administrators_rollback_use_the_reserve() {
+        assert!(is_marked(1, &[(KEY, b"state")], false));
+        assert!(!is_marked(0, &[(KEY, b"state")], true));
+        assert!(!is_marked(1, &[(b"a", b"1"), (KEY, b"state")], true));
+        assert!(is_marked(1, &[(b"a", b"1"), (KEY, ROLLBACK_SUFFIX)], true));
+        assert!(!is_marked(1, &[(b"a", b"1"), (KEY, ROLLBACK_SUFFIX)], false));
+    }
+}
