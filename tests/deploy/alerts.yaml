@@ -97,6 +97,25 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvDiskSlow"}', value: 1 }]
+  - name: KvWritesPaced
+    interval: 1m
+    input_series:
+      - { series: 'kv_flow_write_rate_bytes{job="kv",instance="a",class="regular"}', values: 0x9 1000000x30 }
+      - { series: 'kv_flow_write_rate_bytes{job="kv",instance="a",class="bulk"}', values: 500000x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvWritesPaced"}', value: 1 }]
+  - name: KvWritesStalled
+    interval: 1m
+    input_series:
+      - { series: 'kv_data_write_stalled{job="kv",instance="a"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvWritesStalled"}', value: 1 }]
   - name: KvElectionsFrequent
     interval: 1m
     input_series:

@@ -71,6 +71,20 @@ groups:
         annotations:
           summary: "p99 fsync latency exceeds 100 ms on {{ $labels.instance }}"
           runbook: docs/monitoring.md#kvdiskslow
+      - alert: KvWritesPaced
+        expr: avg_over_time((kv_flow_write_rate_bytes{class="regular"} > bool 0)[10m:15s]) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "compactions are behind on {{ $labels.instance }}, so its writes are paced most of the time"
+          runbook: docs/monitoring.md#kvwritespaced
+      - alert: KvWritesStalled
+        expr: kv_data_write_stalled == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "RocksDB delays or stops all writes on {{ $labels.instance }}"
+          runbook: docs/monitoring.md#kvwritesstalled
       - alert: KvElectionsFrequent
         expr: max by (cluster) (changes(kv_shard_term[10m])) > 5
         for: 10m

@@ -33,16 +33,18 @@ fn slow_disk(id: u64, name: &str, storage: &StorageStatus) -> Option<Finding> {
 }
 
 fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
-    let (severity, problem, effect) = if storage.writes_stopped {
-        (Severity::Critical, "writes-stalled", "RocksDB has stopped all its writes".to_owned())
-    } else if storage.writes_delayed {
-        (Severity::Warning, "writes-stalled", "RocksDB delays all its writes".to_owned())
+    let paced = |writes: &str, rate: u64| format!("{writes} are paced to {}/s", human::size(rate));
+    let (severity, problem, effect) = if storage.is_stalled {
+        (Severity::Critical, "writes-stalled", "RocksDB delays or stops all its writes".to_owned())
+    } else if storage.paced_bytes_per_second > 0 {
+        (Severity::Warning, "writes-paced", paced("writes", storage.paced_bytes_per_second))
+    } else if storage.bulk_bytes_per_second > 0 {
+        (Severity::Note, "writes-paced", paced("only bulk writes", storage.bulk_bytes_per_second))
     } else {
-        let rate = human::size(storage.paced_bytes_per_second?);
-        (Severity::Warning, "writes-paced", format!("its writes are paced to {rate}/s"))
+        return None;
     };
     let what = format!(
-        "the compactions of {name} are behind, with {} to rewrite and {} in level 0: {effect}",
+        "the flushes or compactions of {name} are behind, with {} to rewrite and {} in level 0: {effect}",
         human::size(storage.compaction_debt_bytes),
         human::count(usize::try_from(storage.level0_files).unwrap_or(usize::MAX), "file"),
     );
@@ -84,14 +86,14 @@ mod tests {
     #[test]
     fn slow_syncs_pacing_and_stalls_are_reported() {
         let slow = StorageStatus { log_sync_us: 500_000, ..Default::default() };
-        let paced = StorageStatus { level0_files: 12, paced_bytes_per_second: Some(1 << 20), ..Default::default() };
-        let delayed = StorageStatus { writes_delayed: true, ..paced };
-        let stopped = StorageStatus { writes_stopped: true, ..delayed };
+        let bulk = StorageStatus { level0_files: 14, bulk_bytes_per_second: 1 << 20, ..Default::default() };
+        let paced = StorageStatus { paced_bytes_per_second: 2 << 20, ..bulk };
+        let stalled = StorageStatus { is_stalled: true, ..paced };
         for (storage, start, part) in [
             (slow, "warning disk-slow node 2", "takes 500ms to sync"),
-            (paced, "warning writes-paced node 2", "12 files in level 0: its writes are paced to 1"),
-            (delayed, "warning writes-stalled node 2", "RocksDB delays"),
-            (stopped, "critical writes-stalled node 2", "RocksDB has stopped"),
+            (bulk, "note writes-paced node 2", "14 files in level 0: only bulk writes are paced to 1"),
+            (paced, "warning writes-paced node 2", ": writes are paced to 2"),
+            (stalled, "critical writes-stalled node 2", "RocksDB delays or stops"),
         ] {
             let found = found(Some(storage));
             assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(part)), "{found:?}");
