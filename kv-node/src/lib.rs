@@ -15,6 +15,8 @@ pub mod watch;
 pub mod requests;
 #[cfg(not(kv_sim))]
 pub mod backups;
+#[cfg(not(kv_sim))]
+mod webhook;
 pub mod node;
 pub mod cluster;
 mod unary;

@@ -239,6 +239,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
     watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
+    watchers.spawn_boxed(supervise("alert webhook", Arc::clone(&shared), serving.clone(), crate::webhook::follow));
     let report_disk = move |room, shortage: Option<_>| {
         let (why, read_only) = shortage.unzip();
         shared.host.context().set_room(room);

@@ -1,4 +1,4 @@
-//! Records this node's ticks and cluster events, and copies the histories of its neighbours.
+//! Records this node's ticks, use of resources and cluster events, and copies the histories of its neighbours.
 //!
 //! Invariants: no request waits for this job; a node of an older build is never asked for a history.
 //!
@@ -6,15 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
-use kv_proto::pb::admin::v1::{ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
+use kv_proto::pb::admin::v1::{ActivityPoint, ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
+use super::disk::node_space;
 use super::shared::NodeShared;
+use super::status::{cpu_time, resident_bytes, storage_status};
 use crate::observe::activity::events::{self, Description};
 use crate::observe::activity::history;
 use crate::observe::activity::series::TICK_MS;
@@ -40,8 +42,43 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     tokio::join!(
         shared.activity.tick(shared.node(), cancel.clone()),
         cancel.run_until_cancelled(record_events(&shared)),
+        cancel.run_until_cancelled(sample_resources(&shared)),
         cancel.run_until_cancelled(copy_histories(&shared)),
     );
+}
+
+/// Samples the node's use of resources in the middle of each tick.
+async fn sample_resources(shared: &Arc<NodeShared>) {
+    // The simulation must not depend on its host.
+    if cfg!(kv_sim) {
+        return;
+    }
+    let mut last = (shared.started, Duration::ZERO);
+    loop {
+        ticks::sleep(Duration::from_millis(TICK_MS - (now_ms() + TICK_MS / 2) % TICK_MS)).await;
+        let Ok((point, cpu)) = shared.blocking(|node| Ok((resources(node), cpu_time().unwrap_or_default()))).await
+        else {
+            continue;
+        };
+        let (then, cpu_then) = std::mem::replace(&mut last, (Instant::now(), cpu));
+        let millicores = cpu.saturating_sub(cpu_then).as_micros() / then.elapsed().as_millis().max(1);
+        shared
+            .activity
+            .note_resources(&ActivityPoint { cpu_millicores: u64::try_from(millicores).unwrap_or(0), ..point });
+    }
+}
+
+/// Measures everything but the CPU, whose use is a difference. Blocking.
+fn resources(shared: &NodeShared) -> ActivityPoint {
+    let storage = storage_status(shared);
+    ActivityPoint {
+        resident_bytes: resident_bytes(),
+        disk_used_bytes: node_space(shared).map_or(0, |space| space.total.saturating_sub(space.free)),
+        log_sync_us: storage.log_sync_us,
+        level0_files: storage.level0_files,
+        compaction_debt_bytes: storage.compaction_debt_bytes,
+        ..ActivityPoint::default()
+    }
 }
 
 fn neighbours(shared: &NodeShared) -> BTreeSet<u64> {

@@ -36,6 +36,7 @@ use crate::data_path::DataPath;
 use crate::errors::cause;
 use crate::identity::Identity;
 use crate::observe::activity::Activity;
+use crate::observe::alerts::AlertState;
 use crate::observe::readiness::Readiness;
 use crate::router::RoutingState;
 use crate::security::access::anonymous_clients::AnonymousClients;
@@ -100,6 +101,8 @@ pub struct NodeShared {
     pub clock: Clock,
     /// Records of recent requests.
     pub activity: Activity,
+    /// The alerts of the webhook.
+    pub alerts: Mutex<AlertState>,
     /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
     /// This node's audit log.

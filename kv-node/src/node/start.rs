@@ -275,6 +275,7 @@ impl Node {
             audit,
             encryption: encryption.into(),
             key_store: TenantKeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
+            alerts: Default::default(),
             quotas: Quotas::default(),
             keyring: keyring.into(),
             anonymous_clients: AnonymousClients::default(),

@@ -2,11 +2,14 @@
 //!
 //! Not here: the status of one replica (`cluster::host::report`), the disk monitor (`disk`).
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::ids::Epoch;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus};
+use kv_proto::pb::admin::v1::{
+    GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StorageStatus,
+};
 use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
 use kv_raft::replica::{Listing, Replica};
 use kv_raft::transport::{PeerState, Refused};
@@ -71,9 +74,9 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         given_up_node_ids: shared.host.context().transport().given_up().into_iter().map(|node| node.0).collect(),
         cores: std::thread::available_parallelism().map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
         cores_used: shared.host.context().cores_used(),
-        storage: None,
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
         resources: (!asked.brief && !asked.without_sizes && !cfg!(kv_sim)).then(|| node_resources(shared)),
+        storage: (!asked.brief && !asked.without_sizes && !cfg!(kv_sim)).then(|| storage_status(shared)),
     }
 }
 
@@ -86,6 +89,21 @@ pub fn status_since(shared: &Arc<NodeShared>, asked: FetchStatusRequest) -> Fetc
         ..node_status(shared, GetNodeStatusRequest { brief: true, without_sizes: true })
     };
     FetchStatusResponse { status: Some(status), replicas_version: version }
+}
+
+/// Reports how well the disk keeps up. Blocking: takes RocksDB's mutex.
+pub(super) fn storage_status(shared: &NodeShared) -> StorageStatus {
+    let context = shared.host.context();
+    let compactions = context.data().compaction_stats();
+    let rates = context.transport().write_rates(shared.node()).unwrap_or_default();
+    StorageStatus {
+        log_sync_us: u64::try_from(context.log().typical_sync_time().as_micros()).unwrap_or(u64::MAX),
+        level0_files: compactions.level0_files,
+        compaction_debt_bytes: compactions.debt_bytes,
+        paced_bytes_per_second: rates.regular.map_or(0, NonZeroU64::get),
+        bulk_bytes_per_second: rates.bulk.map_or(0, NonZeroU64::get),
+        is_stalled: compactions.is_stalled,
+    }
 }
 
 fn replica_statuses(shared: &NodeShared, replicas: &[Arc<Replica>], sizes: bool) -> Vec<ReplicaStatus> {

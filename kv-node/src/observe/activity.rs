@@ -21,6 +21,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use kv_proto::ids::NodeId;
+use kv_proto::pb::admin::v1::ActivityPoint;
 use kv_raft::timeline::{keep, micros, now_us};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -242,6 +243,11 @@ impl Activity {
         found.sort_by_key(|one| one.number);
         found.dedup_by_key(|one| one.number);
         found
+    }
+
+    /// Adds a sample of the node's use of resources to the current interval of the time series.
+    pub fn note_resources(&self, sample: &ActivityPoint) {
+        self.recent.lock().tally.note_resources(sample);
     }
 
     /// Ends an interval of the time series at each tick, until cancelled. Ticks are aligned to the clock on all nodes.

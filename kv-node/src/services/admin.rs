@@ -15,6 +15,7 @@ mod placement;
 mod recovery;
 mod backups;
 mod settings;
+mod alerts;
 mod loads;
 mod subjects;
 
@@ -67,7 +68,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a consistency check returns partial results. Large replicas take longer.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
 
-/// The implementation of `AdminService` and `SettingsService`.
+/// The implementation of `AdminService`, `SettingsService` and `AlertService`.
 pub struct AdminApi {
     shared: Arc<NodeShared>,
 }

@@ -333,6 +333,12 @@ impl LogEngine {
         self.0.shared.metrics.share(metrics);
     }
 
+    /// Returns the median duration of the last syncs, or the duration of a sync that hangs.
+    #[must_use]
+    pub fn typical_sync_time(&self) -> std::time::Duration {
+        self.0.shared.sync_time.typical()
+    }
+
     /// Returns the measurement of the log's sync time.
     pub(crate) fn sync_time(&self) -> Arc<SyncTime> {
         Arc::clone(&self.0.shared.sync_time)

@@ -10,6 +10,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// The number of syncs of which [`SyncTime::typical`] takes the median.
+const RECENT_SYNCS: usize = 9;
+
+/// A sync that has been in progress for this long counts although it is only one.
+const HANGING_SYNC: Duration = Duration::from_secs(5);
+
 /// The recent sync time of a node's log.
 #[derive(Debug, Default)]
 pub(crate) struct SyncTime(Mutex<Measured>);
@@ -19,6 +25,8 @@ struct Measured {
     last: Duration,
     /// When the sync in progress began.
     began: Option<Instant>,
+    /// The durations of the last syncs, oldest first.
+    recent: [Duration; RECENT_SYNCS],
 }
 
 /// A sync in progress. Dropping it records its duration.
@@ -28,6 +36,11 @@ impl SyncTime {
     /// Returns the estimate.
     pub(crate) fn get(&self) -> Duration {
         self.0.lock().at(Instant::now())
+    }
+
+    /// Returns the median of the last syncs, which one outlier does not change, or the duration of a sync that hangs.
+    pub(super) fn typical(&self) -> Duration {
+        self.0.lock().typical(Instant::now())
     }
 
     /// Starts timing a sync. Only the log writer calls it.
@@ -52,8 +65,19 @@ impl Measured {
         self.last.max(self.in_progress(now))
     }
 
+    fn typical(&self, now: Instant) -> Duration {
+        let mut sorted = self.recent;
+        let (_, median, _) = sorted.select_nth_unstable(RECENT_SYNCS / 2);
+        let in_progress = self.in_progress(now);
+        if in_progress >= HANGING_SYNC { in_progress.max(*median) } else { *median }
+    }
+
     fn finish(&mut self, now: Instant) {
-        *self = Self { last: self.in_progress(now), began: None };
+        self.last = self.in_progress(now);
+        self.began = None;
+        self.recent.rotate_left(1);
+        let [.., newest] = &mut self.recent;
+        *newest = self.last;
     }
 }
 
@@ -62,10 +86,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_typical_time_ignores_outliers_but_not_a_hanging_sync() {
+        let start = Instant::now();
+        let mut measured = Measured::default();
+        let mut typical_after = |syncs_ms: &[u64]| {
+            for ms in syncs_ms {
+                measured.began = Some(start);
+                measured.finish(start + Duration::from_millis(*ms));
+            }
+            measured.typical(start).as_millis()
+        };
+        assert_eq!(typical_after(&[2, 2, 2, 2, 2, 900, 900, 900, 900]), 2);
+        assert_eq!(typical_after(&[900]), 900);
+        assert_eq!(typical_after(&[2; 5]), 2);
+        measured.began = Some(start);
+        assert_eq!(measured.typical(start + HANGING_SYNC / 2), Duration::from_millis(2));
+        assert_eq!(measured.typical(start + HANGING_SYNC), HANGING_SYNC);
+    }
+
+    #[test]
     fn the_estimate_rises_during_a_slow_sync_and_falls_with_a_fast_one() {
         let start = Instant::now();
         let seconds = Duration::from_secs;
-        let mut measured = Measured { last: seconds(1), began: Some(start) };
+        let mut measured = Measured { last: seconds(1), began: Some(start), ..Measured::default() };
         assert_eq!(measured.at(start), seconds(1));
         assert_eq!(measured.at(start + seconds(3)), seconds(3));
         measured.finish(start + seconds(16));

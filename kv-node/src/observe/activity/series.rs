@@ -1,4 +1,5 @@
-//! In-memory time series of requests: a day of counts and p99 latency, and an hour's heat map by key range. No I/O.
+//! In-memory time series: a day of request counts, p99 latency and use of resources, and an hour's heat map by key
+//! range. No I/O.
 //!
 //! Not here: the copies of other nodes' series (`history`); Prometheus metrics, for longer retention (`metrics`).
 
@@ -62,6 +63,10 @@ impl Tally {
         if let Some(count) = self.buckets.get_mut(bucket as usize) {
             *count += 1;
         }
+    }
+
+    pub(super) fn note_resources(&mut self, sample: &ActivityPoint) {
+        combine_point(&mut self.point, sample, u64::max);
     }
 
     fn p99_us(&self) -> u64 {
@@ -218,6 +223,12 @@ fn combine_point(into: &mut ActivityPoint, point: &ActivityPoint, counts: Combin
     into.failures = counts(into.failures, point.failures);
     into.p99_us = into.p99_us.max(point.p99_us);
     into.recorded |= point.recorded;
+    into.cpu_millicores = into.cpu_millicores.max(point.cpu_millicores);
+    into.resident_bytes = into.resident_bytes.max(point.resident_bytes);
+    into.disk_used_bytes = into.disk_used_bytes.max(point.disk_used_bytes);
+    into.log_sync_us = into.log_sync_us.max(point.log_sync_us);
+    into.level0_files = into.level0_files.max(point.level0_files);
+    into.compaction_debt_bytes = into.compaction_debt_bytes.max(point.compaction_debt_bytes);
 }
 
 fn combine(into: &mut NodeActivity, points: &[ActivityPoint], heat: Vec<HeatRow>, counts: Combine) {
