@@ -89,14 +89,14 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s. From a request's second
-    /// timeout on, it doubles each time, up to 30 s.
+    /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s. It doubles after each
+    /// timeout, up to 30 s, and is longer for a large request and while bulk data moves on the connection.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.attempt = timeout;
         self
     }
 
-    /// Sets the timeout for connecting to a node. Default 1 s.
+    /// Sets the timeout for connecting to a node. Default 1 s. It doubles after each timeout, up to 8 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connection.connect_timeout = timeout;
         self

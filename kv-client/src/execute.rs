@@ -19,13 +19,14 @@ use tokio::time::{Instant, sleep_until};
 
 pub(crate) use crate::choice::Kind;
 use crate::choice::PreviousAttempts;
+use crate::connection::timeouts::next_timeout;
 use crate::connection::{
-    CallFailure, ConnectionError, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed,
+    CallDeadline, CallFailure, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed,
 };
 use crate::core::{Core, header};
 use crate::error::Error;
 use crate::membership::reject_foreign_node;
-use crate::retry::{Attempt, Decision, RetryStep, decide, doubled};
+use crate::retry::{Attempt, Decision, RetryStep, decide};
 use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
 use crate::scope::Scope;
@@ -91,7 +92,6 @@ struct RetryState {
     /// Attempts whose token was refused and then replaced.
     reauthentications: u32,
     attempt_timeout: Duration,
-    has_timed_out: bool,
     outcome: Outcome,
     /// The rotating token of the attempt that made the outcome unknown; until then, that of the last attempt.
     token: Option<Arc<Token>>,
@@ -148,7 +148,6 @@ impl Scope {
             number: 0,
             reauthentications: 0,
             attempt_timeout: self.core.timeouts.attempt,
-            has_timed_out: false,
             outcome: Outcome::NotApplied,
             token: None,
             avoid: None,
@@ -159,7 +158,8 @@ impl Scope {
         };
         loop {
             state.number += 1;
-            let (error, asked) = match self.attempt(&operation, &mut state).await {
+            let started = Instant::now();
+            let (error, asked) = match self.attempt(&operation, &mut state, started).await {
                 Ok(answer) => {
                     self.core.budget.earn();
                     return Ok(answer);
@@ -187,6 +187,7 @@ impl Scope {
             if operation.kind == Kind::Write && asked.is_some() && error.outcome() == Outcome::Unknown {
                 state.outcome = Outcome::Unknown;
             }
+            state.attempt_timeout = next_timeout(state.attempt_timeout, started.elapsed());
             state.note(operation.target, &error, asked.as_ref(), &self.core);
             if let CallFailure::Service(received) = &error
                 && let ServiceError::Yielded { began, .. } = received.error
@@ -255,8 +256,13 @@ impl Scope {
         }
     }
 
-    async fn attempt(&self, operation: &Operation<'_>, state: &mut RetryState) -> Result<RoutedResponse, AttemptError> {
-        let deadline = operation.deadline.at.min(Instant::now() + state.attempt_timeout);
+    async fn attempt(
+        &self,
+        operation: &Operation<'_>,
+        state: &mut RetryState,
+        started: Instant,
+    ) -> Result<RoutedResponse, AttemptError> {
+        let deadline = operation.deadline.at.min(started + state.attempt_timeout);
         let route = self.find(operation.target, deadline).await?;
         let before = PreviousAttempts { avoid: state.avoid.as_ref(), turn: state.turn };
         let choice = self.choose(&route, operation.kind, before).ok_or_else(|| AttemptError::no_replica(&route))?;
@@ -301,7 +307,8 @@ impl Scope {
         {
             return Err(AttemptError::UserChanged(route.shard()));
         }
-        match link.call(cluster, message, deadline).await {
+        let until = CallDeadline { at: deadline, extension: state.attempt_timeout, limit: operation.deadline.at };
+        match link.call(cluster, message, until).await {
             Ok(response) => {
                 if let Some(header) = response.header() {
                     self.core.note_seen(header.timestamp);
@@ -411,11 +418,6 @@ impl From<CallFailure> for AttemptError {
 
 impl RetryState {
     fn note(&mut self, target: Target<'_>, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
-        // One timeout suggests a dead node. Further ones suggest that the request needs more time.
-        let was_sent = !matches!(error, CallFailure::Connection(ConnectionError::TimedOut { sent: false, .. }));
-        if error.is_timeout() && was_sent && std::mem::replace(&mut self.has_timed_out, true) {
-            self.attempt_timeout = doubled(self.attempt_timeout);
-        }
         match asked {
             Some(AttemptTarget { shard, address, .. }) => {
                 self.history.shard = target.names_shard().then_some(*shard);

@@ -32,6 +32,10 @@ use crate::scope::Scope;
 /// The number of renewals per TTL.
 const RENEWALS: u32 = 3;
 
+/// The timeout of a renewal, as a share of the TTL. A lease can outlast writes that take up to half of its TTL, and a
+/// renewal that fails does so before the lease lapses.
+const RENEWAL_TIMEOUT_SHARE: f64 = 0.6;
+
 /// The number of concurrent TTL reads when leases are listed.
 const TTL_READS_MAX: usize = 32;
 
@@ -129,7 +133,8 @@ async fn keep(
         sleep_until(next).await;
         let sent = Instant::now();
         next = sent + ttl / RENEWALS;
-        let renewed = Expire::new(scope, key.into(), Some(leased(ttl))).timeout(ttl / RENEWALS).await;
+        let renewed =
+            Expire::new(scope, key.into(), Some(leased(ttl))).timeout(ttl.mul_f64(RENEWAL_TIMEOUT_SHARE)).await;
         *error.lock() = renewed.as_ref().err().cloned();
         match renewed {
             Ok(true) => drop(lasts.send_replace(Some(sent + ttl))),

@@ -20,14 +20,6 @@ const WINDOW_MIN: Duration = Duration::from_millis(10);
 /// Widest window: a new leader is found this long after its election at worst.
 const WINDOW_MAX: Duration = Duration::from_millis(200);
 
-/// The limit to which the timeout of an attempt grows.
-const GROWN_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-
-/// Returns the timeout of the next attempt after one for which `timeout` was too short.
-pub(crate) fn doubled(timeout: Duration) -> Duration {
-    timeout.saturating_mul(2).min(GROWN_TIMEOUT_MAX).max(timeout)
-}
-
 /// The backoff window once the retry budget is spent.
 const WINDOW_SPENT: Duration = Duration::from_secs(1);
 

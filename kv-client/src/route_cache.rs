@@ -18,17 +18,18 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use crate::connection::timeouts::next_setup_timeout;
 use crate::connection::{CallFailure, ConnectionError};
 use crate::core::{Core, header};
 use crate::membership::reject_foreign_node;
 use crate::root_cause::{FailureHistory, all_unreachable};
 use crate::routes::{Merged, Routes};
 
-/// The timeout for one node to list routes, before the next node is tried.
+/// The timeout for one node to list routes, before the next node is tried. It grows after a slow, failed fetch.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout of one fetch over all nodes. A caller with a later deadline starts another.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of one fetch over all nodes, in node timeouts. A caller with a later deadline starts another.
+const NODE_TIMEOUTS_PER_FETCH: u32 = 3;
 
 type Fetch = Shared<BoxFuture<'static, Result<Arc<Routes>, CallFailure>>>;
 
@@ -38,11 +39,18 @@ pub(crate) struct RouteCache {
     name: Arc<str>,
     routes: Arc<ArcSwapOption<Routes>>,
     fetch: Mutex<Option<Fetch>>,
+    node_timeout: Arc<Mutex<Duration>>,
 }
 
 impl RouteCache {
     pub(crate) fn new(core: Arc<Core>, name: Arc<str>) -> Self {
-        Self { core, name, routes: Arc::default(), fetch: Mutex::default() }
+        Self {
+            core,
+            name,
+            routes: Arc::default(),
+            fetch: Mutex::default(),
+            node_timeout: Arc::new(Mutex::new(NODE_TIMEOUT)),
+        }
     }
 
     /// Returns the cached routes.
@@ -79,7 +87,14 @@ impl RouteCache {
         match &*current {
             Some(fetch) if fetch.peek().is_none() => fetch.clone(),
             Some(_) | None => {
-                let fetch = fetch(self.core.clone(), self.name.clone(), self.routes.clone()).boxed().shared();
+                let next = Arc::clone(&self.node_timeout);
+                let (started, timeout) = (Instant::now(), *next.lock());
+                let adapt = move |fetched: &Result<_, _>| {
+                    *next.lock() =
+                        if fetched.is_ok() { NODE_TIMEOUT } else { next_setup_timeout(timeout, started.elapsed()) };
+                };
+                let fetch = fetch(self.core.clone(), self.name.clone(), self.routes.clone(), timeout);
+                let fetch = fetch.inspect(adapt).boxed().shared();
                 *current = Some(fetch.clone());
                 fetch
             }
@@ -105,8 +120,9 @@ async fn fetch(
     core: Arc<Core>,
     name: Arc<str>,
     routes: Arc<ArcSwapOption<Routes>>,
+    node_timeout: Duration,
 ) -> Result<Arc<Routes>, CallFailure> {
-    let deadline = Instant::now() + FETCH_TIMEOUT;
+    let deadline = Instant::now() + node_timeout * NODE_TIMEOUTS_PER_FETCH;
     core.meet(deadline).await?;
     let known = routes.load_full();
     let addresses = addresses(&core, known.clone());
@@ -117,7 +133,7 @@ async fn fetch(
             break;
         }
         let is_last = addresses.last() == Some(address);
-        let until = if is_last { deadline } else { deadline.min(Instant::now() + NODE_TIMEOUT) };
+        let until = if is_last { deadline } else { deadline.min(Instant::now() + node_timeout) };
         match fetch_from(&core, address, &name, until).await {
             Ok(answer) => {
                 let fetched = Arc::new(Routes::from_pb(&answer, known.as_deref())?);

@@ -25,6 +25,7 @@ use tonic::Code;
 
 use crate::budget::Budget;
 use crate::connection::circuit::{Admission, Circuit};
+use crate::connection::timeouts::{next_setup_timeout, next_timeout, size_allowance};
 use crate::connection::{CallFailure, ConnectionError};
 use crate::data::Entry;
 use crate::lock::read_claims;
@@ -308,6 +309,29 @@ fn locks() {
         json!({"claims": queue.iter().map(claim).collect::<Vec<_>>(), "holders": holders})
     };
     keep("locks", queues.map(case));
+}
+
+#[test]
+fn timeouts() {
+    let attempts = [
+        (2000, 0),
+        (2000, 999),
+        (2000, 1000),
+        (2000, 2000),
+        (2000, 9000),
+        (1000, 1000),
+        (6000, 6000),
+        (16_000, 16_000),
+        (60_000, 60_000),
+    ];
+    let case = |(timeout_ms, elapsed_ms): (u64, u64)| {
+        let (timeout, elapsed) = (Duration::from_millis(timeout_ms), Duration::from_millis(elapsed_ms));
+        let (next, setup) = (next_timeout(timeout, elapsed), next_setup_timeout(timeout, elapsed));
+        json!({"timeout_ms": timeout_ms, "elapsed_ms": elapsed_ms, "next_ms": next.as_millis(), "next_setup_ms": setup.as_millis()})
+    };
+    keep("timeouts", attempts.map(case));
+    let case = |bytes: usize| json!({"bytes": bytes, "allowance_ms": size_allowance(bytes).as_millis()});
+    keep("sizes", [0, (256 << 10) - 1, 256 << 10, 1_000_000, 2 << 20, 8 << 20].map(case));
 }
 
 #[test]

@@ -6,6 +6,8 @@ pub mod kv;
 
 pub mod pipeline;
 
+pub mod receipts;
+
 pub mod access;
 
 pub mod activity;

@@ -72,6 +72,26 @@ pub mod pipeline_reply {
     }
 }
 
+/// Returns the header of a request.
+pub(super) fn header_mut(request: &mut wire::pipeline_call::Request) -> Option<&mut wire::RequestHeader> {
+    use wire::pipeline_call::Request;
+    match request {
+        Request::Get(request) => request.header.as_mut(),
+        Request::Put(request) => request.header.as_mut(),
+        Request::Delete(request) => request.header.as_mut(),
+        Request::CompareAndSet(request) => request.header.as_mut(),
+        Request::BatchGet(request) => request.header.as_mut(),
+        Request::BatchWrite(request) => request.header.as_mut(),
+        Request::Scan(request) => request.header.as_mut(),
+        Request::Participate(request) => request.header.as_mut(),
+        Request::TakeSnapshot(request) => request.header.as_mut(),
+        Request::TakeTurn(request) => request.header.as_mut(),
+        Request::Transact(request) => request.header.as_mut(),
+        Request::DeleteRange(request) => request.header.as_mut(),
+        Request::Increment(request) => request.header.as_mut(),
+    }
+}
+
 impl From<pipeline_call::Request> for wire::pipeline_call::Request {
     fn from(request: pipeline_call::Request) -> Self {
         match request {

@@ -1,7 +1,7 @@
 //! Connections to nodes: one per address, shared by all requests, each with one pipelined gRPC stream.
 //!
 //! Invariants:
-//! - a call ends by its deadline, whatever the node does;
+//! - a call ends by its request's deadline, whatever the node does;
 //! - without a response, a write counts as not applied only if it was never handed to the network;
 //! - a dead node costs one connect timeout; then its circuit breaker fails calls at once, and probes in the background.
 //!
@@ -10,7 +10,9 @@
 mod pool;
 
 mod pipeline;
+mod pending;
 
+pub(crate) mod timeouts;
 mod calls;
 mod compression;
 pub(crate) mod circuit;
@@ -25,6 +27,7 @@ pub(crate) use compression::stream_client;
 pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};
+pub(crate) use pending::CallDeadline;
 pub use pool::{ConnectionOptions, NodeConnection, NodePool, is_here};
 pub(crate) use pool::{FAST_CONNECT_TIMEOUT, Reachability};
 pub(crate) use token::{Token, user_changed};

@@ -12,9 +12,8 @@
 //! - a stream carries one token. When the token is superseded, the pool opens another stream, and calls in flight
 //!   finish on the old one.
 //!
-//! Not here: when to connect (`pool`).
+//! Not here: when to connect (`pool`); deadlines (`pending`).
 
-use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,19 +22,22 @@ use std::time::Duration;
 
 use futures::Stream;
 use kv_proto::errors::{Explained, ServiceError};
-use kv_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_CALLS_MAX};
-use kv_proto::pb::v1::{PipelineCall, PipelineReply, PipelineRequest, PipelineResponse, pipeline_call, pipeline_reply};
-use parking_lot::Mutex;
+use kv_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_CALLS_MAX, TIMEOUT_MS_MAX};
+use kv_proto::pb::v1::{PipelineCall, PipelineRequest, PipelineResponse, pipeline_call};
 use prost::Message as _;
 use tokio::sync::mpsc::{self, error::TrySendError};
-use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::calls::header_mut;
 use super::compression::stream_client;
 use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
+use super::pending::{CallDeadline, CallResult, Calls, Closed};
+use super::timeouts::size_allowance;
 use super::token::Token;
 
 /// The queue holds two messages: one being written and one being filled. Further callers wait in their own tasks.
@@ -50,153 +52,10 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 /// An upper bound on the protobuf tags and lengths around one call.
 const CALL_OVERHEAD_BYTES: usize = 32;
 
+/// The request metadata that asks the node for empty responses while a large request arrives.
+const RECEIPTS: &str = "kv-receipts";
+
 const _: () = assert!(GATHERED_BYTES_MAX < MESSAGE_BYTES_MAX, "gathered calls fit into a message");
-
-type CallResult = Result<pipeline_reply::Response, CallFailure>;
-
-/// Why a stream ended.
-#[derive(Clone, Debug)]
-pub(crate) struct Closed {
-    /// Whether the stream failed, as opposed to an orderly end.
-    pub(crate) failed: bool,
-    pub(crate) why: String,
-    pub(crate) at: Instant,
-}
-
-struct PendingCall {
-    sent: bool,
-    deadline: Instant,
-    answer: oneshot::Sender<CallResult>,
-}
-
-#[derive(Default)]
-struct State {
-    waiting: HashMap<u64, PendingCall>,
-    /// When the reader next checks for timeouts: no later than the earliest deadline.
-    next_timeout: Option<Instant>,
-    closed: Option<Closed>,
-}
-
-/// The unanswered calls of one stream.
-pub(crate) struct Calls {
-    address: Arc<str>,
-    state: Mutex<State>,
-    /// Wakes the reader when a new call has the earliest deadline.
-    deadline_changed: Notify,
-}
-
-impl Calls {
-    fn new(address: Arc<str>) -> Self {
-        Self { address, state: Mutex::default(), deadline_changed: Notify::new() }
-    }
-
-    fn enter(&self, id: u64, deadline: Instant, answer: oneshot::Sender<CallResult>) -> Result<(), ConnectionError> {
-        let is_first = {
-            let mut state = self.state.lock();
-            if let Some(closed) = &state.closed {
-                return Err(self.lost(closed, false));
-            }
-            state.waiting.insert(id, PendingCall { sent: false, deadline, answer });
-            let is_first = state.next_timeout.is_none_or(|at| deadline < at);
-            if is_first {
-                state.next_timeout = Some(deadline);
-            }
-            is_first
-        };
-        if is_first {
-            self.deadline_changed.notify_one();
-        }
-        Ok(())
-    }
-
-    /// Unregisters a call. Returns whether it was sent, or `None` if it was not registered.
-    fn leave(&self, id: u64) -> Option<bool> {
-        self.state.lock().waiting.remove(&id).map(|waiting| waiting.sent)
-    }
-
-    /// Drops cancelled and expired calls, and marks the rest as sent.
-    fn send(&self, calls: &mut Vec<PipelineCall>, now: Instant) {
-        let mut state = self.state.lock();
-        calls.retain(|call| {
-            let waiting = state.waiting.get_mut(&call.id).filter(|waiting| waiting.deadline > now);
-            waiting.map(|waiting| waiting.sent = true).is_some()
-        });
-    }
-
-    fn complete(&self, replies: Vec<PipelineReply>) {
-        let mut answers = Vec::with_capacity(replies.len());
-        {
-            let mut state = self.state.lock();
-            for reply in replies {
-                if let Some(waiting) = state.waiting.remove(&reply.id) {
-                    answers.push((waiting.answer, reply.response));
-                }
-            }
-        }
-        for (answer, response) in answers {
-            // A caller that just gave up does not listen any more.
-            let _ = answer.send(to_answer(response));
-        }
-    }
-
-    /// Fails the calls that have timed out, and returns the earliest remaining deadline.
-    fn expire(&self, now: Instant) -> Option<Instant> {
-        let (expired, next_timeout) = {
-            let mut state = self.state.lock();
-            let expired: Vec<PendingCall> =
-                state.waiting.extract_if(|_, waiting| waiting.deadline <= now).map(|(_, waiting)| waiting).collect();
-            state.next_timeout = state.waiting.values().map(|waiting| waiting.deadline).min();
-            (expired, state.next_timeout)
-        };
-        for PendingCall { sent, answer, .. } in expired {
-            let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
-        }
-        next_timeout
-    }
-
-    /// Fails each call when its time is up.
-    async fn keep_deadlines(&self) {
-        loop {
-            match self.expire(Instant::now()) {
-                None => self.deadline_changed.notified().await,
-                Some(at) => tokio::select! {
-                    () = sleep_until(at) => {}
-                    () = self.deadline_changed.notified() => {}
-                },
-            }
-        }
-    }
-
-    pub(crate) fn close(&self, failed: bool, why: String) {
-        let closed = Closed { failed, why, at: Instant::now() };
-        let waiting = {
-            let mut state = self.state.lock();
-            if state.closed.is_some() {
-                return;
-            }
-            state.closed = Some(closed.clone());
-            std::mem::take(&mut state.waiting)
-        };
-        for waiting in waiting.into_values() {
-            let _ = waiting.answer.send(Err(self.lost(&closed, waiting.sent).into()));
-        }
-    }
-
-    fn lost(&self, closed: &Closed, sent: bool) -> ConnectionError {
-        ConnectionError::Lost { address: self.address.clone(), why: closed.why.clone(), sent }
-    }
-}
-
-fn to_answer(response: Option<pipeline_reply::Response>) -> CallResult {
-    match response {
-        Some(pipeline_reply::Response::Failure(failure)) => Err(Explained::from_failure(failure).into()),
-        Some(response) => Ok(response),
-        None => {
-            let message = "the node sent a response type that this client does not support".to_owned();
-            Err(ServiceError::Foreign { code: Code::Unimplemented, message }.into())
-        }
-    }
-}
 
 struct Queued {
     call: PipelineCall,
@@ -285,12 +144,14 @@ impl Link {
         channel: Channel,
         credentials: &Credentials,
         compression: bool,
+        progress: Arc<AtomicU64>,
     ) -> Result<(Self, Reader), Status> {
         let (queue, receiver) = mpsc::channel(CALLS_QUEUED_MAX);
-        let calls = Arc::new(Calls::new(address));
+        let calls = Arc::new(Calls::new(address, progress));
         let gather = CallBatcher { queue: receiver, carried: None, calls: calls.clone() };
         let mut client = stream_client(channel.clone(), compression);
         let mut request = Request::new(gather);
+        request.metadata_mut().insert(RECEIPTS, MetadataValue::from_static("1"));
         let (token, denied) = match credentials.current_token(&channel).await {
             // The node is healthy, so open the stream and fail each call with this error.
             Err(status) if status.code() == Code::Unauthenticated => {
@@ -329,7 +190,7 @@ impl Link {
         if let Some((why, at)) = self.denied.as_ref().filter(|(_, at)| at.elapsed() > LOGIN_BACKOFF) {
             return Some(Closed { failed: false, why: why.to_string(), at: *at });
         }
-        self.calls.state.lock().closed.clone()
+        self.calls.closed()
     }
 
     /// Whether new calls need a stream with another token.
@@ -344,7 +205,7 @@ impl Link {
 
     /// Returns the number of calls in flight.
     pub(crate) fn pending(&self) -> usize {
-        self.calls.state.lock().waiting.len()
+        self.calls.count()
     }
 
     /// Sends one call and waits for its response. Dropping the future cancels the call. `request` receives the cluster
@@ -353,7 +214,7 @@ impl Link {
         &self,
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
-        deadline: Instant,
+        deadline: CallDeadline,
     ) -> CallResult {
         if let Some((why, _)) = &self.denied {
             return Err(why.clone().into());
@@ -379,7 +240,7 @@ impl Link {
                 Err(CallFailure::Service(received))
                     if matches!(received.error, ServiceError::Unauthenticated { .. }) =>
                 {
-                    Box::pin(self.refused(received, deadline))
+                    Box::pin(self.refused(received, deadline.at))
                 }
                 answer => return answer,
             }
@@ -403,16 +264,25 @@ impl Link {
         &self,
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
-        deadline: Instant,
+        mut deadline: CallDeadline,
     ) -> Result<StartedCall<'_>, CallFailure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let named = if self.is_confirmed() { "" } else { cluster };
         let call = PipelineCall { id, request: Some(request(named.to_owned())) };
-        let queued = Queued { bytes: call.encoded_len() + CALL_OVERHEAD_BYTES, call };
+        let mut queued = Queued { bytes: call.encoded_len() + CALL_OVERHEAD_BYTES, call };
         if queued.bytes > MESSAGE_BYTES_MAX {
             // An oversized message would end the stream and fail all other calls.
             let why = format!("is {} bytes, which exceeds the message limit of {MESSAGE_BYTES_MAX}", queued.bytes);
             return Err(ServiceError::invalid("request", why).into());
+        }
+        let allowance = size_allowance(queued.bytes);
+        if !allowance.is_zero() {
+            let extra = allowance.min(deadline.limit.saturating_duration_since(deadline.at));
+            deadline.at += extra;
+            if let Some(header) = queued.call.request.as_mut().and_then(header_mut).filter(|_| !extra.is_zero()) {
+                let extra_ms = u32::try_from(extra.as_millis()).unwrap_or(u32::MAX);
+                header.timeout_ms = header.timeout_ms.saturating_add(extra_ms).min(TIMEOUT_MS_MAX);
+            }
         }
         let (sender, answer) = oneshot::channel();
         self.calls.enter(id, deadline, sender)?;
@@ -545,7 +415,7 @@ mod tests {
         let link = Link {
             channel: Endpoint::from_static("http://127.0.0.1:1").connect_lazy(),
             queue,
-            calls: Arc::new(Calls::new(Arc::from("nowhere"))),
+            calls: Arc::new(Calls::new(Arc::from("nowhere"), Arc::default())),
             next_id: AtomicU64::new(1),
             is_confirmed: AtomicBool::new(false),
             denied: None,
@@ -556,7 +426,7 @@ mod tests {
     }
 
     async fn call(link: &Link, deadline: Instant) -> ConnectionError {
-        match link.call("", |_| pipeline_call::Request::Get(GetRequest::default()), deadline).await {
+        match link.call("", |_| pipeline_call::Request::Get(GetRequest::default()), deadline.into()).await {
             Err(CallFailure::Connection(error)) => error,
             other => panic!("{other:?}"),
         }
@@ -598,10 +468,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_is_late_when_it_could_be_sent_is_not() {
-        let calls = Calls::new(Arc::from("nowhere"));
+        let calls = Calls::new(Arc::from("nowhere"), Arc::default());
         let now = Instant::now();
         let (sender, mut answer) = oneshot::channel();
-        calls.enter(1, now, sender).unwrap();
+        calls.enter(1, now.into(), sender).unwrap();
         let mut message = vec![PipelineCall { id: 1, request: None }];
         calls.send(&mut message, now);
         assert!(message.is_empty());

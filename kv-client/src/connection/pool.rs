@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use super::circuit::{Admission, Circuit, WAIT_MIN};
 use super::credentials::Credentials;
 use super::error::{CallError, CallFailure, ConnectionError};
 use super::pipeline::{Link, Reader, describe};
+use super::timeouts::next_setup_timeout;
 
 /// A request waits longer than this for a connection only if no other node can take it.
 pub(crate) const FAST_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -43,11 +45,11 @@ const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConnectionOptions {
-    /// The timeout for connecting and opening the stream.
+    /// The timeout for connecting and opening the stream. It doubles after each timeout, up to 8 s.
     pub connect_timeout: Duration,
     /// The interval of keepalive pings on a connection that receives nothing.
     pub keepalive_interval: Duration,
-    /// How long the answer to a ping may take before the connection counts as dead.
+    /// How long a pinged connection may stay silent before it counts as dead.
     pub keepalive_timeout: Duration,
     /// An optional user agent, sent before the library's name.
     pub user_agent: String,
@@ -182,11 +184,15 @@ struct Node {
     options: Arc<ConnectionOptions>,
     owner: Owner,
     state: Mutex<NodeState>,
+    /// Grows while bulk data moves to or from the node.
+    progress: Arc<AtomicU64>,
 }
 
 struct NodeState {
     circuit: Circuit,
     link: LinkState,
+    /// The timeout of the next connection attempt.
+    connect_timeout: Duration,
     /// When the node was last known to be reachable.
     reached: Option<Instant>,
     /// The last connection error.
@@ -229,13 +235,14 @@ impl NodeConnection {
         let state = NodeState {
             circuit: Circuit::new(),
             link: LinkState::Down,
+            connect_timeout: options.connect_timeout,
             reached: None,
             last_error: None,
             refuses: false,
             mismatch: None,
         };
         let state = Mutex::new(state);
-        Self(Arc::new(Node { address, options, owner, state }))
+        Self(Arc::new(Node { address, options, owner, state, progress: Arc::default() }))
     }
 
     /// Returns the address that was passed to [`NodePool::get`].
@@ -272,7 +279,7 @@ impl NodeConnection {
         deadline: Instant,
     ) -> Result<wire::pipeline_reply::Response, CallFailure> {
         let link = self.link(deadline).await?;
-        link.call(cluster, request, deadline).await
+        link.call(cluster, request, deadline.into()).await
     }
 
     /// A channel for calls that are not pipelined (admin, routes); it shares the connection.
@@ -301,7 +308,7 @@ impl NodeConnection {
                 LinkState::Down | LinkState::Connecting(_) => return Reachability::Untried,
             }
         } else if !self.0.owner.stop.is_cancelled() && state.circuit.admit(Instant::now()) == Admission::Probe {
-            state.link = LinkState::Connecting(self.0.connect(None));
+            state.link = LinkState::Connecting(self.0.connect(None, state.connect_timeout));
         }
         let is_recent = state.reached.is_some_and(|reached| reached.elapsed() < FAILOVER_TIME);
         if is_recent { Reachability::Failed } else { Reachability::Unreachable }
@@ -411,12 +418,12 @@ impl Node {
         state.link = LinkState::Down;
         match state.circuit.admit(Instant::now()) {
             Admission::Go => {
-                let connecting = self.connect(channel);
+                let connecting = self.connect(channel, state.connect_timeout);
                 state.link = LinkState::Connecting(connecting.clone());
                 Ok(Acquired::Connecting(connecting))
             }
             Admission::Probe => {
-                state.link = LinkState::Connecting(self.connect(None));
+                state.link = LinkState::Connecting(self.connect(None, state.connect_timeout));
                 Err(self.open(WAIT_MIN))
             }
             Admission::Refused { retry_after } => Err(self.open(retry_after)),
@@ -429,17 +436,17 @@ impl Node {
 
     /// Spawns the task that connects, notifies waiting callers, and reads responses until the stream ends. Given a
     /// `channel`, the task only opens a new stream.
-    fn connect(self: &Arc<Self>, channel: Option<Channel>) -> Connecting {
+    fn connect(self: &Arc<Self>, channel: Option<Channel>, limit: Duration) -> Connecting {
         let (sender, connected) = watch::channel(None);
         let address = self.address.clone();
         let options = self.options.clone();
+        let progress = self.progress.clone();
         let node = Arc::downgrade(self);
         let stop = self.owner.stop.clone();
         self.owner.tasks.spawn(async move {
             let run = async {
                 let began = Instant::now();
-                let limit = options.connect_timeout;
-                let opened = match timeout(limit, open(&address, channel, &options)).await {
+                let opened = match timeout(limit, open(&address, channel, &options, limit, progress)).await {
                     Ok(opened) => opened,
                     Err(_) => Err(format!("no response within {}", words::limit(limit))),
                 };
@@ -473,12 +480,14 @@ fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration)
     match opened {
         Ok(link) => {
             state.circuit.succeeded();
+            state.connect_timeout = node.options.connect_timeout;
             state.link = LinkState::Up(link.clone());
             (state.reached, state.last_error) = (Some(Instant::now()), None);
             state.mismatch = None;
         }
         Err(why) => {
             tracing::debug!(address = %node.address, why, "node is not reachable");
+            state.connect_timeout = next_setup_timeout(state.connect_timeout, took);
             state.fail(Instant::now(), why.clone());
         }
     }
@@ -488,23 +497,30 @@ async fn open(
     address: &Arc<str>,
     channel: Option<Channel>,
     options: &ConnectionOptions,
+    limit: Duration,
+    progress: Arc<AtomicU64>,
 ) -> Result<(Link, Reader), String> {
     let channel = match channel {
         Some(channel) => channel,
-        None => new_channel(address, options).await?,
+        None => new_channel(address, options, limit, &progress).await?,
     };
-    let opened = Link::open(address.clone(), channel, &options.credentials, options.compression).await;
+    let opened = Link::open(address.clone(), channel, &options.credentials, options.compression, progress).await;
     opened.map_err(|status| if speaks_otherwise(&status) { NOT_GRPC.to_owned() } else { describe(&status) })
 }
 
-async fn new_channel(address: &Arc<str>, options: &ConnectionOptions) -> Result<Channel, String> {
-    let pings = Pings { every: options.keepalive_interval, timeout: options.keepalive_timeout, while_idle: false };
+async fn new_channel(
+    address: &Arc<str>,
+    options: &ConnectionOptions,
+    limit: Duration,
+    progress: &Arc<AtomicU64>,
+) -> Result<Channel, String> {
+    let pings = Pings { every: options.keepalive_interval, timeout: options.keepalive_timeout, while_idle: true };
     let user_agent = options.user_agent.as_str();
     if options.credentials.is_set() && !options.tls.is_set() && !is_here(address) {
         return Err(CREDENTIALS_WITHOUT_TLS.to_owned());
     }
     let tls = Some(&options.tls);
-    let settings = Settings { within: Some(options.connect_timeout), pings: Some(pings), user_agent, tls };
+    let settings = Settings { within: Some(limit), pings: Some(pings), user_agent, tls, progress: Some(progress) };
     dial(address, settings).await.map_err(|error| error.to_string())
 }
 

@@ -30,6 +30,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
+use super::receipts::Receipts;
 use crate::admission::Permit;
 use crate::connections::limits::Peer;
 use crate::requests::validate::{self, GrpcTimeout};
@@ -226,8 +227,11 @@ impl KvService for KvApi {
             Ok(CallerPermissions::Free) => Some(0),
             Err(_) => None,
         };
-        let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));
         let (outbound, messages) = mpsc::channel(MESSAGES_UNSENT);
+        if let Some(receipts) = request.extensions().get::<Arc<Receipts>>() {
+            receipts.subscribe(&outbound);
+        }
+        let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));
         let server = self.server.for_client(address);
         let limits = self.limits;
         let stop = self.stop.clone();

@@ -1,11 +1,17 @@
 //! Opens outgoing gRPC connections, with optional TLS and keepalive pings.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::tls::connector::Connector;
+use crate::watchdog::{Watchdog, ping_timeout};
 
 /// The TCP keepalive time, which lets the kernel detect a dead connection that is idle and sends no pings.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
@@ -21,6 +27,8 @@ pub struct Settings<'a> {
     pub user_agent: &'a str,
     /// The TLS connector. The connection is plaintext if this is `None` or not configured yet.
     pub tls: Option<&'a Connector>,
+    /// A counter that grows while bulk data arrives. Needs pings that are also sent while idle.
+    pub progress: Option<&'a Arc<AtomicU64>>,
 }
 
 /// HTTP/2 keepalive settings, to detect dead connections.
@@ -28,9 +36,9 @@ pub struct Settings<'a> {
 pub struct Pings {
     /// The interval between pings.
     pub every: Duration,
-    /// The connection is closed if a ping is not acknowledged within this time.
+    /// The connection is closed if a ping gets no response within this time.
     pub timeout: Duration,
-    /// Whether to ping while no request is in flight.
+    /// Whether to ping while no request is in flight. If so, any received byte counts as the response to a ping.
     pub while_idle: bool,
 }
 
@@ -44,9 +52,7 @@ pub struct DialError(String);
 /// # Errors
 /// Fails if the address is invalid or the connection is not established in time.
 pub fn dial<'a>(address: &'a str, settings: Settings<'a>) -> BoxFuture<'a, Result<Channel, DialError>> {
-    Box::pin(
-        async move { connect(&endpoint(address, settings)?, settings.tls).await.map_err(|error| innermost(&error)) },
-    )
+    Box::pin(async move { connect(&endpoint(address, settings)?, settings).await.map_err(|error| innermost(&error)) })
 }
 
 fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError> {
@@ -57,6 +63,7 @@ fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError
         endpoint = endpoint.connect_timeout(within);
     }
     if let Some(Pings { every, timeout, while_idle }) = settings.pings {
+        let timeout = if while_idle { ping_timeout(timeout) } else { timeout };
         endpoint =
             endpoint.http2_keep_alive_interval(every).keep_alive_timeout(timeout).keep_alive_while_idle(while_idle);
     }
@@ -66,40 +73,88 @@ fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError
     Ok(endpoint)
 }
 
+/// The part of the [`Settings`] that a connector needs to put a [`Watchdog`] on its streams.
+#[derive(Clone)]
+struct Watch {
+    pings: Option<Pings>,
+    grace: Duration,
+    progress: Arc<AtomicU64>,
+}
+
+impl Watch {
+    fn new(settings: Settings<'_>) -> Self {
+        // Without pings, an idle connection is silent.
+        let pings = settings.pings.filter(|pings| pings.while_idle);
+        Self {
+            pings,
+            grace: settings.within.unwrap_or_default(),
+            progress: settings.progress.cloned().unwrap_or_default(),
+        }
+    }
+
+    fn wrap<S>(self, stream: S) -> TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin,
+    {
+        let Self { pings, grace, progress } = self;
+        let count = move || {
+            progress.fetch_add(1, Ordering::Relaxed);
+        };
+        TokioIo::new(match pings {
+            Some(pings) => Either::Left(Watchdog::new(stream, pings.every, pings.timeout, count).with_grace(grace)),
+            None => Either::Right(stream),
+        })
+    }
+}
+
 #[cfg(not(kv_sim))]
-async fn connect(endpoint: &Endpoint, tls: Option<&Connector>) -> Result<Channel, tonic::transport::Error> {
-    let Some(tls) = tls.filter(|tls| tls.is_set()) else { return endpoint.connect().await };
-    match secured::connect(endpoint, tls).await {
-        Err(error) if tls.may_be_plain() && secured::speaks_no_tls(&error) => endpoint.connect().await,
+async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel, tonic::transport::Error> {
+    let Some(tls) = settings.tls.filter(|tls| tls.is_set()) else {
+        return tcp::connect(endpoint, settings, None).await;
+    };
+    match tcp::connect(endpoint, settings, Some(tls)).await {
+        Err(error) if tls.may_be_plain() && tcp::speaks_no_tls(&error) => tcp::connect(endpoint, settings, None).await,
         connected => connected,
     }
 }
 
 #[cfg(not(kv_sim))]
-mod secured {
+mod tcp {
     use std::error::Error;
     use std::io;
 
     use hyper_util::client::legacy::connect::HttpConnector;
-    use hyper_util::rt::TokioIo;
+    use tokio_util::either::Either;
     use tonic::transport::{Channel, Endpoint, Uri};
     use tower::ServiceExt as _;
 
-    use super::TCP_KEEPALIVE;
+    use super::{Settings, TCP_KEEPALIVE, Watch};
     use crate::tls::connector::{Connector, HandshakeError};
 
-    pub(super) async fn connect(endpoint: &Endpoint, tls: &Connector) -> Result<Channel, tonic::transport::Error> {
+    pub(super) async fn connect(
+        endpoint: &Endpoint,
+        settings: Settings<'_>,
+        tls: Option<&Connector>,
+    ) -> Result<Channel, tonic::transport::Error> {
+        if tls.is_none() && settings.pings.is_none() {
+            return endpoint.connect().await;
+        }
         let mut sockets = HttpConnector::new();
-        let tls = tls.clone();
         sockets.set_nodelay(true);
         sockets.set_keepalive(Some(TCP_KEEPALIVE));
+        // Divides the time among the addresses of a name.
+        sockets.set_connect_timeout(settings.within);
+        let (tls, watch) = (tls.cloned(), Watch::new(settings));
         let connector = tower::service_fn(move |uri: Uri| {
-            let sockets = sockets.clone();
-            let tls = tls.clone();
+            let (sockets, tls, watch) = (sockets.clone(), tls.clone(), watch.clone());
             async move {
                 let host = uri.host().unwrap_or_default().to_owned();
-                let stream = sockets.oneshot(uri).await.map_err(io::Error::other)?;
-                tls.connect(&host, stream.into_inner()).await.map(TokioIo::new)
+                let socket = sockets.oneshot(uri).await.map_err(io::Error::other)?.into_inner();
+                let stream = match tls {
+                    Some(tls) => Either::Left(Box::new(tls.connect(&host, socket).await?)),
+                    None => Either::Right(socket),
+                };
+                Ok::<_, io::Error>(watch.wrap(stream))
             }
         });
         endpoint.connect_with_connector(connector).await
@@ -114,12 +169,16 @@ mod secured {
 }
 
 #[cfg(kv_sim)]
-async fn connect(endpoint: &Endpoint, _: Option<&Connector>) -> Result<Channel, tonic::transport::Error> {
-    let connector = tower::service_fn(|uri: tonic::transport::Uri| async move {
-        let host = uri.host().ok_or(std::io::ErrorKind::InvalidInput)?.to_owned();
-        let port = uri.port_u16().ok_or(std::io::ErrorKind::InvalidInput)?;
-        let stream = turmoil::net::TcpStream::connect((host, port)).await?;
-        Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(stream))
+async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel, tonic::transport::Error> {
+    let watch = Watch::new(settings);
+    let connector = tower::service_fn(move |uri: tonic::transport::Uri| {
+        let watch = watch.clone();
+        async move {
+            let host = uri.host().ok_or(std::io::ErrorKind::InvalidInput)?.to_owned();
+            let port = uri.port_u16().ok_or(std::io::ErrorKind::InvalidInput)?;
+            let stream = turmoil::net::TcpStream::connect((host, port)).await?;
+            Ok::<_, std::io::Error>(watch.wrap(stream))
+        }
     });
     endpoint.connect_with_connector(connector).await
 }

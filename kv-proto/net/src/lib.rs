@@ -8,3 +8,4 @@ pub mod dial;
 pub mod listen;
 pub mod tls;
 pub mod pacer;
+pub mod watchdog;

@@ -13,8 +13,8 @@ use kv_proto::errors::{Explained, ServiceError};
 use tokio::time::Instant;
 use tonic::Code;
 
+use crate::connection::timeouts::doubled;
 use crate::connection::{CallFailure, ConnectionError};
-use crate::retry::doubled;
 
 /// How long unreachable nodes may take to contradict the evidence: longer than a restart or an election.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);

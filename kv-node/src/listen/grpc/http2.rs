@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kv_net::pacer::Pacer;
 use kv_net::tls::authority::Holder;
+use kv_net::watchdog::{Watchdog, ping_timeout};
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,6 +30,7 @@ use tonic::transport::server::Connected as _;
 use crate::config::Config;
 use crate::connections::Connection;
 use crate::connections::keepalive::Keepalive;
+use crate::services::receipts::{self, Receipts};
 
 /// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
 /// the others. Multiplied by [`Config::connection_limit`], it bounds the unread data that clients can make a node
@@ -70,7 +72,7 @@ impl Http2Server {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(FRAME_BYTES_MAX)
-            .keep_alive_timeout(keepalive.timeout)
+            .keep_alive_timeout(ping_timeout(keepalive.timeout))
             .max_header_list_size(HEADER_LIST_BYTES_MAX)
             .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
             // This limit counts over a connection's whole life, which may be months.
@@ -112,9 +114,15 @@ impl Http2Server {
         let routes = self.routes.clone();
         let is_starting = Arc::new(AtomicBool::new(is_paced));
         let awaits_request = Arc::clone(&is_starting);
+        let receipts = Arc::new(Receipts::default());
+        let sender = Arc::clone(&receipts);
+        let connection = Watchdog::new(connection, ping_interval, self.keepalive.timeout, move || sender.send());
         let service = service_fn(move |mut request: Request<Incoming>| {
             awaits_request.store(false, Ordering::Relaxed);
             request.extensions_mut().insert(peer.clone());
+            if request.headers().contains_key(receipts::METADATA) {
+                request.extensions_mut().insert(Arc::clone(&receipts));
+            }
             routes.clone().call(request.map(Body::new))
         });
         let builder = self.builder.keep_alive_interval(ping_interval).clone();

@@ -1,0 +1,251 @@
+//! The unanswered calls of one stream, and their deadlines.
+//!
+//! Invariants: a call ends by the limit of its [`CallDeadline`]. Until then, it does not time out while bulk data moves
+//! on its connection, because the call or its response may be waiting behind that data.
+//!
+//! Not here: sending and receiving (`pipeline`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use kv_proto::errors::{Explained, ServiceError};
+use kv_proto::pb::v1::{PipelineCall, PipelineReply, pipeline_reply};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep_until};
+use tonic::Code;
+
+use super::error::{CallFailure, ConnectionError};
+
+pub(super) type CallResult = Result<pipeline_reply::Response, CallFailure>;
+
+/// Why a stream ended.
+#[derive(Clone, Debug)]
+pub(crate) struct Closed {
+    /// Whether the stream failed, as opposed to an orderly end.
+    pub(crate) failed: bool,
+    pub(crate) why: String,
+    pub(crate) at: Instant,
+}
+
+/// When a call times out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallDeadline {
+    pub(crate) at: Instant,
+    /// The time that the call gains whenever it is due and its connection has made progress.
+    pub(crate) extension: Duration,
+    /// The latest time to which `at` may move.
+    pub(crate) limit: Instant,
+}
+
+impl From<Instant> for CallDeadline {
+    /// A deadline that never moves.
+    fn from(at: Instant) -> Self {
+        Self { at, extension: Duration::ZERO, limit: at }
+    }
+}
+
+struct PendingCall {
+    sent: bool,
+    deadline: CallDeadline,
+    /// The connection's progress when the call started or was last extended.
+    progress: u64,
+    answer: oneshot::Sender<CallResult>,
+}
+
+impl PendingCall {
+    /// Extends a call that is due if its connection has made progress, and returns whether it has time left.
+    fn keep_alive(&mut self, now: Instant, progress: u64) -> bool {
+        if self.deadline.at <= now && self.progress != progress {
+            self.progress = progress;
+            self.deadline.at = self.deadline.limit.min(now + self.deadline.extension);
+        }
+        self.deadline.at > now
+    }
+}
+
+#[derive(Default)]
+struct State {
+    waiting: HashMap<u64, PendingCall>,
+    /// When the reader next checks for timeouts: no later than the earliest deadline.
+    next_timeout: Option<Instant>,
+    closed: Option<Closed>,
+}
+
+/// The unanswered calls of one stream.
+pub(crate) struct Calls {
+    pub(super) address: Arc<str>,
+    state: Mutex<State>,
+    /// Grows while bulk data moves on the connection, in either direction.
+    progress: Arc<AtomicU64>,
+    /// Wakes the reader when a new call has the earliest deadline.
+    deadline_changed: Notify,
+}
+
+impl Calls {
+    pub(super) fn new(address: Arc<str>, progress: Arc<AtomicU64>) -> Self {
+        Self { address, state: Mutex::default(), progress, deadline_changed: Notify::new() }
+    }
+
+    pub(super) fn closed(&self) -> Option<Closed> {
+        self.state.lock().closed.clone()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.state.lock().waiting.len()
+    }
+
+    pub(super) fn enter(
+        &self,
+        id: u64,
+        deadline: CallDeadline,
+        answer: oneshot::Sender<CallResult>,
+    ) -> Result<(), ConnectionError> {
+        let is_first = {
+            let mut state = self.state.lock();
+            if let Some(closed) = &state.closed {
+                return Err(self.lost(closed, false));
+            }
+            let progress = self.progress.load(Ordering::Relaxed);
+            state.waiting.insert(id, PendingCall { sent: false, deadline, progress, answer });
+            let is_first = state.next_timeout.is_none_or(|at| deadline.at < at);
+            if is_first {
+                state.next_timeout = Some(deadline.at);
+            }
+            is_first
+        };
+        if is_first {
+            self.deadline_changed.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Unregisters a call. Returns whether it was sent, or `None` if it was not registered.
+    pub(super) fn leave(&self, id: u64) -> Option<bool> {
+        self.state.lock().waiting.remove(&id).map(|waiting| waiting.sent)
+    }
+
+    /// Drops cancelled and expired calls, and marks the rest as sent.
+    pub(super) fn send(&self, calls: &mut Vec<PipelineCall>, now: Instant) {
+        let mut state = self.state.lock();
+        let progress = self.progress.load(Ordering::Relaxed);
+        calls.retain(|call| {
+            let Some(waiting) = state.waiting.get_mut(&call.id) else { return false };
+            waiting.sent = waiting.keep_alive(now, progress);
+            if !waiting.sent {
+                // The call is dropped, so later progress must not extend it.
+                waiting.deadline = waiting.deadline.at.into();
+            }
+            waiting.sent
+        });
+    }
+
+    pub(super) fn complete(&self, replies: Vec<PipelineReply>) {
+        if replies.is_empty() {
+            // A receipt: the node is receiving this client's requests.
+            self.progress.fetch_add(1, Ordering::Relaxed);
+        }
+        let mut answers = Vec::with_capacity(replies.len());
+        {
+            let mut state = self.state.lock();
+            for reply in replies {
+                if let Some(waiting) = state.waiting.remove(&reply.id) {
+                    answers.push((waiting.answer, reply.response));
+                }
+            }
+        }
+        for (answer, response) in answers {
+            // A caller that just gave up does not listen any more.
+            let _ = answer.send(to_answer(response));
+        }
+    }
+
+    /// Fails the calls that have timed out, and returns the earliest remaining deadline.
+    pub(super) fn expire(&self, now: Instant) -> Option<Instant> {
+        let (expired, next_timeout) = {
+            let mut state = self.state.lock();
+            let progress = self.progress.load(Ordering::Relaxed);
+            let expired: Vec<PendingCall> = state
+                .waiting
+                .extract_if(|_, waiting| !waiting.keep_alive(now, progress))
+                .map(|(_, waiting)| waiting)
+                .collect();
+            state.next_timeout = state.waiting.values().map(|waiting| waiting.deadline.at).min();
+            (expired, state.next_timeout)
+        };
+        for PendingCall { sent, answer, .. } in expired {
+            let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
+        }
+        next_timeout
+    }
+
+    /// Fails each call when its time is up.
+    pub(super) async fn keep_deadlines(&self) {
+        loop {
+            match self.expire(Instant::now()) {
+                None => self.deadline_changed.notified().await,
+                Some(at) => tokio::select! {
+                    () = sleep_until(at) => {}
+                    () = self.deadline_changed.notified() => {}
+                },
+            }
+        }
+    }
+
+    pub(crate) fn close(&self, failed: bool, why: String) {
+        let closed = Closed { failed, why, at: Instant::now() };
+        let waiting = {
+            let mut state = self.state.lock();
+            if state.closed.is_some() {
+                return;
+            }
+            state.closed = Some(closed.clone());
+            std::mem::take(&mut state.waiting)
+        };
+        for waiting in waiting.into_values() {
+            let _ = waiting.answer.send(Err(self.lost(&closed, waiting.sent).into()));
+        }
+    }
+
+    fn lost(&self, closed: &Closed, sent: bool) -> ConnectionError {
+        ConnectionError::Lost { address: self.address.clone(), why: closed.why.clone(), sent }
+    }
+}
+
+fn to_answer(response: Option<pipeline_reply::Response>) -> CallResult {
+    match response {
+        Some(pipeline_reply::Response::Failure(failure)) => Err(Explained::from_failure(failure).into()),
+        Some(response) => Ok(response),
+        None => {
+            let message = "the node sent a response type that this client does not support".to_owned();
+            Err(ServiceError::Foreign { code: Code::Unimplemented, message }.into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn progress_extends_a_call_up_to_its_limit_and_silence_ends_it() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let calls = Calls::new(Arc::from("nowhere"), Arc::default());
+        let [mut short, mut long] = [(1, 5), (2, 60)].map(|(id, limit)| {
+            let (sender, answer) = oneshot::channel();
+            let deadline = CallDeadline { at: at(2), extension: Duration::from_secs(2), limit: at(limit) };
+            calls.enter(id, deadline, sender).unwrap();
+            answer
+        });
+        for (now, next) in [(2, 4), (4, 5), (5, 6), (6, 8)] {
+            calls.complete(Vec::new());
+            assert_eq!(calls.expire(at(now)), Some(at(next)));
+        }
+        assert!(short.try_recv().unwrap().is_err() && long.try_recv().is_err());
+        assert_eq!(calls.expire(at(8)), None);
+        assert!(long.try_recv().unwrap().unwrap_err().is_timeout());
+    }
+}
