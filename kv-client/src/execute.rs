@@ -25,12 +25,16 @@ use crate::connection::{
 };
 use crate::core::{Core, header};
 use crate::error::Error;
+use crate::maintenance::is_maintenance;
 use crate::membership::reject_foreign_node;
 use crate::retry::{Attempt, Decision, RetryStep, decide};
 use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
 use crate::scope::Scope;
 use crate::session::{Write, WriteSequencer};
+
+/// The longest first attempt of a maintenance request. It covers a snapshot on disks that take two seconds to sync.
+const MAINTENANCE_ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 
 /// The keys by which a request is routed.
 #[derive(Clone, Copy, Debug)]
@@ -147,7 +151,7 @@ impl Scope {
         let mut state = RetryState {
             number: 0,
             reauthentications: 0,
-            attempt_timeout: self.core.timeouts.attempt,
+            attempt_timeout: self.first_attempt_timeout(operation.deadline),
             outcome: Outcome::NotApplied,
             token: None,
             avoid: None,
@@ -339,6 +343,12 @@ impl Scope {
             Target::Near(_) => Arc::clone(&self.core.sequencer),
             Target::Key(_) | Target::Keys(_) | Target::Spread(_) | Target::Position(_) => Arc::clone(route.sequencer()),
         }
+    }
+
+    /// Maintenance waits longer before it sends a request again: its requests are large, and flow control delays them.
+    fn first_attempt_timeout(&self, deadline: Deadline) -> Duration {
+        let usual = self.core.timeouts.attempt;
+        if is_maintenance() { usual.max((deadline.timeout / 2).min(MAINTENANCE_ATTEMPT_TIMEOUT_MAX)) } else { usual }
     }
 
     fn attempt_deadline(&self, deadline: Deadline) -> Instant {
