@@ -116,6 +116,12 @@ impl ClientBuilder {
         self
     }
 
+    /// Names the program in the `User-Agent` of its requests, as in `billing/1.4`.
+    pub fn user_agent(mut self, name: impl Into<String>) -> Self {
+        self.connection.user_agent = name.into();
+        self
+    }
+
     /// Enables TLS; see [`crate::tls`]. Connections are unencrypted by default.
     pub fn tls(mut self, tls: Connector) -> Self {
         self.connection.tls = tls;

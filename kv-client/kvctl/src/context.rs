@@ -52,13 +52,16 @@ pub(crate) struct Context {
     if_stopped: RefCell<Option<Failure>>,
 }
 
+/// Nodes at their connection limit keep a reserve for this program.
+const USER_AGENT: &str = concat!("kvctl/", env!("CARGO_PKG_VERSION"));
+
 /// Creates a client for the endpoints in `global`. It connects on first use.
 pub(crate) fn client(global: &GlobalOptions, tls: &Connector, credentials: Credentials) -> Result<Client, Failure> {
     let mut client = Client::builder().endpoints(global.endpoints.clone()).keyspace(&global.keyspace);
     if let Some(id) = global.cluster_id.as_deref().filter(|id| !id.is_empty()) {
         client = client.cluster_id(id);
     }
-    let client = client.compression(global.compression == Some(CompressionArg::Zstd));
+    let client = client.user_agent(USER_AGENT).compression(global.compression == Some(CompressionArg::Zstd));
     let client = client.timeout(global.timeout).tls(tls.clone()).credentials(credentials);
     client.build_lazy().map_err(|error| error.read(""))
 }

@@ -41,6 +41,7 @@ use super::target_check;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
 use crate::cluster::editor::EditOptions;
+use crate::connections::limits::NODE_AGENT;
 use crate::node::NodeShared;
 use crate::panics::supervise;
 use crate::time::now_ms;
@@ -71,7 +72,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
         Err(error) => return tracing::warn!(%error, "cannot start the runtime for scheduled backups"),
     };
     runtime.block_on(async {
-        let mut builder = Client::builder().endpoints([shared.config.advertise.clone()]);
+        let mut builder = Client::builder().endpoints([shared.config.advertise.clone()]).user_agent(NODE_AGENT);
         builder = builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone());
         match builder.build_lazy() {
             Ok(client) => {
