@@ -4,7 +4,8 @@
 //! write wakes a dozen threads. Background threads therefore request a small CPU share in long time slices, so that a
 //! thread with a shorter slice preempts them immediately (EEVDF: Stoica, Abdel-Wahab, "Earliest Eligible Virtual
 //! Deadline First", 1995; Linux has per-thread slices since 6.12). Their share is a tenth of a normal thread's, so on a
-//! saturated machine they run ten times slower but do not starve.
+//! saturated machine they run ten times slower but do not starve. While RocksDB has a backlog, its new jobs bypass
+//! these threads (`flow::backlog`).
 //!
 //! These threads must not yield: Linux then charges the whole slice, tenfold at this share. With 100 ms slices and a
 //! yield every few rows, two spinning threads are enough to stop all writes of a cluster.

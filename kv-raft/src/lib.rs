@@ -10,6 +10,7 @@ mod grouping;
 pub mod recovery;
 pub mod state_machine;
 pub mod data_engine;
+pub mod flow;
 pub mod log_store;
 pub mod storage;
 pub mod codec;
@@ -35,4 +36,4 @@ mod direct;
 mod failure;
 mod pins;
 
-pub use kv_env::keys as encryption;
+pub use kv_env::{keys as encryption, release_free_memory};

@@ -115,6 +115,10 @@ pub struct RaftMetrics {
     pub commands: Counter,
     /// Commands refused because a queue was full.
     pub overloaded: Counter,
+    /// Writes that waited for flow control.
+    pub paced_writes: Counter,
+    /// Writes that flow control could not admit in time.
+    pub rejected_paced_writes: Counter,
     /// ReadIndex rounds. Each serves all reads that were waiting.
     pub read_rounds: Counter,
     /// ReadIndex rounds that fell back to openraft because the voters' stored votes did not confirm the leader.
@@ -188,6 +192,11 @@ impl RaftMetrics {
             proposals: counter("kv_proposals", "Log entries proposed to Raft"),
             commands: counter("kv_commands", "Commands in proposed entries"),
             overloaded: counter("kv_proposals_overloaded", "Commands refused because a queue was full"),
+            paced_writes: counter("kv_flow_paced_writes", "Writes that waited for flow control at this leader"),
+            rejected_paced_writes: counter(
+                "kv_flow_rejected_writes",
+                "Writes that flow control could not admit in time",
+            ),
             read_rounds: counter(
                 "kv_read_rounds",
                 "ReadIndex rounds, in which a leader contacts a quorum or a follower contacts its leader",

@@ -48,6 +48,12 @@ impl Environment {
         &self.rocksdb
     }
 
+    /// With a number of threads, RocksDB's new flushes and compactions run in a second pool, which has the priority of
+    /// the first caller. With `None` they return to RocksDB's own pools. Fails if a thread cannot be created.
+    pub fn set_urgent(&self, threads: Option<u16>) -> io::Result<()> {
+        self.files.set_urgent(threads.unwrap_or(0)).map_err(io::Error::other)
+    }
+
     /// Creates a file, or truncates an existing one.
     pub fn create(&self, path: &Path) -> io::Result<FileWriter> {
         self.files.create(bytes(path)).map(FileWriter).map_err(io::Error::other)

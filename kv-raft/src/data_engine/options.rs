@@ -14,6 +14,7 @@ use rocksdb::{
 use super::keys;
 use super::mvcc::gc::{CollectorFactory, EndTimestampFn, Safepoints};
 use crate::background;
+use crate::flow::backlog;
 
 /// The data engine's resource limits.
 #[derive(Clone, Debug)]
@@ -61,15 +62,33 @@ const REPLICA_BUFFERS_BYTES_MAX: usize = 24 << 20;
 /// While there are watchers, change buffers may use an additional 1/N of the write memory.
 const CHANGE_BUFFER_DIVISOR: usize = 4;
 
-/// The memtables per column family before writes stall: one active and three being flushed.
-const MEMTABLES: u16 = 4;
+/// The memtables that fit in their share of the write memory: one active and one being flushed.
+const MEMTABLES: usize = 2;
+
+/// The backlogs at which RocksDB delays or stops the writes of all shards. Flow control acts long before.
+const MEMTABLES_STOP: i32 = 9;
+const LEVEL0_FILES_DELAY: i32 = 96;
+const LEVEL0_FILES_STOP: i32 = 128;
+const DEBT_BYTES_DELAY: usize = 128 << 30;
+
+const _: () = assert!(backlog::MEMTABLES.refuse_from < MEMTABLES_STOP as u64 - 1);
+const _: () = assert!(backlog::LEVEL0_FILES.refuse_from < LEVEL0_FILES_DELAY as u64);
+const _: () = assert!(backlog::DEBT_GIBIBYTES.refuse_from << 30 < DEBT_BYTES_DELAY as u64);
+
+/// One thread flushes. Two can compact, so that a long compaction of a deep level does not block level 0. RocksDB uses
+/// the second only while it has a backlog.
+const BACKGROUND_JOBS_MIN: u16 = 3;
+
+/// A compaction reads ahead in each of its level-0 files. Each buffer gets 1/N of a memtable, up to RocksDB's default.
+const READAHEAD_DIVISOR: usize = 48;
+const READAHEAD_BYTES_MAX: usize = 2 << 20;
 
 /// The number of level-0 files that triggers a compaction. Each compaction rewrites the overlapping part of the next
 /// level, so twice the default halves that cost. Point reads only check more in-memory filters.
 pub(super) const FIRST_LEVEL_FILES: i32 = 8;
 
 /// Below this a flush makes files so small that compaction cannot keep up.
-const MEMTABLE_BYTES_MIN: usize = 1 << 20;
+const MEMTABLE_BYTES_MIN: usize = 2 << 20;
 
 /// Small enough for a point read in one disk access, and large enough to compress.
 const BLOCK_BYTES: usize = 8 << 10;
@@ -78,7 +97,7 @@ const BLOCK_BYTES: usize = 8 << 10;
 const FILTER_BITS: f64 = 10.0;
 
 /// The target SST file size, which gives 16,384 files per terabyte. Recently read files stay open.
-const TABLE_FILE_BYTES: u64 = 64 << 20;
+pub(super) const TABLE_FILE_BYTES: u64 = 64 << 20;
 
 /// Dirty pages are written back in steps of this length, so that a sync at the end has little left to wait for.
 const BYTES_PER_SYNC: u64 = 1 << 20;
@@ -135,6 +154,8 @@ pub(crate) fn database(options: &DataOptions, create: bool, direct: bool) -> Opt
     db.set_enable_write_thread_adaptive_yield(false);
     db.set_max_background_jobs(background_jobs(options));
     db.set_max_open_files(i32::try_from(options.open_files).unwrap_or(i32::MAX));
+    let readahead_bytes = (table_memtable_bytes(options) / READAHEAD_DIVISOR).next_power_of_two();
+    db.set_compaction_readahead_size(readahead_bytes.min(READAHEAD_BYTES_MAX));
     db.set_bytes_per_sync(BYTES_PER_SYNC);
     // Flushed and compacted data is read through our own caches. The page cache would cost up to a tenth of the CPU
     // time of a single client's batches, and would write to disk in bursts.
@@ -173,7 +194,12 @@ pub(crate) fn start_threads(options: &DataOptions) -> io::Result<()> {
 }
 
 fn background_jobs(options: &DataOptions) -> i32 {
-    i32::from(options.background_threads.max(2))
+    i32::from(options.background_threads.max(BACKGROUND_JOBS_MIN))
+}
+
+/// Returns the size of the pool for urgent flushes and compactions. One more thread serves compactions on demand.
+pub(super) fn urgent_threads(options: &DataOptions) -> u16 {
+    options.background_threads.max(BACKGROUND_JOBS_MIN) + 1
 }
 
 /// The column families with their options; one block cache serves all.
@@ -204,16 +230,17 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     blocks.set_block_cache(cache);
     let mut out = Options::default();
     out.set_block_based_table_factory(&blocks);
-    out.set_write_buffer_size(memtable_bytes(options) / usize::from(MEMTABLES / 2));
-    out.set_max_write_buffer_number(i32::from(MEMTABLES));
+    out.set_write_buffer_size(table_memtable_bytes(options));
+    out.set_max_write_buffer_number(MEMTABLES_STOP);
     // lz4 is nearly free in the levels that are rewritten often. The bottom level holds nine tenths of the data, and
     // zstd halves it again.
     out.set_compression_type(DBCompressionType::Lz4);
     out.set_bottommost_compression_type(DBCompressionType::Zstd);
     out.set_target_file_size_base(TABLE_FILE_BYTES);
     out.set_level_zero_file_num_compaction_trigger(FIRST_LEVEL_FILES);
-    out.set_level_zero_slowdown_writes_trigger(FIRST_LEVEL_FILES * 3);
-    out.set_level_zero_stop_writes_trigger(FIRST_LEVEL_FILES * 5);
+    out.set_level_zero_slowdown_writes_trigger(LEVEL0_FILES_DELAY);
+    out.set_level_zero_stop_writes_trigger(LEVEL0_FILES_STOP);
+    out.set_soft_pending_compaction_bytes_limit(DEBT_BYTES_DELAY);
     // Compact the files with the least overlap first, to minimize write amplification.
     out.set_compaction_pri(CompactionPri::MinOverlappingRatio);
     out.set_level_compaction_dynamic_level_bytes(true);
@@ -277,5 +304,10 @@ pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
 
 fn memtable_bytes(options: &DataOptions) -> usize {
     let left = options.write_buffer_bytes - replica_buffers_bytes(options);
-    left.max(MEMTABLE_BYTES_MIN * usize::from(MEMTABLES))
+    left.max(MEMTABLE_BYTES_MIN * MEMTABLES)
+}
+
+/// Returns the size at which a memtable is flushed.
+pub(super) fn table_memtable_bytes(options: &DataOptions) -> usize {
+    memtable_bytes(options) / MEMTABLES
 }

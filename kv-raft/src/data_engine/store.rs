@@ -41,6 +41,7 @@ pub(crate) struct Store {
     db: DB,
     environment: Environment,
     dir: PathBuf,
+    options: DataOptions,
     failure: Failure,
     rows: RowCache,
     write_buffer: WriteBufferBudget,
@@ -96,6 +97,7 @@ impl Store {
             db,
             environment,
             dir: dir.to_owned(),
+            options: options.clone(),
             failure: Failure::default(),
             rows,
             write_buffer,
@@ -182,6 +184,10 @@ impl Store {
     /// Returns the data directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    pub(super) fn options(&self) -> &DataOptions {
+        &self.options
     }
 
     pub(super) fn environment(&self) -> &Environment {

@@ -21,14 +21,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::FrameKind;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::Replica;
-use super::quorum::has_majority;
+use super::quorum::{has_majority, node_of};
 use crate::transport;
 use crate::types::Membership;
 
@@ -132,7 +131,7 @@ impl Replica {
             leads.then(|| Arc::clone(&metrics.membership_config))?
         };
         let membership = membership.membership();
-        let node_of = |voter| membership.get_node(&voter).map(|member| NodeId(member.node));
+        let node_of = |voter| node_of(membership, voter);
         let slow = self.reads.slow_voters().next_round();
         let mut round = QuorumRound::new(membership, self.replica.0, |voter| {
             let round_trip = node_of(voter).and_then(|node| self.context.transport.round_trip(node));

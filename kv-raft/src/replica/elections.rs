@@ -19,12 +19,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_proto::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
 use super::Replica;
-use super::quorum::has_majority;
+use super::quorum::{has_majority, node_of};
 use crate::clock::millis;
 use crate::timing::sync_allowance;
 use crate::types::Membership;
@@ -99,8 +98,7 @@ impl Replica {
     fn delay_after_restart(&self) -> Option<Duration> {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let membership = membership.membership();
-        let is_alive =
-            |voter| membership.get_node(&voter).is_some_and(|at| self.context.transport.alive(NodeId(at.node)));
+        let is_alive = |voter| node_of(membership, voter).is_some_and(|node| self.context.transport.alive(node));
         let former_leader = self.log.vote().map(|vote| vote.leader_id.node_id);
         let timeouts = timeouts_after_restart(membership, self.replica.0, former_leader, is_alive)?;
         Some(self.context.timing.election_max * timeouts)
@@ -113,7 +111,7 @@ impl Replica {
         let transport = &self.context.transport;
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let membership = membership.membership();
-        let sync_time = |voter| transport.sync_time(NodeId(membership.get_node(&voter)?.node));
+        let sync_time = |voter| transport.sync_time(node_of(membership, voter)?);
         let own = self.replica.0;
         let majority = majority_sync_time(membership, own, sync_time);
         let awaited = match vote.leader_id.node_id {

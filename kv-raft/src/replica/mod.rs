@@ -21,10 +21,14 @@ mod purge;
 mod orphan_logs;
 
 mod proposals;
+mod proposal_queue;
 mod entry;
 
 mod completions;
 mod slow_replies;
+
+mod pacing;
+mod bulk_window;
 
 mod reads;
 
@@ -80,6 +84,7 @@ pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults};
 pub use self::context::{ContextParts, DiskSpace, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
+pub use self::pacing::PacedWrite;
 pub use self::reads::ReadMode;
 pub use self::replica_set::Listing;
 
@@ -128,6 +133,7 @@ pub struct Replica {
     raft: Opaque<openraft::Raft<ShardRaft, StateMachine>>,
     this: Weak<Self>,
     proposals: Proposals,
+    bulk_window: parking_lot::Mutex<bulk_window::BulkWindow>,
     reads: Reads,
     load: Load,
     log: LogStore,
@@ -212,6 +218,7 @@ impl Replica {
             raft: Opaque::new(raft),
             this: Weak::clone(this),
             proposals: Proposals::default(),
+            bulk_window: parking_lot::Mutex::default(),
             reads: Reads::default(),
             load: Load::default(),
             log,

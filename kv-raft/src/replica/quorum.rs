@@ -149,6 +149,11 @@ fn is_silent_at(polls: u32) -> bool {
     polls.checked_sub(CERTAIN).is_some_and(|polls| (polls / PERIOD_POLLS).is_multiple_of(2))
 }
 
+/// Returns the node that hosts a member.
+pub(super) fn node_of(membership: &Membership, member: u64) -> Option<NodeId> {
+    membership.get_node(&member).map(|member| NodeId(member.node))
+}
+
 /// Returns whether `counts` selects a majority of the voters, in both sets during joint consensus.
 pub(super) fn has_majority(membership: &Membership, counts: impl Fn(u64) -> bool) -> bool {
     let mut sets = membership.get_joint_config().iter();

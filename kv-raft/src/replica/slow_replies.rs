@@ -1,7 +1,8 @@
-//! Keeps the replies of slow log entries for a few seconds, so that a retry is answered without another entry.
+//! Keeps the replies of slow log entries and of large commands, so that a retry is not logged again.
 //!
 //! A client abandons an attempt after a timeout. If a commit takes longer than that, every retry would be logged again
-//! and abandoned in its turn. The retry instead waits in the proposal queue behind its original, and gets its reply.
+//! and abandoned in its turn. The retry instead waits in the proposal queue behind its original, and gets its reply. A
+//! prepared transaction may have ended since, so a repeated prepare becomes an inquiry, which has no payload.
 //!
 //! Invariants: only final replies are kept, and only for the write with the same shard, client and sequence number; a
 //! missing reply costs only a log entry, because the session table deduplicates too; memory is bounded per node.
@@ -9,21 +10,27 @@
 //! Not here: exactly-once semantics (`state_machine::session`).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::ids::ShardId;
+use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 
 use crate::command::{Command, EncodedCommand, Operation, Reply};
-use crate::transaction::TransactionId;
+use crate::transaction::{Step, TransactionId};
 
 /// An entry is slow if a command in it has waited this long. No reasonable attempt timeout is shorter.
-pub(super) const SLOW_ENTRY: Duration = Duration::from_millis(250);
+const SLOW_ENTRY: Duration = Duration::from_millis(250);
 
-/// How long a reply is kept: longer than a client pauses between attempts.
-const KEEP_FOR: Duration = Duration::from_secs(10);
+/// A command of this size may have used up its attempt on the way to the node, however quick its commit.
+const LARGE_COMMAND_BYTES: usize = 64 << 10;
+
+/// How long a reply is kept: longer than the longest attempt, which the retry may need to arrive.
+const KEEP_FOR: Duration = Duration::from_secs(40);
 
 /// The memory limit of all kept replies, and the memory of one besides its values.
 const BYTES_MAX: usize = 4 << 20;
@@ -31,12 +38,26 @@ const REPLY_OVERHEAD_BYTES: usize = 256;
 
 type Write = (ShardId, TransactionId);
 
+/// What replaces a retry.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Retry {
+    /// The reply of its original.
+    Reply(Reply),
+    /// A smaller command with the same result.
+    Instead(EncodedCommand),
+}
+
 /// The replies of a node's recent slow entries.
-#[derive(Default)]
 pub(super) struct SlowReplies {
-    /// Whether any reply is kept. Without slow entries, a write checks only this.
-    has_any: AtomicBool,
+    /// A lower bound on the size of the retries that have a kept reply. Most writes check only this.
+    retry_bytes_min: AtomicUsize,
     kept: Mutex<Kept>,
+}
+
+impl Default for SlowReplies {
+    fn default() -> Self {
+        Self { retry_bytes_min: usize::MAX.into(), kept: Mutex::default() }
+    }
 }
 
 #[derive(Default)]
@@ -47,51 +68,86 @@ struct Kept {
     bytes: usize,
 }
 
-struct KeptReply {
-    reply: Reply,
+enum KeptReply {
+    Applied(Reply),
     /// A refusal describes its command's conditions, so it answers only a retry with these conditions and operations.
-    refused: Option<Bytes>,
-    bytes: usize,
+    Refused {
+        reply: Reply,
+        command: Bytes,
+    },
+    /// A large part of a transaction has prepared. A retry may be divided differently, so its digest must match.
+    Prepared {
+        digest: u64,
+    },
 }
 
 impl SlowReplies {
-    /// Keeps the final replies of an entry's commands.
-    pub(super) fn keep(&self, shard: ShardId, commands: &[EncodedCommand], replies: &[Reply], now: Instant) {
-        let mut kept = self.kept.lock();
-        for (command, reply) in commands.iter().zip(replies) {
+    /// Keeps the final replies of an entry whose first command was queued at `since`, if it may be retried.
+    pub(super) fn keep(
+        &self,
+        shard: ShardId,
+        commands: &[EncodedCommand],
+        replies: &[Reply],
+        since: Instant,
+        now: Instant,
+    ) {
+        let is_slow = now.saturating_duration_since(since) >= SLOW_ENTRY;
+        let bytes_min = if is_slow { 0 } else { LARGE_COMMAND_BYTES };
+        for (command, reply) in commands.iter().zip(replies).filter(|(command, _)| command.bytes() >= bytes_min) {
             let Some(write) = command.session().map(|tag| (shard, tag.transaction())) else { continue };
+            let Some(reply) = KeptReply::of(command, reply, is_slow).filter(|reply| reply.bytes() <= BYTES_MAX) else {
+                continue;
+            };
+            let mut kept = self.kept.lock();
             if kept.replies.contains_key(&write) {
                 continue;
             }
-            let Some(reply) = KeptReply::of(command, reply) else { continue };
-            kept.bytes += reply.bytes;
+            kept.bytes += reply.bytes();
             kept.replies.insert(write, reply);
             kept.expiries.push_back((now + KEEP_FOR, write));
             kept.evict(now);
+            // A retry differs only in a few numbers.
+            self.retry_bytes_min.fetch_min(command.bytes() / 2, Ordering::Release);
         }
-        self.has_any.store(!kept.replies.is_empty(), Ordering::Release);
     }
 
-    /// Returns the reply that an earlier attempt of this command got.
-    pub(super) fn find(&self, shard: ShardId, command: &EncodedCommand, now: Instant) -> Option<Reply> {
-        if !self.has_any.load(Ordering::Acquire) {
+    /// Returns what replaces a command, if an earlier attempt of it got a reply.
+    pub(super) fn find(&self, shard: ShardId, command: &EncodedCommand, now: Instant) -> Option<Retry> {
+        if command.bytes() < self.retry_bytes_min.load(Ordering::Acquire) {
             return None;
         }
-        let write = (shard, command.session()?.transaction());
+        let session = command.session()?;
         let mut kept = self.kept.lock();
         kept.evict(now);
         if kept.replies.is_empty() {
             // Also free the tables.
             *kept = Kept::default();
-            self.has_any.store(false, Ordering::Release);
+            self.retry_bytes_min.store(usize::MAX, Ordering::Release);
         }
-        let found = kept.replies.get(&write)?;
-        let is_retry = match &found.refused {
-            Some(refused) => refused == command.without_session(),
-            None => Command::decode(command.as_bytes()).is_ok_and(|command| command.step().is_none()),
-        };
-        is_retry.then(|| found.reply.clone())
+        let decoded = || Command::decode(command.as_bytes()).ok();
+        match kept.replies.get(&(shard, session.transaction()))? {
+            KeptReply::Applied(reply) => decoded()?.step().is_none().then(|| Retry::Reply(reply.clone())),
+            KeptReply::Refused { reply, command: refused } => {
+                (refused == command.without_session()).then(|| Retry::Reply(reply.clone()))
+            }
+            &KeptReply::Prepared { digest } => {
+                drop(kept);
+                let operations = vec![Operation::Step(Step::Inquire)];
+                let inquiry = Command { session: Some(session), conditions: Vec::new(), operations };
+                (prepare_digest(decoded()?)? == digest).then(|| Retry::Instead(EncodedCommand::new(&inquiry)))
+            }
+        }
     }
+}
+
+/// Returns a digest of the participants, conditions and writes of a prepare, or `None` for any other command.
+fn prepare_digest(mut command: Command<'_>) -> Option<u64> {
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    let Some(Operation::Step(Step::Prepare { began, latest, .. })) = command.operations.first_mut() else {
+        return None;
+    };
+    (*began, *latest, command.session) = (Timestamp(0), Timestamp(0), None);
+    Some(HASHER.hash_one(EncodedCommand::new(&command).as_bytes()))
 }
 
 impl Kept {
@@ -100,23 +156,28 @@ impl Kept {
             && (expiry <= now || self.bytes > BYTES_MAX)
         {
             self.expiries.pop_front();
-            self.bytes -= self.replies.remove(&write).map_or(0, |reply| reply.bytes);
+            self.bytes -= self.replies.remove(&write).map_or(0, |reply| reply.bytes());
         }
     }
 }
 
 impl KeptReply {
     /// Returns `None` unless the reply is final. The steps of a transaction share a sequence number, and the leader
-    /// repeats a refused increment.
-    fn of(encoded: &EncodedCommand, reply: &Reply) -> Option<Self> {
-        let command = Command::decode(encoded.as_bytes()).ok().filter(|command| command.step().is_none())?;
+    /// repeats a refused increment. A digest is worth its cost only after a slow entry.
+    fn of(encoded: &EncodedCommand, reply: &Reply, is_slow: bool) -> Option<Self> {
+        let command = Command::decode(encoded.as_bytes()).ok()?;
+        if command.step().is_some() {
+            let is_kept = matches!(reply, Reply::Prepared(_)) && is_slow && encoded.bytes() >= LARGE_COMMAND_BYTES;
+            return Some(command).filter(|_| is_kept).and_then(prepare_digest).map(|digest| Self::Prepared { digest });
+        }
         let is_increment = matches!(command.operations.first(), Some(Operation::SetCounter { .. }));
-        let (refused, value) = match reply {
-            Reply::Written { .. } | Reply::Otherwise { .. } => (None, None),
-            Reply::Counted { value, .. } => (None, Some(value)),
-            Reply::Refused { current, .. } if !is_increment => {
-                let refused = encoded.as_bytes().slice_ref(encoded.without_session());
-                (Some(refused), current.as_ref().map(|current| &current.value))
+        match reply {
+            Reply::Written { .. } | Reply::Otherwise { .. } | Reply::Counted { .. } => {
+                Some(Self::Applied(reply.clone()))
+            }
+            Reply::Refused { .. } if !is_increment => {
+                let command = encoded.as_bytes().slice_ref(encoded.without_session());
+                Some(Self::Refused { reply: reply.clone(), command })
             }
             Reply::Refused { .. }
             | Reply::SessionStale
@@ -126,21 +187,29 @@ impl KeptReply {
             | Reply::Aborted
             | Reply::ClockAhead { .. }
             | Reply::Moved
-            | Reply::NotOwner { .. } => return None,
-        };
-        let bytes = REPLY_OVERHEAD_BYTES + refused.iter().chain(value).map(Bytes::len).sum::<usize>();
-        (bytes <= BYTES_MAX).then(|| Self { reply: reply.clone(), refused, bytes })
+            | Reply::NotOwner { .. } => None,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        REPLY_OVERHEAD_BYTES
+            + match self {
+                Self::Applied(Reply::Counted { value, .. }) => value.len(),
+                Self::Refused { reply: Reply::Refused { current, .. }, command } => {
+                    command.len() + current.as_ref().map_or(0, |current| current.value.len())
+                }
+                Self::Applied(_) | Self::Refused { .. } | Self::Prepared { .. } => 0,
+            }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use kv_proto::ids::{ClientId, Sequence};
-    use kv_proto::timestamp::Timestamp;
 
     use super::*;
     use crate::command::SessionTag;
-    use crate::transaction::Step;
+    use crate::transaction::Prepared;
 
     const SHARD: ShardId = ShardId(7);
     const PUT: Operation<'_> = Operation::Put { key: b"k", value: b"v" };
@@ -156,15 +225,21 @@ mod tests {
     #[test]
     fn a_retry_gets_the_reply_of_the_same_write_until_it_expires() {
         let (replies, now) = (SlowReplies::default(), Instant::now());
-        replies.keep(SHARD, &[command(1000, 1, PUT), command(1001, 1, PUT)], &[WRITTEN, REFUSED], now);
-        assert_eq!(replies.find(SHARD, &command(1000, 999, PUT), now), Some(WRITTEN));
-        assert_eq!(replies.find(SHARD, &command(1001, 999, PUT), now), Some(REFUSED));
+        replies.keep(
+            SHARD,
+            &[command(1000, 1, PUT), command(1001, 1, PUT)],
+            &[WRITTEN, REFUSED],
+            now - SLOW_ENTRY,
+            now,
+        );
+        assert_eq!(replies.find(SHARD, &command(1000, 999, PUT), now), Some(Retry::Reply(WRITTEN)));
+        assert_eq!(replies.find(SHARD, &command(1001, 999, PUT), now), Some(Retry::Reply(REFUSED)));
         assert_eq!(replies.find(SHARD, &command(1001, 1, Operation::Delete { key: b"k" }), now), None);
         assert_eq!(replies.find(SHARD, &command(1000, 1, Operation::Step(Step::Inquire)), now), None);
         assert_eq!(replies.find(SHARD, &command(1002, 1, PUT), now), None);
         assert_eq!(replies.find(ShardId(8), &command(1000, 1, PUT), now), None);
         assert_eq!(replies.find(SHARD, &command(1000, 1, PUT), now + KEEP_FOR), None);
-        assert!(!replies.has_any.load(Ordering::Acquire));
+        assert_eq!(replies.retry_bytes_min.load(Ordering::Acquire), usize::MAX);
     }
 
     #[test]
@@ -173,16 +248,41 @@ mod tests {
         for (operation, reply) in [(PUT, Reply::Locked), (increment, REFUSED), (Operation::Step(Step::Forget), WRITTEN)]
         {
             let (replies, now) = (SlowReplies::default(), Instant::now());
-            replies.keep(SHARD, &[command(1, 1, operation)], &[reply], now);
-            assert!(!replies.has_any.load(Ordering::Acquire), "{operation:?}");
+            replies.keep(SHARD, &[command(1, 1, operation)], &[reply], now - SLOW_ENTRY, now);
+            assert_eq!(replies.retry_bytes_min.load(Ordering::Acquire), usize::MAX, "{operation:?}");
         }
+    }
+
+    #[test]
+    fn a_quick_entry_keeps_only_the_replies_of_large_commands() {
+        let (replies, now, value) = (SlowReplies::default(), Instant::now(), vec![0; LARGE_COMMAND_BYTES]);
+        let commands = [command(1, 1, PUT), command(2, 1, Operation::Put { key: b"k", value: &value })];
+        replies.keep(SHARD, &commands, &[WRITTEN, WRITTEN], now, now);
+        assert_eq!(commands.map(|command| replies.find(SHARD, &command, now)), [None, Some(Retry::Reply(WRITTEN))]);
+    }
+
+    #[test]
+    fn a_repeated_prepare_becomes_an_inquiry_only_if_it_is_the_same() {
+        let (replies, now, value) = (SlowReplies::default(), Instant::now(), vec![0; LARGE_COMMAND_BYTES]);
+        let inquiry = command(1, 1, Operation::Step(Step::Inquire));
+        let prepare = |participants, key, at| {
+            let step = Step::Prepare { participants, began: Timestamp(at), latest: Timestamp(at) };
+            let operations = vec![Operation::Step(step), Operation::Put { key, value: &value }];
+            EncodedCommand::new(&Command { session: inquiry.session(), conditions: Vec::new(), operations })
+        };
+        let prepared = Prepared { commit: Timestamp(5), otherwise: false, deleted: 0, deleted_otherwise: 0 };
+        replies.keep(SHARD, &[prepare(b"12", b"k", 1)], &[Reply::Prepared(prepared)], now - SLOW_ENTRY, now);
+        assert_eq!(replies.find(SHARD, &prepare(b"13", b"k", 2), now), None);
+        assert_eq!(replies.find(SHARD, &prepare(b"12", b"other", 2), now), None);
+        assert_eq!(replies.find(SHARD, &prepare(b"12", b"k", 2), now), Some(Retry::Instead(inquiry.clone())));
     }
 
     #[test]
     fn the_oldest_replies_are_evicted_at_the_memory_limit() {
         let (replies, now) = (SlowReplies::default(), Instant::now());
         let fitting = u64::try_from(BYTES_MAX / REPLY_OVERHEAD_BYTES).unwrap();
-        (0..=fitting).for_each(|sequence| replies.keep(SHARD, &[command(sequence, 0, PUT)], &[WRITTEN], now));
+        (0..=fitting)
+            .for_each(|sequence| replies.keep(SHARD, &[command(sequence, 0, PUT)], &[WRITTEN], now - SLOW_ENTRY, now));
         let found = [0, 1, fitting].map(|sequence| replies.find(SHARD, &command(sequence, 0, PUT), now).is_some());
         assert_eq!(found, [false, true, true]);
     }

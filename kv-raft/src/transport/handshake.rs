@@ -23,6 +23,7 @@ use super::peers::PeerStreamGuard;
 use super::starts::check_starts;
 use super::{Inner, TRANSPORT_FORMAT, Transport};
 use crate::clock::millis;
+use crate::flow::WriteRates;
 
 /// How often the peers' log positions are persisted. Losing an update matters only if a peer is restored from a copy
 /// made since the last save.
@@ -116,6 +117,7 @@ impl Inner {
     /// Builds a heartbeat. `echo_us` is the send time of the heartbeat that it responds to, or 0.
     pub(super) fn hello(&self, to: NodeId, echo_us: u64) -> Hello {
         let reading = self.clock.read();
+        let [write_rate, bulk_write_rate] = self.peers.own_rates().to_wire();
         Hello {
             cluster_id: self.config.cluster_id.clone(),
             from_node_id: self.config.node.0,
@@ -126,6 +128,8 @@ impl Inner {
             incarnation: self.config.incarnation,
             full: self.is_full(),
             sync_ms: millis(self.own_sync_time()),
+            write_rate,
+            bulk_write_rate,
             position: self.starts.position(),
             sent_us: self.peers.now_us(),
             echo_us,
@@ -192,6 +196,7 @@ impl Inner {
         presence.cell().heard();
         presence.cell().set_full(hello.full);
         presence.cell().set_sync_ms(hello.sync_ms);
+        self.peers.set_rates(Some(presence.cell()), WriteRates::from_wire([hello.write_rate, hello.bulk_write_rate]));
         self.starts.advance(NodeId(hello.from_node_id), presence.incarnation(), hello.position);
     }
 

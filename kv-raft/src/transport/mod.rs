@@ -78,6 +78,7 @@ use self::snapshot::Transfers;
 use self::starts::Starts;
 use crate::clock::{Clock, ClockSample};
 use crate::failure::Failure;
+use crate::flow::WriteRates;
 use crate::grouping::Grouping;
 use crate::log_store::SyncTime;
 use crate::metrics::RaftMetrics;
@@ -284,6 +285,27 @@ impl Transport {
             return Some(self.inner.own_sync_time());
         }
         self.inner.peers.sync_time(node).filter(|_| self.alive(node))
+    }
+
+    /// Returns the rates at which leaders may write to a node, or `None` if the node is not alive.
+    #[must_use]
+    pub fn write_rates(&self, node: NodeId) -> Option<WriteRates> {
+        let peers = &self.inner.peers;
+        if node == self.node() {
+            Some(peers.own_rates())
+        } else {
+            peers.rates(node, self.inner.config.timing.silence())
+        }
+    }
+
+    /// Sets this node's write rates, which heartbeats report to peers.
+    pub(crate) fn set_write_rates(&self, rates: WriteRates) {
+        self.inner.peers.set_rates(None, rates);
+    }
+
+    /// Returns whether any live node limits regular writes.
+    pub(crate) fn is_any_paced(&self) -> bool {
+        self.inner.peers.is_any_paced()
     }
 
     /// Returns the time to allow for one durable write on this node.

@@ -1,5 +1,5 @@
-//! Tracks each peer node's liveness, round trip time, sync time and clock offset. Hibernated shards rely on this
-//! instead of their own heartbeats.
+//! Tracks each peer node's liveness, round trip time, sync time, write rates and clock offset. Hibernated shards rely
+//! on this instead of their own heartbeats.
 //!
 //! Invariants: a node is alive only if it sent a message within the liveness timeout; each process has its own
 //! incarnation number, so even a quick restart is detected; one process at a time represents a node, and others are
@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::clock::{ClockSample, Reading, millis, signed};
+use crate::flow::WriteRates;
 
 /// The live nodes with their incarnations.
 pub type Alive = BTreeMap<NodeId, u64>;
@@ -62,6 +63,7 @@ pub(super) struct PeerCell {
     full: AtomicBool,
     /// The sync time of its log, as it last reported it.
     sync_ms: AtomicU64,
+    rates: Mutex<WriteRates>,
     /// The highest feature level that the peer supports, or 0 if unknown.
     known_level: AtomicU32,
 }
@@ -110,7 +112,7 @@ impl PeerCell {
 
     fn is_taken_with(&self, streams: usize, incarnation: u64, silence: Duration) -> bool {
         let is_other = self.incarnation.load(Ordering::Relaxed) != incarnation;
-        is_other && streams > 0 && self.last_heard().is_some_and(|heard| heard <= silence)
+        is_other && streams > 0 && self.is_alive(silence)
     }
 
     /// Returns whether `incarnation` is the node's current process, or no process is known.
@@ -193,6 +195,10 @@ impl PeerCell {
         self.known_level.store(level, Ordering::Relaxed);
     }
 
+    fn is_alive(&self, silence: Duration) -> bool {
+        self.last_heard().is_some_and(|heard| heard <= silence)
+    }
+
     fn last_heard(&self) -> Option<Duration> {
         let heard = self.heard.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.origin.elapsed().saturating_sub(Duration::from_millis(heard)))
@@ -207,14 +213,17 @@ pub(super) struct Peers {
     compared: watch::Sender<()>,
     /// The longest round trip to a live node, in microseconds.
     farthest: AtomicU64,
+    own_rates: Mutex<WriteRates>,
+    /// Whether this node or a live peer limits regular writes. A race with [`Peers::sweep`] lasts for one heartbeat.
+    is_any_paced: AtomicBool,
 }
 
 impl Peers {
     pub(super) fn new() -> Self {
         let origin = Instant::now();
         let cells = RwLock::default();
-        let (alive, compared) = Default::default();
-        Self { origin, cells, alive, compared, farthest: AtomicU64::new(0) }
+        let (alive, compared, farthest, own_rates, is_any_paced) = Default::default();
+        Self { origin, cells, alive, compared, farthest, own_rates, is_any_paced }
     }
 
     /// The clock by which round trips are measured, in microseconds; never 0.
@@ -244,6 +253,7 @@ impl Peers {
             connected: AtomicBool::new(false),
             full: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
+            rates: Mutex::default(),
             known_level: AtomicU32::new(0),
         };
         Arc::clone(self.cells.write().entry(node).or_insert_with(|| Arc::new(new())))
@@ -275,7 +285,7 @@ impl Peers {
     pub(super) fn round_trip(&self, node: NodeId, silence: Duration) -> Option<Duration> {
         let cells = self.cells.read();
         let cell = cells.get(&node)?;
-        cell.round_trip().filter(|_| cell.last_heard().is_some_and(|heard| heard <= silence))
+        cell.round_trip().filter(|_| cell.is_alive(silence))
     }
 
     pub(super) fn sync_time(&self, node: NodeId) -> Option<Duration> {
@@ -285,8 +295,28 @@ impl Peers {
     /// Returns the longest sync time of the nodes that have sent a message within `silence`.
     pub(super) fn slowest_sync_time(&self, silence: Duration) -> Duration {
         let cells = self.cells.read();
-        let alive = cells.values().filter(|cell| cell.last_heard().is_some_and(|heard| heard <= silence));
+        let alive = cells.values().filter(|cell| cell.is_alive(silence));
         Duration::from_millis(alive.map(|cell| cell.sync_ms.load(Ordering::Relaxed)).max().unwrap_or(0))
+    }
+
+    pub(super) fn own_rates(&self) -> WriteRates {
+        *self.own_rates.lock()
+    }
+
+    pub(super) fn rates(&self, node: NodeId, silence: Duration) -> Option<WriteRates> {
+        self.cells.read().get(&node).filter(|cell| cell.is_alive(silence)).map(|cell| *cell.rates.lock())
+    }
+
+    /// Records the write rates of a peer, or with `None` of this node.
+    pub(super) fn set_rates(&self, peer: Option<&PeerCell>, rates: WriteRates) {
+        *peer.map_or(&self.own_rates, |cell| &cell.rates).lock() = rates;
+        if rates.regular.is_some() {
+            self.is_any_paced.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn is_any_paced(&self) -> bool {
+        self.is_any_paced.load(Ordering::Relaxed)
     }
 
     /// All nodes, in order of their id.
@@ -321,6 +351,11 @@ impl Peers {
     pub(super) fn sweep(&self, silence: Duration) {
         let mut states = self.states();
         states.retain(|state| state.last_heard.is_some_and(|heard| heard <= silence));
+        if self.is_any_paced() {
+            let of_peers = states.iter().filter_map(|state| self.rates(state.node, silence));
+            let is_any_paced = of_peers.chain([self.own_rates()]).any(|rates| rates.regular.is_some());
+            self.is_any_paced.store(is_any_paced, Ordering::Relaxed);
+        }
         let farthest = states.iter().filter_map(|state| state.round_trip).max().unwrap_or_default();
         self.farthest.store(u64::try_from(farthest.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
         let alive: Alive = states.into_iter().map(|state| (state.node, state.incarnation)).collect();

@@ -28,7 +28,7 @@ use crate::contention::lock_queue::{LockTicket, TransactionAge};
 use crate::contention::reservations::RESERVATION_TTL;
 use crate::errors;
 use crate::requests::{self, Keys, validate};
-use crate::serve::{LocalTarget, Server};
+use crate::serve::{LocalTarget, Server, pacing};
 
 /// How long a transaction waits for a younger lock holder, plus [`ROUND_TRIPS`] round trips, before it resolves the
 /// holder. The two may be deadlocked.
@@ -54,10 +54,11 @@ pub(in crate::serve) struct Waiter<'q> {
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
     pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        // Only the slow path releases reservations and serves increments.
+        // Only the slow path releases reservations, serves increments and waits for flow control.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
             || matches!(request, Request::Increment(_))
+            || pacing::is_paced(target, request)
             || is_heartbeat(request)
             || self.is_reserved(request, keys)
             || self.must_yield(target, request, keys)

@@ -1,0 +1,37 @@
+// Chooses the threads on which RocksDB's flushes and compactions run.
+
+#pragma once
+
+#include <atomic>
+#include <memory>
+
+#include "rocksdb/env.h"
+#include "rocksdb/threadpool.h"
+
+namespace kv {
+
+// The pool for new jobs, or null for RocksDB's own pools.
+using UrgentPool = std::atomic<rocksdb::ThreadPool*>;
+
+// RocksDB's own pools have a low priority, which a thread cannot raise again without privileges. Urgent jobs therefore
+// run in a second pool. They cannot be unscheduled, which RocksDB handles like jobs that have already started.
+class SchedulingEnv final : public rocksdb::EnvWrapper {
+ public:
+  SchedulingEnv(std::unique_ptr<rocksdb::Env> base, std::shared_ptr<UrgentPool> urgent)
+      : EnvWrapper(std::move(base)), urgent_(std::move(urgent)) {}
+
+  [[nodiscard]] const char* Name() const override { return "SchedulingEnv"; }
+
+  void Schedule(void (*job)(void*), void* argument, Priority priority, void* tag, void (*unschedule)(void*)) override {
+    if (rocksdb::ThreadPool* pool = urgent_->load()) {
+      pool->SubmitJob([job, argument] { job(argument); });
+    } else {
+      EnvWrapper::Schedule(job, argument, priority, tag, unschedule);
+    }
+  }
+
+ private:
+  std::shared_ptr<UrgentPool> urgent_;
+};
+
+}  // namespace kv

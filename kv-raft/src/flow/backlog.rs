@@ -1,0 +1,266 @@
+//! Derives a node's write rates from its backlog of flushes and compactions. Pure.
+//!
+//! The rate is the headroom below a limit, spread over three times the duration of a recent flush or compaction. For
+//! example, with 30 of 48 level-0 files of 6 MiB and compactions that take 12 s, it is 18 × 6 MiB / 36 s = 3 MiB/s. The
+//! rate thus follows the speed of the machine without a setting. It falls as the backlog grows, so the limit holds even
+//! though every leader uses the whole rate.
+//!
+//! Not here: RocksDB's own limits, which are a backstop beyond these (`data_engine::options`).
+
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+use super::WriteRates;
+
+/// The lowest rate, which keeps small writers and deletions going.
+const RATE_MIN: u64 = 64 << 10;
+
+/// Bulk writes get at least 1/N of the regular rate, so that they always finish.
+const BULK_SHARE_DIVISOR: u64 = 8;
+
+/// The headroom is spread over this many cycles of the background work.
+const HORIZON_CYCLES: u32 = 3;
+
+/// How long flushes and compactions keep their normal priority after the backlog is gone.
+const URGENT_FOR: Duration = Duration::from_secs(10);
+
+/// The factor by which pending compaction bytes exceed the writes that caused them, in a tree of several levels.
+const DEBT_AMPLIFICATION: u64 = 32;
+
+/// The thresholds of one kind of backlog, in its own unit.
+#[derive(Debug)]
+pub(crate) struct Limits {
+    /// Below this no background work is due.
+    idle_below: u64,
+    /// From this on, background work is urgent and bulk writes are paced.
+    bulk_from: u64,
+    /// From this on, regular writes are paced.
+    regular_from: u64,
+    /// The backlog at which bulk writes have no headroom left.
+    bulk_max: u64,
+    /// The backlog at which regular writes have no headroom left.
+    regular_max: u64,
+    /// From this on, the node refuses large appends as a follower.
+    pub(crate) refuse_from: u64,
+    /// The bounds on the duration of a cycle.
+    cycle_min: Duration,
+    cycle_max: Duration,
+}
+
+/// Memtables that wait for a flush.
+pub(crate) const MEMTABLES: Limits = Limits {
+    idle_below: 1,
+    bulk_from: 2,
+    regular_from: 2,
+    bulk_max: 3,
+    regular_max: 4,
+    refuse_from: 5,
+    cycle_min: Duration::from_millis(100),
+    cycle_max: Duration::MAX,
+};
+
+/// Files in level 0.
+pub(crate) const LEVEL0_FILES: Limits = Limits {
+    idle_below: 8,
+    bulk_from: 14,
+    regular_from: 20,
+    bulk_max: 32,
+    regular_max: 48,
+    refuse_from: 64,
+    cycle_min: Duration::from_secs(1),
+    cycle_max: Duration::MAX,
+};
+
+/// Gibibytes of pending compactions. They fall gradually, so their cycle is fixed.
+pub(crate) const DEBT_GIBIBYTES: Limits = Limits {
+    idle_below: 1,
+    bulk_from: 24,
+    regular_from: 32,
+    bulk_max: 64,
+    regular_max: 96,
+    refuse_from: 112,
+    cycle_min: Duration::from_secs(20),
+    cycle_max: Duration::from_secs(20),
+};
+
+/// The work that a node's storage has yet to do, in the column family that has the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    pub(crate) memtables: u64,
+    pub(crate) level0_files: u64,
+    pub(crate) debt_bytes: u64,
+}
+
+/// What a backlog demands of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pressure {
+    pub(crate) rates: WriteRates,
+    /// Whether flushes and compactions need the priority of requests.
+    pub(crate) is_urgent: bool,
+    /// Whether pacing has not sufficed, because a faster quorum sets the rate.
+    pub(crate) is_overwhelmed: bool,
+}
+
+/// One kind of backlog over time. It rises with writes, and falls at the end of each flush or compaction.
+struct Sawtooth {
+    limits: &'static Limits,
+    /// The bytes of writes that add one unit.
+    unit_bytes: u64,
+    level: u64,
+    cycle_start: Instant,
+    last_cycle: Duration,
+}
+
+impl Sawtooth {
+    fn update(&mut self, level: u64, now: Instant) {
+        let previous = std::mem::replace(&mut self.level, level);
+        if level < previous && level <= previous - previous / 4 {
+            self.last_cycle = now.saturating_duration_since(self.cycle_start);
+            self.cycle_start = now;
+        } else if previous < self.limits.idle_below {
+            self.cycle_start = now;
+        }
+    }
+
+    /// Returns the rate that is left below `max`, or `None` while the backlog is below `from`.
+    fn rate(&self, from: u64, max: u64, now: Instant) -> Option<u64> {
+        let cycle = self.last_cycle.max(now.saturating_duration_since(self.cycle_start));
+        let horizon = cycle.clamp(self.limits.cycle_min, self.limits.cycle_max) * HORIZON_CYCLES;
+        let headroom = u128::from(max.saturating_sub(self.level)) * u128::from(self.unit_bytes);
+        (self.level >= from).then(|| u64::try_from(headroom * 1000 / horizon.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+/// Turns successive measurements of the backlog into write rates.
+pub(crate) struct RateController {
+    backlogs: [Sawtooth; 3],
+    urgent_until: Instant,
+}
+
+impl RateController {
+    /// `memtable_bytes` is the amount of writes that one flush holds.
+    pub(crate) fn new(memtable_bytes: u64, now: Instant) -> Self {
+        let sawtooth = |limits, unit_bytes| Sawtooth {
+            limits,
+            unit_bytes,
+            level: 0,
+            cycle_start: now,
+            last_cycle: Duration::ZERO,
+        };
+        let backlogs = [
+            sawtooth(&MEMTABLES, memtable_bytes),
+            sawtooth(&LEVEL0_FILES, memtable_bytes),
+            sawtooth(&DEBT_GIBIBYTES, (1 << 30) / DEBT_AMPLIFICATION),
+        ];
+        Self { backlogs, urgent_until: now }
+    }
+
+    pub(crate) fn update(&mut self, backlog: Backlog, now: Instant) -> Pressure {
+        let levels = [backlog.memtables, backlog.level0_files, backlog.debt_bytes >> 30];
+        self.backlogs.iter_mut().zip(levels).for_each(|(sawtooth, level)| sawtooth.update(level, now));
+        let backlogs = self.backlogs.iter();
+        let regular = backlogs.clone().filter_map(|of| of.rate(of.limits.regular_from, of.limits.regular_max, now));
+        let regular = regular.min();
+        let spare = backlogs.clone().filter_map(|of| of.rate(of.limits.bulk_from, of.limits.bulk_max, now)).min();
+        let bulk = spare.map(|spare| spare.max(regular.unwrap_or(0) / BULK_SHARE_DIVISOR));
+        if bulk.is_some() {
+            self.urgent_until = now + URGENT_FOR;
+        }
+        let at_least_min = |rate: Option<u64>| NonZeroU64::new(rate?.max(RATE_MIN));
+        Pressure {
+            rates: WriteRates { regular: at_least_min(regular), bulk: at_least_min(bulk) },
+            is_urgent: now < self.urgent_until,
+            is_overwhelmed: backlogs.clone().any(|of| of.level >= of.limits.refuse_from),
+        }
+    }
+
+    /// Returns whether background work is due, so that the backlog can change without writes.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.backlogs.iter().any(|of| of.level >= of.limits.idle_below)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flow::WriteClass;
+
+    const MIB: u64 = 1 << 20;
+    const MEMTABLE_BYTES: u64 = 6 * MIB;
+    const STEP: Duration = Duration::from_millis(100);
+
+    fn files(level0_files: u64) -> Backlog {
+        Backlog { level0_files, ..Backlog::default() }
+    }
+
+    /// Models level 0 for an hour. Each compaction takes all files, and also rewrites a base level of 256 MiB. Returns
+    /// the most files, and the share of the time in which a compaction ran.
+    fn simulate(class: WriteClass, leaders: u64, compaction_rate: u64) -> (u64, f64) {
+        let mut now = Instant::now();
+        let mut controller = RateController::new(MEMTABLE_BYTES, now);
+        let (mut level0_bytes, mut most_files, mut busy_steps) = (0, 0, 0_u32);
+        let mut compaction: Option<(u64, u64)> = None;
+        for _ in 0..36_000 {
+            now += STEP;
+            let count = level0_bytes / MEMTABLE_BYTES;
+            most_files = most_files.max(count);
+            let rate = controller.update(files(count), now).rates.of(class);
+            level0_bytes += rate.map_or(u64::MAX, |rate| rate.get() * leaders).min(200 * MIB) / 10;
+            compaction = match compaction {
+                None => (count >= 8).then_some((count * MEMTABLE_BYTES, count * MEMTABLE_BYTES + 256 * MIB)),
+                Some((input, 0)) => {
+                    level0_bytes -= input;
+                    None
+                }
+                Some((input, left)) => Some((input, left.saturating_sub(compaction_rate / 10))),
+            };
+            busy_steps += u32::from(compaction.is_some());
+        }
+        (most_files, f64::from(busy_steps) / 36_000.0)
+    }
+
+    #[test]
+    fn the_backlog_stays_bounded_and_compaction_stays_busy_at_any_speed() {
+        for class in [WriteClass::Regular, WriteClass::Bulk] {
+            for (leaders, compaction_rate) in [(1, 2), (1, 20), (1, 100), (3, 2), (3, 20), (3, 100), (20, 20)] {
+                let (most_files, busy) = simulate(class, leaders, compaction_rate * MIB);
+                let case = format!("{class:?}, {leaders} leaders, {compaction_rate} MiB/s: {most_files} files, {busy}");
+                assert!(most_files < LEVEL0_FILES.refuse_from && busy > 0.9, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_rate_is_the_headroom_over_three_compactions() {
+        let start = Instant::now();
+        let mut controller = RateController::new(MEMTABLE_BYTES, start);
+        assert_eq!(controller.update(files(13), start), Pressure::default());
+        let rates = controller.update(files(30), start + Duration::from_secs(12)).rates;
+        assert_eq!(rates.to_wire(), [3 * MIB, 3 * MIB / BULK_SHARE_DIVISOR]);
+    }
+
+    #[test]
+    fn bulk_writes_are_paced_first_and_no_rate_falls_to_zero() {
+        let now = Instant::now();
+        let pressure = |backlog| RateController::new(MEMTABLE_BYTES, now).update(backlog, now);
+        let early = pressure(files(LEVEL0_FILES.bulk_from));
+        assert!(early.rates.bulk.is_some() && early.rates.regular.is_none() && early.is_urgent);
+        let memtables = Backlog { memtables: MEMTABLES.refuse_from, ..Backlog::default() };
+        let debt = Backlog { debt_bytes: DEBT_GIBIBYTES.refuse_from << 30, ..Backlog::default() };
+        for backlog in [files(LEVEL0_FILES.refuse_from), memtables, debt] {
+            let pressure = pressure(backlog);
+            assert_eq!((pressure.rates.to_wire(), pressure.is_overwhelmed), ([RATE_MIN; 2], true), "{backlog:?}");
+        }
+    }
+
+    #[test]
+    fn background_work_stays_urgent_for_a_while_after_pacing_ends() {
+        let start = Instant::now();
+        let mut controller = RateController::new(MEMTABLE_BYTES, start);
+        controller.update(files(30), start);
+        assert!(controller.is_busy());
+        assert_eq!(controller.update(files(0), start + STEP), Pressure { is_urgent: true, ..Pressure::default() });
+        assert_eq!(controller.update(files(0), start + URGENT_FOR), Pressure::default());
+        assert!(!controller.is_busy());
+    }
+}

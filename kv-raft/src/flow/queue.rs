@@ -1,0 +1,190 @@
+//! A token bucket with fair queueing, which admits writes at a given rate. Pure.
+//!
+//! Every writer gets an equal share of the bytes. A write is ordered by its virtual finish time: the bytes that its
+//! writer will have written with it. A writer that was quiet starts at the current virtual time, so its small write
+//! overtakes all large ones and takes the tokens that they are saving up.
+//!
+//! Invariants: admitted bytes never exceed the tokens earned; the queue and its table of writers are bounded.
+//!
+//! Not here: the rate (`backlog`); waiting (`replica::pacing`).
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+/// The time for which unused tokens are kept.
+const BURST: Duration = Duration::from_millis(100);
+
+/// The most writes that wait. Beyond it, the one that would be admitted last is dropped.
+const WAITING_MAX: usize = 2048;
+
+/// The most writers whose share is remembered.
+const WRITERS_MAX: usize = 4 * WAITING_MAX;
+
+/// The position of a waiting write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket {
+    finish: u64,
+    arrival: u64,
+}
+
+/// The writes that wait for one rate. `W` identifies a writer, and `T` belongs to one write.
+pub(crate) struct FairQueue<W, T> {
+    /// The size and the item of each waiting write.
+    waiting: BTreeMap<Ticket, (u64, T)>,
+    /// The virtual finish time of each writer's last write.
+    finishes: BTreeMap<W, u64>,
+    /// The highest virtual start time of an admitted write.
+    virtual_time: u64,
+    arrivals: u64,
+    tokens: u64,
+    refilled: Instant,
+}
+
+impl<W: Ord, T> FairQueue<W, T> {
+    pub(crate) fn new(now: Instant) -> Self {
+        let (waiting, finishes) = Default::default();
+        Self { waiting, finishes, virtual_time: 0, arrivals: 0, tokens: 0, refilled: now }
+    }
+
+    pub(crate) fn push(&mut self, writer: W, bytes: u64, item: T) -> Ticket {
+        if self.finishes.len() >= WRITERS_MAX {
+            self.finishes.clear();
+        }
+        let finish = self.finishes.entry(writer).or_default();
+        *finish = (*finish).max(self.virtual_time) + bytes;
+        self.arrivals += 1;
+        let ticket = Ticket { finish: *finish, arrival: self.arrivals };
+        self.waiting.insert(ticket, (bytes, item));
+        if self.waiting.len() > WAITING_MAX {
+            self.waiting.pop_last();
+        }
+        ticket
+    }
+
+    /// Removes a write unless it was admitted. The tokens that were saved for it remain for its retry.
+    pub(crate) fn cancel(&mut self, ticket: Ticket) {
+        self.waiting.remove(&ticket);
+    }
+
+    /// Earns the tokens since the last call, and passes each write that they cover to `admit`.
+    pub(crate) fn advance(&mut self, rate: NonZeroU64, now: Instant, mut admit: impl FnMut(T)) {
+        let earned_in =
+            |time: Duration| u64::try_from(u128::from(rate.get()) * time.as_micros() / 1_000_000).unwrap_or(u64::MAX);
+        let earned = earned_in(now.saturating_duration_since(self.refilled));
+        if earned > 0 {
+            self.refilled = now;
+        }
+        let next_bytes = self.waiting.first_key_value().map_or(0, |(_, (bytes, _))| *bytes);
+        let tokens_max = earned_in(BURST).saturating_add(next_bytes).max(self.tokens);
+        self.tokens = self.tokens.saturating_add(earned).min(tokens_max);
+        while let Some(next) = self.waiting.first_entry().filter(|next| next.get().0 <= self.tokens) {
+            let (ticket, (bytes, item)) = next.remove_entry();
+            self.tokens -= bytes;
+            self.virtual_time = self.virtual_time.max(ticket.finish - bytes);
+            admit(item);
+        }
+        if self.waiting.is_empty() {
+            self.finishes.clear();
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Removes all waiting writes.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<W, T> {
+        std::mem::take(&mut self.waiting).into_values().map(|(_, item)| item)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const RATE: NonZeroU64 = NonZeroU64::new(MIB).unwrap();
+    const TICK: Duration = Duration::from_millis(10);
+
+    struct Clocked {
+        queue: FairQueue<u64, u64>,
+        now: Instant,
+    }
+
+    impl Clocked {
+        fn new() -> Self {
+            let now = Instant::now();
+            Self { queue: FairQueue::new(now), now }
+        }
+
+        fn tick(&mut self) -> Vec<u64> {
+            let mut admitted = Vec::new();
+            self.now += TICK;
+            self.queue.advance(RATE, self.now, |writer| admitted.push(writer));
+            admitted
+        }
+    }
+
+    #[test]
+    fn writers_share_the_rate_equally_whatever_their_sizes_and_concurrency() {
+        let writers = [(MIB, 1), (256 << 10, 16), (1 << 10, 64)];
+        let (mut clocked, mut written) = (Clocked::new(), [0; 3]);
+        for (writer, (bytes, concurrency)) in (0..).zip(writers) {
+            (0..concurrency).for_each(|_| _ = clocked.queue.push(writer, bytes, writer));
+        }
+        for _ in 0..12_000 {
+            for writer in clocked.tick() {
+                let index = usize::try_from(writer).unwrap();
+                written[index] += writers[index].0;
+                clocked.queue.push(writer, writers[index].0, writer);
+            }
+        }
+        assert!((118 * MIB..=120 * MIB).contains(&written.iter().sum()), "{written:?}");
+        assert!(written.iter().all(|bytes| (35 * MIB..45 * MIB).contains(bytes)), "{written:?}");
+    }
+
+    #[test]
+    fn a_small_write_never_waits_for_large_ones() {
+        let mut clocked = Clocked::new();
+        (1..=8).for_each(|writer| _ = clocked.queue.push(writer, 2 * MIB, writer));
+        let mut large = 0;
+        for _ in 0..1700 {
+            clocked.queue.push(0, 100, 0);
+            let admitted = clocked.tick();
+            assert_eq!(admitted.first(), Some(&0));
+            large += admitted.len() - 1;
+        }
+        assert_eq!(large, 8);
+    }
+
+    #[test]
+    fn a_write_that_needs_longer_than_its_timeout_is_admitted_on_a_retry() {
+        let mut clocked = Clocked::new();
+        let is_admitted = |_: &u32| {
+            let ticket = clocked.queue.push(1, 4 * MIB, 1);
+            let is_admitted = (0..100).any(|_| !clocked.tick().is_empty());
+            clocked.queue.cancel(ticket);
+            clocked.tick();
+            is_admitted
+        };
+        assert_eq!((1..10).find(is_admitted), Some(5));
+    }
+
+    #[test]
+    fn an_idle_queue_saves_only_a_short_burst() {
+        let mut clocked = Clocked::new();
+        (0..1000).for_each(|_| _ = clocked.tick());
+        (0..100).for_each(|_| _ = clocked.queue.push(1, MIB / 100, 1));
+        assert!((10..=11).contains(&clocked.tick().len()));
+    }
+
+    #[test]
+    fn a_full_queue_drops_writes_of_the_busiest_writer() {
+        let mut clocked = Clocked::new();
+        (0..WAITING_MAX * 2).for_each(|_| _ = clocked.queue.push(1, 100, 1));
+        clocked.queue.push(2, 100, 2);
+        let waiting: Vec<_> = clocked.queue.drain().collect();
+        assert_eq!((waiting.len(), &waiting[..3]), (WAITING_MAX, &[1, 2, 1][..]));
+    }
+}

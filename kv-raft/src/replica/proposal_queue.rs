@@ -1,0 +1,340 @@
+//! The commands that wait for a leader's next log entries, and the decisions about them. Pure.
+//!
+//! Not here: the tasks that propose entries (`proposals`).
+
+use std::collections::{HashSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use kv_proto::limits::BATCH_BYTES_MAX;
+use tokio::time::Instant as Deadline;
+
+use super::completions::Caller;
+use crate::command::EncodedCommand;
+use crate::transaction::TransactionId;
+
+/// The maximum entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining, except
+/// while a large entry is sent and synced.
+const IN_FLIGHT: usize = 2;
+
+/// The bytes in flight from which a second entry is pipelined.
+pub(super) const LARGE_BYTES: usize = 64 << 10;
+
+/// The maximum entry size, unless a single command is larger. An entry then delays the next only briefly, and the 64
+/// entries that openraft reads at once during replay fit in memory for several shards.
+const ENTRY_BYTES_TARGET: usize = 256 << 10;
+
+/// The maximum commands per entry, which bounds the time to apply it.
+const ENTRY_COMMANDS_MAX: usize = 4096;
+
+/// The maximum queued commands per replica: one second's worth at full speed. Longer waits are useless.
+const QUEUE_COMMANDS: usize = 65_536;
+
+/// The maximum queued bytes per replica.
+const QUEUE_BYTES: usize = 64 << 20;
+
+/// The minimum interval between deadline scans, because a scan locks the whole queue.
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A queue whose oldest command is younger than this is a burst, and refuses no command for its length.
+const STANDING_AFTER: Duration = Duration::from_millis(100);
+
+const _: () = assert!(QUEUE_BYTES > 2 * BATCH_BYTES_MAX);
+
+pub(super) struct QueuedCommand {
+    pub(super) command: EncodedCommand,
+    pub(super) caller: Caller,
+    pub(super) since: Instant,
+}
+
+/// What the queue holds for an entry until it lands.
+pub(super) struct InFlight {
+    pub(super) bytes: usize,
+    commands: usize,
+    /// Its writes in [`Queue::pending`].
+    writes: Vec<TransactionId>,
+}
+
+/// Returns how many full entries these commands amount to.
+fn full_entries(bytes: usize, commands: usize) -> f64 {
+    (bytes as f64 / ENTRY_BYTES_TARGET as f64).max(commands as f64 / ENTRY_COMMANDS_MAX as f64)
+}
+
+fn write_id(command: &EncodedCommand) -> Option<TransactionId> {
+    command.session().map(|session| session.transaction())
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) waiting: VecDeque<QueuedCommand>,
+    pub(super) bytes: usize,
+    /// Tasks that propose entries. Invariant: at most [`IN_FLIGHT`].
+    pub(super) in_flight: usize,
+    /// The total size of the entries in flight.
+    in_flight_bytes: usize,
+    /// The writes of the large entries in flight. No entry is proposed beside a small one.
+    pending: HashSet<TransactionId, foldhash::fast::RandomState>,
+    /// How long a full entry takes to commit. The estimate falls immediately and rises slowly.
+    full_entry_time: Duration,
+    /// When to scan the deadlines next: at most [`DEADLINE_POLL_INTERVAL`] after the earliest. `None` if no queued
+    /// command has one.
+    pub(super) next_deadline_scan: Option<Deadline>,
+    /// Whether the entries in flight cannot reach a quorum.
+    pub(super) silent: bool,
+    /// Whether proposals are paused for a leader transfer.
+    pub(super) paused: bool,
+}
+
+impl Queue {
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting.len() >= QUEUE_COMMANDS || self.bytes >= QUEUE_BYTES
+    }
+
+    /// Queues a command. Returns whether its deadline is the earliest.
+    pub(super) fn push(&mut self, waiting: QueuedCommand) -> bool {
+        let deadline = waiting.caller.deadline;
+        let is_first = deadline.is_some_and(|deadline| self.next_deadline_scan.is_none_or(|at| deadline < at));
+        if is_first {
+            self.next_deadline_scan = deadline;
+        }
+        self.bytes += waiting.command.bytes();
+        self.waiting.push_back(waiting);
+        is_first
+    }
+
+    fn pop(&mut self) -> Option<QueuedCommand> {
+        let waiting = self.waiting.pop_front()?;
+        self.bytes -= waiting.command.bytes();
+        if self.waiting.is_empty() {
+            self.next_deadline_scan = None;
+        }
+        Some(waiting)
+    }
+
+    /// Removes and returns the commands whose deadline has passed.
+    pub(super) fn take_late(&mut self, now: Deadline) -> VecDeque<QueuedCommand> {
+        if self.next_deadline_scan.is_none_or(|at| now < at) {
+            return VecDeque::new();
+        }
+        let (late, waiting): (VecDeque<_>, _) = self.waiting.drain(..).partition(|waiting| waiting.caller.is_late(now));
+        self.bytes -= late.iter().map(|waiting| waiting.command.bytes()).sum::<usize>();
+        let first = waiting.iter().filter_map(|waiting| waiting.caller.deadline).min();
+        self.next_deadline_scan = first.map(|first| first.max(now + DEADLINE_POLL_INTERVAL));
+        self.waiting = waiting;
+        late
+    }
+
+    /// Whether an entry may be proposed beside `others` in flight.
+    fn may_propose(&self, others: usize) -> bool {
+        let may_pipeline = || others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES && !self.is_next_a_retry();
+        !self.paused && (others == 0 || may_pipeline())
+    }
+
+    /// Returns whether the next command repeats one in flight. It must wait for that command's reply.
+    fn is_next_a_retry(&self) -> bool {
+        let next = self.waiting.front().filter(|_| !self.pending.is_empty());
+        next.and_then(|next| write_id(&next.command)).is_some_and(|write| self.pending.contains(&write))
+    }
+
+    /// Returns whether the commands ahead would use up more than half of a command's time. Under overload, a command
+    /// that is proposed just before its deadline costs as much as any other, and its client has given up by its commit.
+    pub(super) fn is_too_long_for(&self, deadline: Option<Deadline>, now: Instant) -> bool {
+        let entries = full_entries(self.bytes, self.waiting.len());
+        let is_standing = |oldest: &QueuedCommand| now.saturating_duration_since(oldest.since) >= STANDING_AFTER;
+        entries > IN_FLIGHT as f64
+            && self.waiting.front().is_some_and(is_standing)
+            && deadline.is_some_and(|deadline| {
+                let wait = self.full_entry_time.mul_f64(entries / IN_FLIGHT as f64);
+                wait > deadline.saturating_duration_since(Deadline::now()) / 2
+            })
+    }
+
+    /// Records the end of an entry in flight, with its duration if it was committed.
+    pub(super) fn land(&mut self, InFlight { bytes, commands, writes }: InFlight, taken: Option<Duration>) {
+        let entries = full_entries(bytes, commands);
+        if let Some(taken) = taken.filter(|_| entries >= 0.5) {
+            let time = taken.div_f64(entries);
+            self.full_entry_time = time.min((self.full_entry_time + time) / 2);
+        }
+        self.in_flight_bytes -= bytes;
+        writes.iter().for_each(|write| _ = self.pending.remove(write));
+    }
+
+    /// Returns the next entry's commands, for a task with no entry in flight. On `None` the task must end.
+    pub(super) fn next_entry(&mut self) -> Option<(Vec<QueuedCommand>, InFlight)> {
+        let (taken, bytes) = if self.may_propose(self.in_flight - 1) { self.take() } else { Default::default() };
+        if taken.is_empty() {
+            self.in_flight -= 1;
+            return None;
+        }
+        self.in_flight_bytes += bytes;
+        let tracked = taken.iter().filter(|_| bytes >= LARGE_BYTES);
+        let writes: Vec<_> = tracked.filter_map(|queued| write_id(&queued.command)).collect();
+        self.pending.extend(&writes);
+        let in_flight = InFlight { bytes, commands: taken.len(), writes };
+        Some((taken, in_flight))
+    }
+
+    /// Returns whether the caller must start another proposing task, and counts that task.
+    pub(super) fn begin_another(&mut self) -> bool {
+        let begin = !self.waiting.is_empty() && self.may_propose(self.in_flight);
+        self.in_flight += usize::from(begin);
+        begin
+    }
+
+    pub(super) fn drain(&mut self) -> Vec<QueuedCommand> {
+        std::iter::from_fn(|| self.pop()).collect()
+    }
+
+    /// Dequeues the next entry's commands, skipping cancelled ones, and returns them with their size.
+    fn take(&mut self) -> (Vec<QueuedCommand>, usize) {
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while let Some(next) = self.waiting.front() {
+            let full = bytes + next.command.bytes() > ENTRY_BYTES_TARGET || taken.len() >= ENTRY_COMMANDS_MAX;
+            if (full && !taken.is_empty()) || self.is_next_a_retry() {
+                break;
+            }
+            let Some(next) = self.pop() else { break };
+            if !next.caller.has_gone() {
+                bytes += next.command.bytes();
+                taken.push(next);
+            }
+        }
+        (taken, bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::{ClientId, Sequence};
+
+    use super::*;
+    use crate::command::{Command, Operation, SessionTag};
+    use crate::replica::ProposeResults;
+
+    fn waiting(bytes: usize, caller: Caller) -> QueuedCommand {
+        let value = vec![0; bytes];
+        let operations = vec![Operation::Put { key: b"k", value: &value }];
+        let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
+        QueuedCommand { command, caller, since: Instant::now() }
+    }
+
+    #[test]
+    fn what_waits_together_becomes_one_entry_up_to_its_size() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        for bytes in [10, 10, ENTRY_BYTES_TARGET, 10] {
+            queue.push(waiting(bytes, answers.caller(0, None)));
+        }
+        assert_eq!(queue.take().0.len(), 2, "the large one does not fit with the first two");
+        assert_eq!(queue.take().0.len(), 1, "the large one goes alone");
+        assert_eq!(queue.take().0.len(), 1);
+        assert!(queue.take().0.is_empty());
+        assert_eq!(queue.bytes, 0);
+    }
+
+    #[test]
+    fn a_second_entry_is_proposed_only_beside_a_large_one() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        let push = |queue: &mut Queue, bytes| queue.push(waiting(bytes, answers.caller(0, None)));
+        push(&mut queue, 10);
+        assert!(queue.may_propose(0));
+        queue.in_flight = 1;
+        let (_, small) = queue.next_entry().unwrap();
+        push(&mut queue, LARGE_BYTES);
+        assert!(!queue.may_propose(queue.in_flight), "what comes meanwhile waits for company");
+        queue.land(small, None);
+        let (_, large) = queue.next_entry().unwrap();
+        assert!(large.bytes >= LARGE_BYTES && queue.may_propose(queue.in_flight));
+        queue.in_flight = 2;
+        push(&mut queue, 10);
+        assert!(queue.next_entry().is_some(), "the second task proposes beside the large entry");
+        assert!(!queue.may_propose(queue.in_flight));
+        queue.land(large, None);
+        push(&mut queue, 10);
+        assert!(queue.next_entry().is_none(), "the first leaves what waits to the second, whose entry is small");
+        assert!(queue.next_entry().is_some_and(|(taken, _)| taken.len() == 1));
+    }
+
+    #[test]
+    fn a_retry_is_not_pipelined_beside_its_original() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        let push = |queue: &mut Queue, sequence, bytes| {
+            let (value, sequence) = (vec![0; bytes], Sequence(sequence));
+            let session = Some(SessionTag { client: ClientId(1), sequence, lowest_unfinished: Sequence(1) });
+            let operations = vec![Operation::Put { key: b"k", value: &value }];
+            let command = EncodedCommand::new(&Command { session, conditions: Vec::new(), operations });
+            queue.push(QueuedCommand { command, caller: answers.caller(0, None), since: Instant::now() });
+        };
+        push(&mut queue, 1, LARGE_BYTES);
+        assert!(queue.begin_another());
+        let (_, original) = queue.next_entry().unwrap();
+        push(&mut queue, 2, 10);
+        push(&mut queue, 1, LARGE_BYTES);
+        assert!(queue.begin_another());
+        let (taken, other) = queue.next_entry().unwrap();
+        assert_eq!(taken.len(), 1, "the entry ends before the retry");
+        queue.land(other, None);
+        assert!(queue.next_entry().is_none() && !queue.begin_another());
+        queue.land(original, None);
+        assert!(queue.next_entry().is_some());
+    }
+
+    #[test]
+    fn a_caller_that_has_gone_is_not_proposed() {
+        let (mut queue, gone, answers) = (Queue::default(), ProposeResults::default(), ProposeResults::default());
+        queue.push(waiting(10, gone.caller(0, None)));
+        queue.push(waiting(10, answers.caller(0, None)));
+        drop(gone);
+        assert_eq!(queue.take().0.len(), 1);
+    }
+
+    #[test]
+    fn whose_time_is_up_while_it_waits_is_never_taken() {
+        let (mut queue, answers, now) = (Queue::default(), ProposeResults::default(), Deadline::now());
+        let at = |seconds| now + Duration::from_secs(seconds);
+        let firsts = [2, 1, 3].map(|seconds| queue.push(waiting(10, answers.caller(0, Some(at(seconds))))));
+        assert_eq!(firsts, [true, true, false]);
+        assert!(queue.take_late(at(0)).is_empty());
+        assert_eq!((queue.take_late(at(2)).len(), queue.next_deadline_scan), (2, Some(at(3))));
+        queue.push(waiting(10, answers.caller(0, Some(at(3) + DEADLINE_POLL_INTERVAL / 2))));
+        assert_eq!(
+            (queue.take_late(at(3)).len(), queue.next_deadline_scan),
+            (1, Some(at(3) + DEADLINE_POLL_INTERVAL)),
+            "not at once again"
+        );
+        assert_eq!(queue.take().0.len(), 1);
+        assert_eq!((queue.bytes, queue.next_deadline_scan), (0, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_standing_queue_refuses_a_command_that_would_wait_for_half_of_its_time() {
+        let (mut queue, answers) = (Queue { in_flight: 1, ..Queue::default() }, ProposeResults::default());
+        (0..50).for_each(|_| _ = queue.push(waiting(ENTRY_BYTES_TARGET, answers.caller(0, None))));
+        let (start, in_seconds) =
+            (queue.waiting[0].since, |seconds| Some(Deadline::now() + Duration::from_secs(seconds)));
+        let later = Instant::now() + STANDING_AFTER;
+        let commit = |queue: &mut Queue, millis| {
+            let (_, entry) = queue.next_entry().unwrap();
+            queue.land(entry, Some(Duration::from_millis(millis)));
+        };
+        (0..10).for_each(|_| commit(&mut queue, 100));
+        // 40 entries wait, and two commit in 100 ms.
+        assert!(queue.is_too_long_for(in_seconds(3), later) && !queue.is_too_long_for(in_seconds(5), later));
+        assert!(!queue.is_too_long_for(in_seconds(3), start) && !queue.is_too_long_for(None, later));
+        commit(&mut queue, 10);
+        assert!(!queue.is_too_long_for(in_seconds(1), later), "one quick commit ends the refusals");
+        (0..38).for_each(|_| commit(&mut queue, 5000));
+        assert!(!queue.is_too_long_for(in_seconds(1), later), "a slow disk alone is no overload");
+    }
+
+    #[test]
+    fn a_queue_is_full_by_bytes() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        let mut accepted = 0;
+        while !queue.is_full() {
+            queue.push(waiting(4 << 20, answers.caller(0, None)));
+            accepted += 1;
+        }
+        assert_eq!(accepted, QUEUE_BYTES / (4 << 20));
+    }
+}
