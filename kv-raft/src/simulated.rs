@@ -107,6 +107,8 @@ pub trait World: Send + Sync {
     fn delay(&self, step: Disk) -> Duration;
     /// Returns how far the current node's wall clock is ahead, in milliseconds.
     fn clock_offset_ms(&self) -> i64;
+    /// Returns by how much the current node's periodic timers are shifted, as those of separate processes are.
+    fn tick_phase(&self) -> Duration;
 }
 
 static WORLD: OnceLock<Box<dyn World>> = OnceLock::new();
@@ -140,4 +142,8 @@ pub(crate) async fn disk(step: Disk) {
 
 pub(crate) fn clock_offset_ms() -> i64 {
     WORLD.get().map_or(0, |world| world.clock_offset_ms())
+}
+
+pub(crate) fn tick_phase() -> Duration {
+    WORLD.get().map_or(Duration::ZERO, |world| world.tick_phase())
 }

@@ -20,7 +20,10 @@ static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// Returns the last tick within `delay` from now. A delay that is shorter than a tick is kept as it is.
 #[must_use]
 pub fn deadline(delay: Duration) -> Instant {
-    round_down(*FIRST_TICK, Instant::now(), delay)
+    let first_tick = *FIRST_TICK;
+    #[cfg(kv_sim)]
+    let first_tick = first_tick + crate::simulated::tick_phase();
+    round_down(first_tick, Instant::now(), delay)
 }
 
 /// Sleeps until the [`deadline`] of `delay`.

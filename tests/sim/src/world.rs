@@ -303,4 +303,9 @@ impl kv_raft::simulated::World for World {
     fn clock_offset_ms(&self) -> i64 {
         self.state.lock().seat().map_or(0, |seat| seat.clock_ms)
     }
+
+    fn tick_phase(&self) -> Duration {
+        // No two nodes of a cluster get the same part of a tick of 100 ms.
+        Duration::from_millis(self.state.lock().node().map_or(0, |node| node as u64 * 37 % 100))
+    }
 }
