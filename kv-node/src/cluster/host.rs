@@ -45,7 +45,7 @@ const REOPENED_AT_ONCE: usize = 4;
 /// Delay before a failed reconciliation is retried.
 const RECONCILE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Timeout of one leader transfer at shutdown.
+/// Timeout of one leader transfer at shutdown, besides its durable writes.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The replicas of this node.
@@ -319,7 +319,8 @@ impl Host {
         let led = self.replicas().into_iter().filter(|replica| replica.is_leader()).collect();
         let left = left_after(within, led, |replica: Arc<Replica>| async move {
             let Some(successor) = replica.best_successor() else { return };
-            let result = tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, replica.transfer_leader(successor)).await;
+            let timeout = LEADER_TRANSFER_TIMEOUT + self.context.transport().slowest_write() * 2;
+            let result = tokio::time::timeout(timeout, replica.transfer_leader(successor)).await;
             let error = match result {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),

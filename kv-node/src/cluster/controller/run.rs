@@ -81,8 +81,11 @@ const SPLIT_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent steps on Raft groups.
 const STEPS_AT_ONCE: usize = 8;
 
-/// Longest wait for one step on a group.
+/// Longest wait for one step on a group, besides its durable writes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The most durable writes of a step: a change of voters commits two entries, behind one that is in flight.
+const STEP_WRITES: u32 = 3;
 
 const SNAPSHOT_PINNED: &str =
     "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
@@ -358,7 +361,7 @@ impl Controller {
     async fn split(&mut self, records: &Records, split: &AutoSplit) -> Option<Step> {
         let step = WireStep::FindSplitKey(FindSplitKeyStep { by_load: split.by_load });
         let request = self.request(split.shard, split.epoch, step);
-        let found = self.peers.replica_step(NodeId(split.leader_node), request, STEP_TIMEOUT).await;
+        let found = self.peers.replica_step(NodeId(split.leader_node), request, self.step_timeout()).await;
         let begun = found.and_then(|found| splits::at(records, split.shard, &found.split_key)).and_then(|at| {
             let request = SplitShardRequest { shard_id: split.shard, at, epoch: split.epoch };
             splits::split(records, &request, &split.why, now_ms())
@@ -396,7 +399,11 @@ impl Controller {
 
     async fn boundary(&self, step: &Merge, source: &Shard) -> Result<MergeBoundary, ServiceError> {
         let ask = |side: &MergeParticipant, wire: WireStep| {
-            self.peers.replica_step(NodeId(side.leader_node), self.request(side.shard, side.epoch, wire), STEP_TIMEOUT)
+            self.peers.replica_step(
+                NodeId(side.leader_node),
+                self.request(side.shard, side.epoch, wire),
+                self.step_timeout(),
+            )
         };
         let together_bytes = if step.is_hashed { u32::try_from(SLOT_PREFIX_BYTES).unwrap_or(0) } else { 0 };
         let takers_range_epoch = step.target.range_epoch;
@@ -426,10 +433,14 @@ impl Controller {
         Ok(MergeBoundary { end, target_epoch, source_epoch, refusal })
     }
 
+    fn step_timeout(&self) -> Duration {
+        STEP_TIMEOUT + self.host.context().transport().slowest_write() * STEP_WRITES
+    }
+
     /// Verifies that the group has committed the removal of the replicas that are about to leave the catalog.
     async fn check(&self, check: &GroupCheck) -> Result<(), String> {
         let request = self.request(check.shard, check.epoch, WireStep::Report(ReportStep {}));
-        let response = self.peers.replica_step(NodeId(check.leader_node), request, STEP_TIMEOUT).await;
+        let response = self.peers.replica_step(NodeId(check.leader_node), request, self.step_timeout()).await;
         let leader = response.map_err(|error| error.to_string())?.leader.unwrap_or_default();
         let named = leader.voter_replica_ids.iter().chain(&leader.learner_replica_ids);
         match named.into_iter().find(|replica| check.gone.contains(replica)) {
@@ -444,7 +455,7 @@ impl Controller {
         let GroupStep { shard, epoch, leader_node, .. } = step;
         tracing::info!(%step, "step");
         let request = self.request(shard, epoch, wire(&step.kind));
-        if let Err(error) = self.peers.replica_step(NodeId(leader_node), request, STEP_TIMEOUT).await {
+        if let Err(error) = self.peers.replica_step(NodeId(leader_node), request, self.step_timeout()).await {
             tracing::info!(%step, %error, "step failed; the next round retries");
             return matches!(step.kind, GroupStepKind::TransferLeader { .. }).then_some(shard);
         }
