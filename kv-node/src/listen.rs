@@ -9,6 +9,8 @@ mod gate;
 pub mod http;
 pub mod redis;
 mod decompress;
+mod partial_messages;
+mod elements;
 mod overdue;
 mod unsent;
 

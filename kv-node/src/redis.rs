@@ -16,6 +16,7 @@ mod frontend;
 mod expired;
 mod sweep;
 mod job_batches;
+mod progress;
 mod observations;
 mod deliver;
 mod reads;
@@ -36,8 +37,8 @@ use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
+use kv_redis::{BufferBudgets, Frontend};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -51,15 +52,19 @@ use crate::panics::supervise;
 use crate::serve::Server;
 use crate::watch::Feeds;
 
-/// How long a job is retried. It outlasts a few elections, because many Redis clients never retry.
+/// How long a job is retried while its queue makes no progress. It outlasts a few elections, because many Redis clients
+/// never retry.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The additional time for a job that is making progress, such as a long script or a staged transaction.
 const LARGE_JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The budget for large requests, as a multiple of the node's request budget. With the default settings it holds the
-/// largest request twice, because a request is briefly charged both as input and as a job.
+/// The most memory for one request, as a multiple of the node's request budget. With the default settings, a job of half
+/// this size is the largest that Redis clients may send.
 const LARGE_REQUESTS_FACTOR: u64 = 5;
+
+/// More than a budget adds to the size of a job.
+const PERMIT_OVERHEAD_BYTES_MAX: u64 = 4 << 10;
 
 /// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -71,12 +76,16 @@ pub struct Redis {
     jobs: Queues<job_batches::QueuedJob>,
     /// Job batches that wait for the next round of a shard that this node leads.
     job_batches: Queues<rounds::QueuedBatch>,
-    /// The memory budget for jobs. It is separate from the node's request budget, which the jobs' writes need.
+    /// The memory budget for jobs that arrive over gRPC. It is separate from the node's request budget, which the jobs'
+    /// writes need.
     budget: Arc<Admission>,
-    /// The memory budget for connection buffers. It is separate so that clients that do not read cannot starve jobs.
-    buffers: Arc<Admission>,
-    /// The memory budget for large requests and jobs. It is separate so that they cannot starve ordinary ones.
+    /// The same for large jobs. It is separate so that they cannot starve ordinary ones.
     large_requests: Arc<Admission>,
+    /// Counts the jobs of Redis connections. It refuses none, because connections wait for `buffers` instead.
+    queued: Arc<Admission>,
+    buffers: BufferBudgets,
+    /// The node's `request_bytes_max`.
+    request_bytes: u64,
     large_rounds: LargeRounds,
     queue_threads: Threads,
     unqueued_threads: Threads,
@@ -92,17 +101,25 @@ impl Redis {
     #[must_use]
     pub fn new(server: Server) -> Arc<Self> {
         let request_bytes = server.shared().config.memory().requests;
-        let [budget, buffers, large_requests] = [1, 1, LARGE_REQUESTS_FACTOR]
-            .map(|factor| Arc::new(Admission::new(u32::MAX, request_bytes.saturating_mul(factor))));
+        let large_bytes = request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR);
+        let [budget, large_requests, queued] =
+            [request_bytes, large_bytes, u64::MAX].map(|bytes| Arc::new(Admission::new(u32::MAX, bytes)));
+        let buffers =
+            BufferBudgets::new(request_bytes as usize, (large_bytes as usize).saturating_add(LARGE_REQUEST_BYTES));
         let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
         Arc::new(Self {
-            large_rounds: LargeRounds::new(server.shared().config.large_command_budget()),
+            large_rounds: LargeRounds::new(
+                server.shared().config.large_command_budget(),
+                server.shared().config.memory_budget(),
+            ),
             server,
             jobs,
             job_batches,
             budget,
+            queued,
             buffers,
+            request_bytes,
             large_requests,
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
@@ -138,9 +155,18 @@ impl Redis {
         self.server.shared()
     }
 
-    /// Charges jobs of this size to their memory budget.
+    /// Charges jobs of this size that arrived over gRPC to their memory budget.
     fn reserve(&self, bytes: usize) -> Result<Permit, ServiceError> {
+        // A sender retries for as long as the node is overloaded, so jobs that can never fit get another error.
+        check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) - PERMIT_OVERHEAD_BYTES_MAX)?;
         if bytes > LARGE_REQUEST_BYTES { &self.large_requests } else { &self.budget }.admit(bytes as u64)
+    }
+
+    /// Counts a job of a Redis connection, unless it is too large for this node.
+    fn count_queued(&self, bytes: usize) -> Result<Permit, ServiceError> {
+        check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) / 2 + LARGE_REQUEST_BYTES as u64)?;
+        // One large job must not throttle all pipelines.
+        self.queued.admit(bytes.min(LARGE_REQUEST_BYTES) as u64)
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
@@ -182,6 +208,15 @@ impl Redis {
 
 /// The node setting that corresponds to `notify-keyspace-events`.
 pub const NOTIFICATIONS: &str = "redis_notifications";
+
+fn check_size(bytes: usize, bytes_max: u64) -> Result<(), ServiceError> {
+    if bytes as u64 <= bytes_max {
+        return Ok(());
+    }
+    let why =
+        format!("the request has {bytes} bytes, and this node has memory for {bytes_max}: raise its memory_budget");
+    Err(ServiceError::Refused { why, force: String::new() })
+}
 
 fn stopping() -> ServiceError {
     ServiceError::NotReady { why: "it is stopping".to_owned(), retry_after: Duration::ZERO }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use kv_proto::pb::v1::{PipelineCall, PipelineRequest};
 use kv_tests::dev_node::DevNode;
 use kv_tests::files::files_below;
 use kv_tests::node::NodeProcess;
 use kv_tests::ran::Ran;
-use kv_tests::{http, kvctl, wait};
+use kv_tests::{http, kvctl, raw, wait};
 use kv_tier::HANG_TIMEOUT;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -141,5 +142,31 @@ async fn a_full_memory_node_accepts_deletions_and_gets_their_space_back() -> Res
         client.delete("key").await?;
         redis::cmd("FLUSHALL").query::<()>(&mut redis)?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: waits for the sweep of expired Redis values"]
+async fn a_memory_node_that_is_full_of_expired_values_gets_their_space_back() -> Result<()> {
+    let node = DevNode::start(DevNode::command()?.arg(SMALL_BUDGET)).await?;
+    let mut redis = redis_connection(&node)?;
+    let mut random = StdRng::seed_from_u64(1);
+    let value: Vec<u8> = (0..256 << 10).flat_map(|_| random.random::<u64>().to_le_bytes()).collect();
+    let mut set = |key: u32| redis.pset_ex::<_, _, ()>(key, value.as_slice(), 1000).context("SET failed");
+    // These values have pages, and add up to more than the node's space.
+    for key in 0..20 {
+        wait::until("free space", 2 * HANG_TIMEOUT, || std::future::ready(set(key))).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_of_countless_empty_elements_is_refused_before_it_is_decoded() -> Result<()> {
+    let node = DevNode::start(&mut DevNode::command()?).await?;
+    let calls = vec![PipelineCall::default(); 20_000];
+    let mut kv = raw::kv(&node.grpc).await?;
+    let mut replies = kv.pipeline(tokio_stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let refusal = replies.message().await.err().context("the calls were answered one by one")?;
+    ensure!(refusal.message().contains("more than 16384 elements in a list"), "{refusal}");
     Ok(())
 }

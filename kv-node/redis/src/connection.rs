@@ -11,6 +11,7 @@
 
 mod begin;
 mod caching;
+mod repeat;
 mod wire;
 
 use std::collections::VecDeque;
@@ -29,8 +30,9 @@ use kv_values::spec::Effect;
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
+use self::repeat::LARGE_REPLY_BYTES;
 pub use self::wire::Stream;
-use self::wire::Wire;
+use self::wire::{Backlog, Wire};
 use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
 use crate::commands::{Command, Handler};
 use crate::failure::{Failure, Result};
@@ -46,6 +48,9 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client is disconnected if its output buffer is full and more than this many reply bytes wait behind it.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
+
+/// A subscriber may have this much unread output even while the node has no memory for replies.
+const UNREAD_BYTES_MIN: usize = 256 << 10;
 
 /// A connection that was parked for less than this is busy, and then keeps its buffers for this long. Any other
 /// connection is parked right after its reply, and needs no timer.
@@ -81,6 +86,8 @@ struct Connection {
     transaction: Transaction,
     /// The number of WATCH commands in flight.
     watches: usize,
+    /// The reads in flight run again one by one, for lack of memory.
+    is_repeating: bool,
     /// No further request is started.
     is_closing: bool,
     /// No further reply is sent.
@@ -188,6 +195,7 @@ impl Connection {
             in_flight: VecDeque::new(),
             transaction: Transaction::default(),
             watches: 0,
+            is_repeating: false,
             is_closing: false,
             is_dropping_replies: false,
         }
@@ -206,7 +214,10 @@ impl Connection {
             // Dropping the receivers withdraws the jobs that have not started.
             return;
         }
-        while !self.in_flight.is_empty() {
+        while let Some(first) = self.in_flight.front() {
+            if first.is_abandoned() {
+                self.in_flight.truncate(1);
+            }
             let _ = poll_fn(|context| self.poll_first(context)).await;
             self.in_flight.pop_front();
         }
@@ -216,13 +227,16 @@ impl Connection {
         self.session.client.waker.register(context.waker());
         loop {
             // Read first, so that a disconnect is noticed before a blocked command retries.
-            let is_stalled = self.next.is_some() || self.pipeline.is_blocked() || self.wire.is_full();
-            let mut has_moved = self
-                .copying(self.wire.buffered(), |this| this.wire.read(context, is_stalled, this.transaction.bytes()));
+            let backlog = self.backlog();
+            let mut has_moved = self.copying(self.wire.buffered(), |this| this.wire.read(context, backlog));
             while self.answer(context) | self.begin_all() {
                 has_moved = true;
             }
-            if self.wire.is_full() && self.unsent(context) > UNSENT_BYTES_MAX {
+            let unsent_bytes = if self.wire.is_full() { self.unsent(context) } else { 0 };
+            if unsent_bytes > LARGE_REPLY_BYTES
+                && (self.is_repeating || !self.repeat_reads())
+                && unsent_bytes > UNSENT_BYTES_MAX
+            {
                 self.is_dropping_replies = true;
                 self.session.client.kill();
             }
@@ -238,6 +252,23 @@ impl Connection {
         }
     }
 
+    /// Returns whether no request of any kind can start yet.
+    fn is_paused(&self) -> bool {
+        self.pipeline.is_blocked() || self.wire.is_full() || self.is_repeating
+    }
+
+    fn backlog(&self) -> Backlog {
+        // A blocking command may wait forever, so it must not keep memory from other connections.
+        let blocks =
+            self.in_flight.front().and_then(|first| first.command).is_some_and(|first| first.spec.effect.blocks());
+        let next_bytes = if let Some(Decoded::Request(request)) = &self.next { request.frame.len() } else { 0 };
+        Backlog {
+            queued_bytes: if blocks { 0 } else { self.transaction.bytes() },
+            running_bytes: if blocks { 0 } else { self.pipeline.bytes() + next_bytes },
+            is_stalled: self.next.is_some() || self.is_paused(),
+        }
+    }
+
     /// Runs work that may copy this many bytes. A large copy on an async thread could delay heartbeats for long enough
     /// to cause an election.
     fn copying<T>(&mut self, bytes: usize, work: impl FnOnce(&mut Self) -> T) -> T {
@@ -249,7 +280,7 @@ impl Connection {
 
     fn take_pushes(&mut self) {
         if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
-            if self.wire.unwritten() > UNREAD_BYTES_MAX || self.wire.is_full() {
+            if self.wire.unwritten() > if self.wire.is_full() { UNREAD_BYTES_MIN } else { UNREAD_BYTES_MAX } {
                 return self.session.client.kill();
             }
             self.wire.push(&pushes);
@@ -261,9 +292,14 @@ impl Connection {
         let mut has_moved = false;
         while !self.is_dropping_replies
             && !self.wire.is_full()
+            && self.wire.poll_reply_memory(context)
             && let Poll::Ready(result) = self.poll_first(context)
-            && let Some(in_flight) = self.in_flight.pop_front()
         {
+            if self.defers_reply(&result) {
+                continue;
+            }
+            let Some(in_flight) = self.in_flight.pop_front() else { break };
+            self.is_repeating &= !self.in_flight.is_empty();
             let bytes = in_flight.frame.len() + result.as_ref().map_or(0, Reply::bytes);
             self.copying(bytes, move |this| this.finish(&in_flight, result));
             has_moved = true;
@@ -319,8 +355,9 @@ impl Connection {
             }
         };
         self.count(in_flight, reply.as_ref());
-        if let Some(reply) = reply.filter(|_| !in_flight.is_muted) {
-            self.wire.reply(&reply, self.settings.protocol);
+        match reply.filter(|_| !in_flight.is_muted) {
+            Some(reply) => self.wire.reply(&reply, self.settings.protocol),
+            None => _ = self.wire.expect_reply(0),
         }
         if let Some(keys) = &in_flight.cached {
             self.report_reads(keys);

@@ -16,8 +16,10 @@ use kv_proto::slot::Slot;
 use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
 
+use crate::budget::BufferBudgets;
+
 /// Receives the result of a job. An error's outcome states whether the job may have been applied. A retryable error is
-/// reported only after the node has retried for ten seconds. A dropped sender means that the outcome is unknown.
+/// reported only after its queue has made no progress for ten seconds. A dropped sender means that the outcome is unknown.
 pub type PendingJob = oneshot::Receiver<Result<JobResponse, ServiceError>>;
 
 /// Identifies a shard queue. Jobs in one queue are evaluated in submission order; there is no order between queues.
@@ -82,13 +84,8 @@ pub trait Node: Send + Sync {
     /// Returns the values that INFO and CONFIG GET report.
     fn node_info(&self) -> NodeInfo;
 
-    /// Reserves memory for connection buffers until the result is dropped. Returns `None` if the budget is exhausted.
-    fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>>;
-
-    /// Like [`Node::hold`], but for a part of a large request, which may have a budget of its own.
-    fn hold_large(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
-        self.hold(bytes)
-    }
+    /// Returns the memory budgets that all connections share.
+    fn buffer_budgets(&self) -> &BufferBudgets;
 
     /// Returns whether so many jobs are in flight that a pipeline should wait for its own before it submits more.
     fn is_congested(&self) -> bool {

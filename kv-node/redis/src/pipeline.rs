@@ -56,6 +56,11 @@ impl Pipeline {
         self.jobs.map(|(queue_id, _)| queue_id)
     }
 
+    /// Returns the total size of the in-flight commands.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Chooses between the two queues of a shard. A read follows this connection's writes into their queue, so that it
     /// shares their round instead of waiting for it.
     pub(crate) fn dependency(&self, queue_id: ShardQueueId, only_reads: bool) -> Dependency {

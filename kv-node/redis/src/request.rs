@@ -109,6 +109,12 @@ impl Decoder {
         self.buffer.len() + self.words.len() * WORD_BYTES
     }
 
+    /// Returns the parser's memory usage once the current argument has arrived.
+    pub(crate) fn announced_bytes(&self) -> usize {
+        let end = self.bulk.filter(|_| self.refusal.is_none()).map_or(0, |needed| self.at + needed);
+        self.bytes() + end.saturating_sub(self.buffer.len())
+    }
+
     /// Discards the partially received request because the node is short of memory.
     pub(crate) fn refuse(&mut self) {
         if self.missing > 0 {

@@ -1,6 +1,7 @@
 //! Clients at the frontends of two nodes. Key `b` is of shard 1, key `a` of shard 2.
 
 mod connections;
+mod memory;
 mod waiting;
 mod messages;
 mod tracking;
@@ -18,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
 use self::fake::World;
-use crate::{Frontend, Port};
+use crate::{BufferBudgets, Frontend, Port};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -36,6 +37,12 @@ impl Cluster {
     fn new() -> Self {
         let world = Arc::new(World::default());
         Self { frontends: [world.frontend(1), world.frontend(2)], world }
+    }
+
+    fn with_budgets(bytes: usize, request_bytes_max: usize) -> Self {
+        let cluster = Self::new();
+        assert!(cluster.world.budgets.set(BufferBudgets::new(bytes, request_bytes_max)).is_ok());
+        cluster
     }
 
     fn connect(&self, node: usize, port: Port) -> Client {

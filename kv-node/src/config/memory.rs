@@ -40,8 +40,8 @@ impl Config {
         if fits { budget } else { budget.max(FALLBACK_BUDGET_BYTES) }
     }
 
-    /// Returns the part of the budget that determines how many large Redis commands run at once. Their peaks are
-    /// several times this part, and with an automatic budget they have only the other half of the limit.
+    /// Returns the memory that concurrent large Redis commands and scripts may use, with all copies of their data. With
+    /// an automatic budget, it comes from the other half of the limit.
     pub(crate) fn large_command_budget(&self) -> u64 {
         let budget = self.memory_budget();
         if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }

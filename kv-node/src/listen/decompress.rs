@@ -27,6 +27,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
+use super::elements::ElementCounter;
+use super::partial_messages::is_of_client;
 use crate::admission::DecompressionBudget;
 use crate::errors::overloaded;
 
@@ -55,8 +57,14 @@ pub fn request(
     request.headers_mut().remove(ENCODING);
     let budget = budget(request);
     let messages = Messages::new(std::mem::take(request.body_mut()), encoding, budget);
-    *request.body_mut() = Body::from_stream(stream::try_unfold(messages, |mut messages| async move {
-        Ok::<_, Status>(messages.next().await?.map(|message| (message, messages)))
+    let state = (messages, request.uri().clone());
+    *request.body_mut() = Body::from_stream(stream::try_unfold(state, |(mut messages, uri)| async move {
+        let Some(message) = messages.next().await? else { return Ok::<_, Status>(None) };
+        let payload = message.get(PREFIX_BYTES..).unwrap_or_default();
+        if let Some(mut counter) = ElementCounter::new(uri.path(), payload.len()).filter(|_| is_of_client(uri.path())) {
+            counter.feed(payload)?;
+        }
+        Ok(Some((message, (messages, uri))))
     }));
     Ok(true)
 }

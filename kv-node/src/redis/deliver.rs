@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::large_messages::{self, LargeMessages};
 use super::rounds::JobResponses;
-use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
+use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, Redis, unknown};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::{STATUS_TIMEOUT, timed};
 use crate::errors::deadline;
@@ -77,6 +77,10 @@ impl Redis {
             };
             let Err(error) = answered else { return answered };
             is_unknown |= error.outcome() == Outcome::Unknown;
+            if is_unknown && matches!(error, ServiceError::Overloaded { .. }) {
+                // The leader is alive, and only a retry under this name can tell the outcome.
+                until = until_max.min(until.max(Instant::now() + COMMAND_TIMEOUT));
+            }
             let may_repeat = !is_unknown || job_batch.name.is_some();
             if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= until {
                 return Err(if is_unknown { unknown(&error) } else { error });

@@ -20,8 +20,8 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::Frontend;
 use kv_redis::node::{Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
+use kv_redis::{BufferBudgets, Frontend};
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -233,16 +233,12 @@ impl Node for NodeAdapter {
         }
     }
 
-    fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
-        Some(Box::new(self.redis.buffers.admit(bytes as u64).ok()?))
-    }
-
-    fn hold_large(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
-        Some(Box::new(self.redis.large_requests.admit(bytes as u64).ok()?))
+    fn buffer_budgets(&self) -> &BufferBudgets {
+        &self.redis.buffers
     }
 
     fn is_congested(&self) -> bool {
-        self.redis.budget.is_half_full()
+        self.redis.queued.held().1 > self.redis.request_bytes / 2 || self.redis.budget.is_half_full()
     }
 
     fn run_blocking(&self, work: &mut dyn FnMut()) {

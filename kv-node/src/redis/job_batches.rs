@@ -1,11 +1,10 @@
 //! Queues the Redis jobs of this node's clients per shard, and sends the jobs that have accumulated as one job batch.
 //!
 //! Invariants: jobs keep their order. Each shard queue has at most one batch in flight, and jobs that were not
-//! evaluated go first in the next batch.
+//! evaluated go first in the next batch. An overloaded shard delays jobs, but never fails them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
@@ -13,9 +12,10 @@ use kv_raft::panics::{Scope, contain_future};
 use kv_redis::node::{PendingJob, ShardQueueId};
 use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis};
+use super::progress::Progress;
+use super::{ROUND_TIMEOUT_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
 use crate::panics;
@@ -35,18 +35,8 @@ pub(super) struct QueuedJob {
 
 struct Submitter {
     answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
-    deadline: Instant,
-    /// The time that has been added to the deadline.
-    extension: Duration,
+    submitted: Instant,
     _permit: Permit,
-}
-
-impl Submitter {
-    fn extend(&mut self, time: Duration) {
-        let time = time.min(LARGE_JOB_TIMEOUT - self.extension);
-        self.extension += time;
-        self.deadline = (self.deadline + time).min(Instant::now() + COMMAND_TIMEOUT);
-    }
 }
 
 pub(super) fn bytes(job: &Job) -> usize {
@@ -57,19 +47,22 @@ impl Redis {
     pub(super) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
         let (answer, pending) = oneshot::channel();
         let bytes = bytes(&job);
-        let caller = match self.reserve(bytes) {
-            Ok(_permit) => {
-                Submitter { answer, deadline: Instant::now() + COMMAND_TIMEOUT, extension: Duration::ZERO, _permit }
-            }
-            Err(full) => {
-                let _ = answer.send(Err(full));
+        let caller = match self.count_queued(bytes) {
+            Ok(_permit) => Submitter { answer, submitted: Instant::now(), _permit },
+            Err(too_large) => {
+                let _ = answer.send(Err(too_large));
                 return pending;
             }
         };
         let waiting = QueuedJob { job, bytes, caller };
         if queue_id.shard.is_none() {
             let redis = Arc::clone(self);
-            self.spawn(async move { drop(redis.send(queue_id, vec![waiting]).await) });
+            self.spawn(async move {
+                let (mut left, mut progress) = (vec![waiting], Progress::default());
+                while !left.is_empty() {
+                    left = redis.send(queue_id, left, &mut progress).await;
+                }
+            });
         } else if self.jobs.push(queue_id, waiting) {
             self.spawn_queue_task(queue_id, Self::gather);
         }
@@ -78,6 +71,7 @@ impl Redis {
 
     async fn gather(self: Arc<Self>, queue_id: ShardQueueId) {
         let mut left = Vec::new();
+        let mut progress = Progress::default();
         loop {
             // Yield, so that connections with commands ready join this batch instead of the next.
             tokio::task::yield_now().await;
@@ -88,28 +82,42 @@ impl Redis {
                 jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
             };
             let Some(taken) = self.jobs.next(queue_id, left, fits) else { return };
-            left = self.send(queue_id, taken).await;
+            left = self.send(queue_id, taken, &mut progress).await;
         }
     }
 
     /// Sends one batch and passes the responses to the callers. Returns the jobs that were not evaluated.
-    async fn send(self: &Arc<Self>, queue_id: ShardQueueId, taken: Vec<QueuedJob>) -> Vec<QueuedJob> {
+    async fn send(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        taken: Vec<QueuedJob>,
+        progress: &mut Progress,
+    ) -> Vec<QueuedJob> {
         let now = Instant::now();
         let mut jobs = Vec::with_capacity(taken.len());
         let mut callers = Vec::with_capacity(taken.len());
         for QueuedJob { job, caller, .. } in taken {
-            if caller.deadline <= now + ROUND_TIMEOUT_MIN {
+            if progress.deadline(caller.submitted) <= now + ROUND_TIMEOUT_MIN {
                 let _ = caller.answer.send(Err(self.unapplied(queue_id, deadline("queue", Outcome::NotApplied))));
             } else if !caller.answer.is_closed() {
                 jobs.push(job);
                 callers.push(caller);
             }
         }
-        let Some(until) = callers.last().map(|caller| caller.deadline) else { return Vec::new() };
+        let Some(until) = callers.last().map(|caller| progress.deadline(caller.submitted)) else { return Vec::new() };
         let job_batch = Arc::new(JobBatch { jobs, ..JobBatch::default() });
         let delivered = contain_future(Scope::Redis, self.deliver(queue_id, Arc::clone(&job_batch), until)).await;
         let mut answers = match delivered.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
-            Ok(answers) => answers.into_iter(),
+            Ok(answers) => {
+                progress.note_responses(&answers, Instant::now());
+                answers.into_iter()
+            }
+            // Nothing was applied, and Redis clients do not retry. Their connections read no further than their limits.
+            Err(ServiceError::Overloaded { retry_after, .. }) => {
+                sleep(retry_after).await;
+                progress.note_advanced(Instant::now());
+                Vec::new().into_iter()
+            }
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
                     // These jobs may still be applied, so drop the later jobs of their connections, which would
@@ -125,15 +133,6 @@ impl Redis {
                 return Vec::new();
             }
         };
-        // The shard is available, so the time spent behind a large job does not count against the waiting jobs.
-        let elapsed = now.elapsed();
-        if elapsed > ROUND_TIMEOUT_MIN {
-            callers.iter_mut().for_each(|caller| caller.extend(elapsed));
-            self.jobs.retain(queue_id, |waiting| {
-                waiting.caller.extend(elapsed);
-                true
-            });
-        }
         let answer = |(caller, job): (Submitter, &Job)| match answers.next().flatten() {
             Some(answer) => {
                 let connection = || Some(format!("Redis client {} of node {}", job.connection, self.shared().node()));

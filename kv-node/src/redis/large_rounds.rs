@@ -1,71 +1,126 @@
-//! Limits how many large execution rounds a node runs at once. Each may need hundreds of megabytes, and a node can lead
-//! many shards.
+//! The memory budget of a node's large execution rounds, including their scripts. Each may need hundreds of megabytes,
+//! and a node can lead many shards.
 //!
-//! A round learns its size only while it is evaluated. If no permit is free at that time, the round is discarded, and
-//! waits for a permit without holding memory, a thread or locks. If that takes too long, only its large jobs fail.
+//! A round learns its size only while it is evaluated, so its reservation grows with it. If the budget is exhausted, the
+//! round is discarded, and waits for a larger reservation without holding memory, a thread or locks.
+//!
+//! Invariants: a round that has reserved the whole budget may exceed it, so any round can run alone.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kv_raft::blocking::off_async_threads;
+use kv_values::limits::LARGE_ROUND_BYTES;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
-/// The part of `memory_budget` that allows one large round.
-const BUDGET_BYTES_PER_ROUND: u64 = 256 << 20;
+use crate::node::status::resident_bytes;
 
-/// A node's permits for large rounds.
-pub(super) struct LargeRounds(Arc<Semaphore>);
+/// The memory of one permit.
+const PERMIT_BYTES: usize = 4 << 20;
 
-/// One round's claim to a permit. Dropping it releases the permit.
-pub(super) struct LargeRoundClaim {
+/// A round's data gets 1/N of the node's memory for large commands, because it is copied several times on its way to
+/// the log and to the client.
+const COPIES: u64 = 8;
+
+/// A discarded round waits for this multiple of the memory that it has needed so far, so that it is rarely discarded
+/// again.
+const GROWTH_FACTOR: usize = 4;
+
+/// A node's budget for large rounds.
+#[derive(Clone)]
+pub(super) struct LargeRounds {
     permits: Arc<Semaphore>,
-    permit: OnceLock<OwnedSemaphorePermit>,
-    was_refused: AtomicBool,
-    has_waited: AtomicBool,
+    permits_max: usize,
+    /// Above this resident size, a round starts by returning the freed memory of earlier rounds to the system.
+    resident_bytes_max: u64,
+}
+
+/// One round's reservation. Dropping it releases the memory.
+pub(super) struct LargeRoundClaim {
+    budget: LargeRounds,
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// How much the round may hold.
+    allowed_bytes: AtomicUsize,
+    /// The size at which the latest evaluation was refused; 0 if it was not.
+    refused_bytes: AtomicUsize,
+    /// The size to wait for.
+    wanted_bytes: AtomicUsize,
 }
 
 impl LargeRounds {
-    pub(super) fn new(memory_budget: u64) -> Self {
-        let permits = u16::try_from(memory_budget / BUDGET_BYTES_PER_ROUND).unwrap_or(u16::MAX);
-        Self(Arc::new(Semaphore::new(permits.max(1).into())))
+    pub(super) fn new(large_command_budget: u64, memory_budget: u64) -> Self {
+        let permits = u16::try_from(large_command_budget / COPIES / PERMIT_BYTES as u64).unwrap_or(u16::MAX);
+        let permits_max = permits.max(1).into();
+        Self { permits: Arc::new(Semaphore::new(permits_max)), permits_max, resident_bytes_max: memory_budget / 2 }
     }
 
-    /// Returns a claim that holds no permit yet.
+    /// Returns a claim that has reserved nothing yet.
     pub(super) fn claim(&self) -> LargeRoundClaim {
-        LargeRoundClaim {
-            permits: Arc::clone(&self.0),
-            permit: OnceLock::new(),
-            was_refused: AtomicBool::new(false),
-            has_waited: AtomicBool::new(false),
-        }
+        let (permit, refused_bytes, wanted_bytes) = Default::default();
+        let allowed_bytes = AtomicUsize::new(LARGE_ROUND_BYTES);
+        LargeRoundClaim { budget: self.clone(), permit, allowed_bytes, refused_bytes, wanted_bytes }
+    }
+
+    fn permits_for(&self, bytes: usize) -> usize {
+        bytes.div_ceil(PERMIT_BYTES).min(self.permits_max)
     }
 }
 
 impl LargeRoundClaim {
-    /// Takes a permit if necessary, and returns whether the claim now holds one.
-    pub(super) fn try_acquire(&self) -> bool {
-        let holds = self.permit.get().is_some()
-            || Arc::clone(&self.permits).try_acquire_owned().is_ok_and(|permit| self.permit.set(permit).is_ok());
-        if !holds {
-            self.was_refused.store(true, Ordering::Relaxed);
+    /// Grows the reservation to `bytes` without waiting. Returns how much the round may now hold.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<usize> {
+        if bytes > self.allowed_bytes.load(Ordering::Relaxed) {
+            let held = self.permit.lock().as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+            let missing = self.budget.permits_for(bytes).saturating_sub(held);
+            let Ok(more) = Arc::clone(&self.budget.permits).try_acquire_many_owned(missing as u32) else {
+                self.refuse(bytes);
+                return None;
+            };
+            self.add(more);
         }
-        holds
+        Some(self.allowed_bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns whether [`Self::try_acquire`] has failed since the last call, and the round has yet to wait.
+    fn add(&self, mut permit: OwnedSemaphorePermit) {
+        let held = self.permit.lock().take();
+        match held {
+            Some(held) => permit.merge(held),
+            // The allocator keeps freed memory for some seconds, and only some threads can reuse it.
+            None if resident_bytes() > self.budget.resident_bytes_max => {
+                off_async_threads(kv_raft::release_free_memory)
+            }
+            None => {}
+        }
+        let permits = permit.num_permits();
+        let allowed = if permits >= self.budget.permits_max { usize::MAX } else { permits * PERMIT_BYTES };
+        self.allowed_bytes.store(allowed, Ordering::Relaxed);
+        *self.permit.lock() = Some(permit);
+    }
+
+    /// Records that the evaluation needed `bytes`, and more than it has reserved.
+    pub(super) fn refuse(&self, bytes: usize) {
+        self.refused_bytes.fetch_max(bytes.max(self.allowed_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    /// Returns whether the evaluation was refused since the last call. Its results must then be discarded.
     pub(super) fn take_refusal(&self) -> bool {
-        self.was_refused.swap(false, Ordering::Relaxed) && !self.has_waited.load(Ordering::Relaxed)
+        let bytes = self.refused_bytes.swap(0, Ordering::Relaxed);
+        self.wanted_bytes.store(bytes.saturating_mul(GROWTH_FACTOR), Ordering::Relaxed);
+        bytes > 0
     }
 
-    /// Waits for a permit. Claims are served in order.
-    pub(super) async fn acquire(&self, wait_max: Duration) {
-        self.has_waited.store(true, Ordering::Relaxed);
-        if self.permit.get().is_none()
-            && let Ok(Ok(permit)) = timeout(wait_max, Arc::clone(&self.permits).acquire_owned()).await
-        {
-            self.permit.get_or_init(|| permit);
-        }
+    /// Waits for a larger reservation after a refusal, and returns whether it came in time. Claims are served in order.
+    pub(super) async fn acquire(&self, until: Instant) -> bool {
+        // Rounds that kept their reservation while they wait would deadlock.
+        *self.permit.lock() = None;
+        self.allowed_bytes.store(LARGE_ROUND_BYTES, Ordering::Relaxed);
+        let permits = self.budget.permits_for(self.wanted_bytes.load(Ordering::Relaxed));
+        let acquired = timeout_at(until, Arc::clone(&self.budget.permits).acquire_many_owned(permits as u32)).await;
+        let Ok(Ok(permit)) = acquired else { return false };
+        self.add(permit);
+        true
     }
 }
 
@@ -74,22 +129,23 @@ mod tests {
     use std::pin::pin;
 
     use futures::poll;
+    use kv_tier::HANG_TIMEOUT;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_refused_round_gets_the_next_permit_before_a_new_round() {
-        let rounds = LargeRounds::new(128 << 20);
+    async fn refused_rounds_release_their_memory_and_are_served_before_new_rounds() {
+        let rounds = LargeRounds::new(512 << 20, u64::MAX);
         let [first, second, third] = [(); 3].map(|()| rounds.claim());
-        assert!(first.try_acquire() && first.try_acquire() && !first.take_refusal());
-        assert!(!second.try_acquire() && second.take_refusal());
-        let mut waiting = pin!(second.acquire(Duration::MAX));
+        assert_eq!((first.try_reserve(30 << 20), second.try_reserve(30 << 20)), (Some(32 << 20), Some(32 << 20)));
+        assert!(!second.take_refusal() && second.try_reserve(33 << 20).is_none() && second.take_refusal());
+        let mut waiting = pin!(second.acquire(Instant::now() + HANG_TIMEOUT));
         assert!(poll!(&mut waiting).is_pending());
         drop(first);
-        assert!(!third.try_acquire());
-        waiting.await;
-        assert!(second.try_acquire() && !second.take_refusal());
-        third.acquire(Duration::ZERO).await;
-        assert!(!third.try_acquire() && !third.take_refusal(), "a round waits only once");
+        assert_eq!(third.try_reserve(LARGE_ROUND_BYTES), Some(LARGE_ROUND_BYTES));
+        assert!(third.try_reserve(9 << 20).is_none() && third.take_refusal());
+        assert!(waiting.await);
+        assert_eq!(second.try_reserve(1 << 30), Some(usize::MAX), "a round that runs alone has no limit");
+        assert!(!third.acquire(Instant::now()).await);
     }
 }

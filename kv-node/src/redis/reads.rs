@@ -56,8 +56,8 @@ impl Rows for LeaderRows {
         if is_newer { Err(CommandError::Torn) } else { Ok(row) }
     }
 
-    fn admits_large_round(&self) -> bool {
-        self.reader.admits_large_round()
+    fn reserve_memory(&self, bytes: usize) -> Option<usize> {
+        self.reader.reserve_memory(bytes)
     }
 
     fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::ids::ShardId;
 use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::slot::Slot;
 use kv_raft::blocking::off_async_threads;
 use kv_raft::data_engine::{ReadKeys, ReadView};
 use kv_raft::replica::{ReadMode, Replica};
@@ -64,6 +66,8 @@ pub(super) struct RowReader {
     allows_follower_reads: bool,
     /// The replicas for follower reads. `None` if the replica could not catch up.
     followers: RefCell<HashMap<ShardId, Option<LocalReplica>>>,
+    /// The slots that scans cover, if not all.
+    slots: Option<RangeInclusive<Slot>>,
     runtime: Handle,
 }
 
@@ -81,6 +85,7 @@ impl RowReader {
             has_remote_reads,
             requests,
             followers,
+            slots: None,
             runtime: Handle::current(),
         }
     }
@@ -88,6 +93,11 @@ impl RowReader {
     /// Allows follower reads although the round has no replica of its own. Its reads must be validated.
     pub(super) fn allow_follower_reads(&mut self) {
         self.allows_follower_reads = true;
+    }
+
+    /// Makes scans start and end with these slots.
+    pub(super) fn limit_scans(&mut self, slots: RangeInclusive<Slot>) {
+        self.slots = Some(slots);
     }
 
     /// Returns the replicas that were used for follower reads.
@@ -244,8 +254,12 @@ impl Rows for RowReader {
         self.local.as_ref().is_some_and(|local| local.view.range().contains(&self.database.space.encode(key)))
     }
 
-    fn admits_large_round(&self) -> bool {
-        self.database.large_round.try_acquire()
+    fn reserve_memory(&self, bytes: usize) -> Option<usize> {
+        self.database.large_round.try_reserve(bytes)
+    }
+
+    fn repeat_with_more_memory(&self) {
+        self.database.large_round.refuse(0);
     }
 
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
@@ -255,10 +269,12 @@ impl Rows for RowReader {
     }
 
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+        let first = self.slots.as_ref().map(|slots| (*slots.start(), among.0.clone()));
+        let from = from.or(first.as_ref());
         let (keys, next, examined) =
             self.wait(async { self.briefly().scan(among, from, most).await.map_err(|_| CommandError::Unreadable) })?;
         self.examined_keys.update(|total| total + u64::from(examined));
-        Ok((keys, next))
+        Ok((keys, next.filter(|(slot, _)| self.slots.as_ref().is_none_or(|slots| slot <= slots.end()))))
     }
 
     fn examined_keys(&self) -> u64 {

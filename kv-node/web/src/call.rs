@@ -78,6 +78,8 @@ pub struct ActionAttempt;
 pub(crate) struct Shared {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) bodies: Budget,
+    /// For the parsed form of large JSON bodies.
+    pub(crate) documents: Budget,
     pub(crate) answers: Budget,
     pub(crate) barriers: Barriers,
     /// Counts the administrative changes made through this node. Each one invalidates cached cluster state.
@@ -90,6 +92,7 @@ impl Shared {
         Self {
             node,
             bodies: Budget::new(budget),
+            documents: Budget::new(budget),
             answers: Budget::new(budget),
             barriers: Barriers::default(),
             changes: AtomicU64::new(0),

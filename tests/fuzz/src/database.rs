@@ -9,6 +9,7 @@ use kv_proto::redis_rows::{Sort, TYPED, ValueId, collection_type, page_number};
 use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use kv_values::errors::Result;
+use kv_values::limits::LARGE_ROUND_BYTES;
 use kv_values::memory::Memory;
 use kv_values::round::{self, Context, JobBatch, JobResponse};
 use kv_values::rows::{Among, Batch, Edit, Position, Row, Rows};
@@ -123,7 +124,7 @@ impl Rows for Database {
         self.0.keys(among, from, most)
     }
 
-    fn admits_large_round(&self) -> bool {
-        false
+    fn reserve_memory(&self, bytes: usize) -> Option<usize> {
+        (bytes <= LARGE_ROUND_BYTES).then_some(LARGE_ROUND_BYTES)
     }
 }

@@ -24,7 +24,7 @@ impl Connection {
     /// Starts as many buffered requests as possible. Returns whether any was started.
     pub(super) fn begin_all(&mut self) -> bool {
         let mut has_moved = false;
-        while !self.is_closing && !self.pipeline.is_blocked() && !self.wire.is_full() {
+        while !self.is_closing && !self.is_paused() {
             let Some(decoded) = self.next.take().or_else(|| self.wire.request()) else {
                 self.is_closing = !self.wire.is_reading();
                 self.pipeline.rest();
@@ -166,7 +166,7 @@ impl Connection {
     }
 
     fn queue(&mut self, command: &'static Command, words: Vec<Bytes>) -> Result<RequestState> {
-        if self.wire.is_short() {
+        if self.wire.is_oversized() {
             return Err(OUT_OF_MEMORY);
         }
         Ok(RequestState::Done(Ok(self.transaction.queue(&self.session, command, words)?)))
@@ -230,7 +230,7 @@ impl Connection {
         Ok(self.task(command, words))
     }
 
-    fn task(&self, command: &'static Command, words: Vec<Bytes>) -> RequestState {
+    pub(super) fn task(&self, command: &'static Command, words: Vec<Bytes>) -> RequestState {
         let session = self.session.clone();
         RequestState::Task(Box::pin(async move {
             if command.spec.effect.blocks() {

@@ -1,20 +1,22 @@
-//! Buffered socket I/O for a Redis connection. Both buffers are charged to the node's memory budget.
+//! Buffered socket I/O for a Redis connection. Both buffers are charged to the node's memory budgets: a request from
+//! its announcement until its reply, and replies until the client has read them.
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use kv_resp::{Protocol, Reply};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Sleep, sleep, timeout};
 
+use crate::budget::{Reservation, STEP_BYTES};
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
 
-/// Memory is reserved in steps of this size. A smaller buffer is not charged.
-const STEP_BYTES: usize = 256 << 10;
+/// A connection with more input uses the budget for large requests. A deep pipeline of small commands has less.
+const LARGE_INPUT_BYTES: usize = 2 * LARGE_REQUEST_BYTES;
 /// How far to read ahead of a request that cannot start yet, in order to detect a disconnect.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// The output buffer limit. It is large because many libraries send a whole pipeline before reading any reply, and
@@ -35,18 +37,15 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A reservation in the node's memory budget.
-#[derive(Default)]
-struct MemoryReservation(Vec<Box<dyn Send + Sync>>);
-
-impl MemoryReservation {
-    /// Resizes the reservation. Returns whether the budget allowed it. `hold` reserves the step at a byte offset.
-    fn fit(&mut self, bytes: usize, hold: impl Fn(usize) -> Option<Box<dyn Send + Sync>>) -> bool {
-        let steps = bytes / STEP_BYTES;
-        self.0.truncate(steps);
-        self.0.extend((self.0.len()..steps).map_while(|step| hold(step * STEP_BYTES)));
-        self.0.len() == steps
-    }
+/// The requests of a connection that have left the input buffer and are still in memory.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog {
+    /// The size of the open transaction.
+    pub(super) queued_bytes: usize,
+    /// The size of the requests that complete without further input.
+    pub(super) running_bytes: usize,
+    /// No further request can start yet.
+    pub(super) is_stalled: bool,
 }
 
 pub(super) struct Wire {
@@ -54,44 +53,87 @@ pub(super) struct Wire {
     session: Session,
     input: Decoder,
     output: BytesMut,
-    held: (MemoryReservation, MemoryReservation),
-    /// Whether the budget refused more memory for input and for output, respectively.
-    is_short: (bool, bool),
+    input_memory: Reservation,
+    /// Replaces `input_memory` from a large request until little input is left.
+    large_input_memory: Option<Reservation>,
+    /// The input has an overdraft, and reading pauses until the running requests have completed.
+    is_repaying: bool,
+    /// The input and the open transaction exceed the node's limit.
+    is_oversized: bool,
+    output_memory: Reservation,
+    /// The largest size of `output` since it was last empty. Writing a part of it frees nothing.
+    output_bytes_peak: usize,
+    /// The size of a reply that is not in `output` yet, but needs memory.
+    expected_reply_bytes: usize,
     is_reading: bool,
     is_flushed: bool,
-    is_large: bool,
     is_broken: bool,
     linger: Option<Pin<Box<Sleep>>>,
 }
 
 impl Wire {
     pub(super) fn new(stream: Box<dyn Stream>, session: Session) -> Self {
-        let (input, output, held, is_short, linger) = Default::default();
-        let is_reading = true;
-        let is_flushed = true;
-        let is_large = false;
-        let is_broken = false;
-        Self { stream, session, input, output, held, is_short, is_reading, is_flushed, is_large, is_broken, linger }
+        Self {
+            stream,
+            session,
+            input: Decoder::default(),
+            output: BytesMut::new(),
+            input_memory: Reservation::default(),
+            large_input_memory: None,
+            is_repaying: false,
+            is_oversized: false,
+            output_memory: Reservation::default(),
+            output_bytes_peak: 0,
+            expected_reply_bytes: 0,
+            is_reading: true,
+            is_flushed: true,
+            is_broken: false,
+            linger: None,
+        }
     }
 
-    /// Reads once, and returns whether that made progress. `queued` is the size of the earlier requests still in
-    /// memory.
-    pub(super) fn read(&mut self, context: &mut Context<'_>, is_stalled: bool, queued: usize) -> bool {
-        let node = &self.session.shared.node;
-        let hold =
-            |offset| if offset < LARGE_REQUEST_BYTES { node.hold(STEP_BYTES) } else { node.hold_large(STEP_BYTES) };
-        self.is_short.0 = !self.held.0.fit(self.input.bytes() + queued, hold);
-        if self.is_short.0 && !is_stalled && self.input.bytes() > AHEAD_BYTES_MAX {
+    /// Reads once if the memory budget allows it, and returns whether that made progress.
+    pub(super) fn read(&mut self, context: &mut Context<'_>, backlog: Backlog) -> bool {
+        let Backlog { queued_bytes, running_bytes, is_stalled } = backlog;
+        let budgets = self.session.shared.node.buffer_budgets();
+        self.is_oversized = self.input.bytes() + queued_bytes > budgets.request_bytes_max;
+        if !is_stalled && self.input.announced_bytes() + queued_bytes > budgets.request_bytes_max {
             self.input.refuse();
         }
-        if !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
+        let input_bytes = if is_stalled { self.input.bytes() } else { self.input.announced_bytes() };
+        let bytes = input_bytes + queued_bytes + running_bytes;
+        if bytes > LARGE_INPUT_BYTES {
+            self.large_input_memory.get_or_insert_default();
+        } else if bytes <= STEP_BYTES {
+            self.large_input_memory = None;
+        }
+        if self.large_input_memory.as_mut().is_some_and(|large| large.try_fit(&budgets.large_requests, bytes)) {
+            self.input_memory = Reservation::default();
+        }
+        let (memory, budget) = match &mut self.large_input_memory {
+            Some(large) => (large, &budgets.large_requests),
+            None => (&mut self.input_memory, &budgets.requests),
+        };
+        if self.is_repaying && running_bytes + queued_bytes == 0 {
+            // Otherwise an endless pipeline would keep the overdraft.
+            memory.release_overdraft();
+        }
+        let fits = memory.poll_fit(budget, bytes, context);
+        self.is_repaying = memory.has_overdraft() && running_bytes > 0;
+        if !fits || self.is_repaying || !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
             return false;
         }
-        let Poll::Ready(read) = pin!(self.stream.read_buf(self.input.read_buffer())).poll(context) else {
+        let read_bytes_max = (input_bytes - self.input.bytes()).max(STEP_BYTES);
+        let mut buffer = self.input.read_buffer().limit(read_bytes_max);
+        let Poll::Ready(read) = pin!(self.stream.read_buf(&mut buffer)).poll(context) else {
+            self.is_broken |= running_bytes == 0 && !is_stalled && memory.poll_stalled(budget, context);
             return false;
         };
         match read {
-            Ok(bytes @ 1..) => self.session.shared.stats.bytes_in.add(self.session.client.id, bytes as u64),
+            Ok(bytes @ 1..) => {
+                memory.note_moved(bytes);
+                self.session.shared.stats.bytes_in.add(self.session.client.id, bytes as u64);
+            }
             Ok(0) | Err(_) => {
                 self.is_reading = false;
                 self.session.client.gone.cancel();
@@ -112,15 +154,29 @@ impl Wire {
         self.is_reading
     }
 
-    /// Returns whether the buffered input and queued commands exceed the memory budget.
-    pub(super) fn is_short(&self) -> bool {
-        self.is_short.0
+    /// Returns whether the buffered input and queued commands exceed the node's limit for one connection.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.is_oversized
+    }
+
+    /// Reserves memory for the next reply. If that fails, [`Self::poll_reply_memory`] waits for it. A size of 0 ends the
+    /// reservation.
+    pub(super) fn expect_reply(&mut self, bytes: usize) -> bool {
+        self.expected_reply_bytes = bytes;
+        self.count_output()
+    }
+
+    /// Returns whether the expected reply, if any, has its memory.
+    pub(super) fn poll_reply_memory(&mut self, context: &mut Context<'_>) -> bool {
+        let bytes = self.output_bytes_peak + self.expected_reply_bytes;
+        self.expected_reply_bytes == 0
+            || self.output_memory.poll_fit(&self.session.shared.node.buffer_budgets().replies, bytes, context)
     }
 
     pub(super) fn reply(&mut self, reply: &Reply, protocol: Protocol) {
         self.output.reserve(reply.bytes() + FRAMING_BYTES);
         reply.encode(protocol, &mut self.output);
-        self.count_output();
+        self.expect_reply(0);
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
@@ -128,9 +184,11 @@ impl Wire {
         self.count_output();
     }
 
-    fn count_output(&mut self) {
-        self.is_large |= self.output.len() > KEPT_BYTES_MAX;
-        self.is_short.1 = !self.held.1.fit(self.output.len(), |_| self.session.shared.node.hold(STEP_BYTES));
+    /// Updates the output's reservation, and returns whether the budget allowed that.
+    fn count_output(&mut self) -> bool {
+        self.output_bytes_peak = self.output_bytes_peak.max(self.output.len());
+        let bytes = self.output_bytes_peak + self.expected_reply_bytes;
+        self.output_memory.try_fit(&self.session.shared.node.buffer_budgets().replies, bytes)
     }
 
     /// Returns the size of both buffers.
@@ -144,7 +202,7 @@ impl Wire {
 
     /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
-        self.is_short.1 || self.output.len() >= UNWRITTEN_BYTES_MAX
+        !self.output_memory.covers(self.output_bytes_peak) || self.output.len() >= UNWRITTEN_BYTES_MAX
     }
 
     pub(super) fn is_written(&self) -> bool {
@@ -176,6 +234,8 @@ impl Wire {
             stream.poll_write(context, &self.output).map_ok(|bytes| self.wrote(bytes))
         };
         let has_moved = done.is_ready();
+        self.is_broken |=
+            !has_moved && self.output_memory.poll_stalled(&self.session.shared.node.buffer_budgets().replies, context);
         match done {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
             Poll::Pending if self.is_reading && !self.is_full() => {}
@@ -192,9 +252,10 @@ impl Wire {
         self.output.advance(bytes);
         (self.is_flushed, self.linger) = (false, None);
         self.is_broken |= bytes == 0;
-        if self.output.is_empty() && std::mem::take(&mut self.is_large) {
+        if self.output.is_empty() && std::mem::take(&mut self.output_bytes_peak) > KEPT_BYTES_MAX {
             self.output = BytesMut::new();
         }
+        self.output_memory.note_moved(bytes);
         self.count_output();
         self.session.shared.stats.bytes_out.add(self.session.client.id, bytes as u64);
     }
@@ -203,7 +264,7 @@ impl Wire {
         if !self.is_broken && self.is_written() {
             let _ = timeout(LINGER_TIMEOUT, self.stream.shutdown()).await;
         }
-        (self.input, self.output, self.held) = Default::default();
+        (self.input, self.output, self.input_memory, self.large_input_memory, self.output_memory) = Default::default();
         self.stream = Box::new(tokio::io::empty());
     }
 }

@@ -60,7 +60,7 @@ async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
         client.expect(&format!("x..; {count}")).await;
     }
     client.check("PING", "PONG").await;
-    assert_eq!(cluster.world.held.load(SeqCst), 0);
+    assert!(cluster.world.budgets().is_unused());
 }
 
 #[tokio::test]
@@ -111,9 +111,10 @@ async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
             "OK; QUEUED; QUEUED; ERR..128 MiB; EXECABORT..",
         )
         .await;
-    cluster.world.state.lock().budget = Some(1 << 20);
+    let cluster = Cluster::with_budgets(1 << 20, 1 << 20);
+    let mut client = cluster.client(1);
     client.check(&format!("ECHO {large}; PING"), "OOM ..; PONG").await;
-    until(async || cluster.world.held.load(SeqCst) == 0).await;
+    until(async || cluster.world.budgets().is_unused()).await;
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! Nodes 1 and 2 over one memory. Slots below 8192 are shard 1, which node 1 leads; the others are shard 2.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -19,8 +19,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::Frontend;
 use crate::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions};
+use crate::{BufferBudgets, Frontend};
 
 type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
 
@@ -34,7 +34,8 @@ pub(crate) struct World {
     pub(crate) is_revoked: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
-    pub(crate) held: Arc<AtomicUsize>,
+    /// Ample, unless a test sets them first.
+    pub(crate) budgets: OnceLock<BufferBudgets>,
     frontends: Mutex<BTreeMap<u64, Weak<Frontend>>>,
 }
 
@@ -53,7 +54,6 @@ pub(crate) struct State {
     pub(crate) watches: Vec<(u32, mpsc::Sender<Vec<Bytes>>)>,
     /// While set, new watches of databases fail.
     pub(crate) refuses_watches: bool,
-    pub(crate) budget: Option<usize>,
     pub(crate) slow: Duration,
     notifications: String,
 }
@@ -93,6 +93,10 @@ impl State {
 }
 
 impl World {
+    pub(crate) fn budgets(&self) -> &BufferBudgets {
+        self.budgets.get_or_init(|| BufferBudgets::new(1 << 30, 1 << 30))
+    }
+
     pub(crate) fn frontend(self: &Arc<Self>, node: u64) -> Arc<Frontend> {
         let frontend = Frontend::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
         self.frontends.lock().insert(node, Arc::downgrade(&frontend));
@@ -105,14 +109,6 @@ impl World {
 }
 
 struct Fake(u64, Arc<World>);
-
-struct Hold(usize, Arc<AtomicUsize>);
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        self.1.fetch_sub(self.0, SeqCst);
-    }
-}
 
 #[tonic::async_trait]
 impl Node for Fake {
@@ -193,9 +189,8 @@ impl Node for Fake {
         }
     }
 
-    fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
-        let (before, hold) = (self.1.held.fetch_add(bytes, SeqCst), Hold(bytes, Arc::clone(&self.1.held)));
-        self.1.state.lock().budget.is_none_or(|budget| before + bytes <= budget).then(|| Box::new(hold) as _)
+    fn buffer_budgets(&self) -> &BufferBudgets {
+        self.1.budgets()
     }
 }
 

@@ -11,11 +11,11 @@ pub const ENTRY_BYTES_MAX: usize = STRING_BYTES_MAX + (1 << 20);
 /// The largest request, and the most that the requests of one transaction may add up to.
 pub const REQUEST_BYTES_MAX: usize = 2 * STRING_BYTES_MAX;
 
-/// A request above this size is charged to the node's separate memory budget for large requests.
+/// A request above this size is large: it has a separate memory budget, and is copied off the async threads.
 pub const LARGE_REQUEST_BYTES: usize = 4 << 20;
 
-/// A round that holds more memory than this is large. A node runs only a few large rounds at a time.
-pub const LARGE_ROUND_BYTES: usize = 16 << 20;
+/// A round that holds more memory than this, including its scripts, must reserve it from the node.
+pub const LARGE_ROUND_BYTES: usize = 8 << 20;
 
 /// The most keys that a job reads or changes, including missing ones.
 pub const KEYS_ACCESSED_MAX: usize = 1 << 20;

@@ -75,7 +75,8 @@ impl Memory {
             self.commit(&batch);
             Ok(())
         };
-        let swept = sweep::orphans(&self.rows(), now, &commit).and_then(|()| sweep::garbage(&self.rows(), &commit));
+        let swept = sweep::orphans(&self.rows(), now, &sweep::Findings::default(), &commit)
+            .and_then(|_| sweep::garbage(&self.rows(), &commit));
         swept.expect("memory can always be read");
     }
 

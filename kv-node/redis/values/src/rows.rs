@@ -81,10 +81,15 @@ pub trait Rows {
         true
     }
 
-    /// Returns whether the round may hold more than [`crate::limits::LARGE_ROUND_BYTES`]. If not, the job is aborted.
-    fn admits_large_round(&self) -> bool {
-        true
+    /// Reserves memory for a round that holds `bytes` in total. Returns how much the round may now hold, or `None` if
+    /// the job must be aborted.
+    fn reserve_memory(&self, _bytes: usize) -> Option<usize> {
+        Some(usize::MAX)
     }
+
+    /// Reports that a job was aborted because it outgrew the round's reservation, so that the round is repeated with a
+    /// larger one.
+    fn repeat_with_more_memory(&self) {}
 
     /// Returns the version of each row, or `None` for a row that does not exist.
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {

@@ -11,6 +11,7 @@
 //! row therefore applies only while no head uses its pages, and only to rows written before it. All these rows are in
 //! one slot, so their versions are comparable.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -25,10 +26,36 @@ use crate::value::pages::RowSource;
 /// The most rows deleted per batch, because other writes wait behind it.
 const ROWS_AT_ONCE: usize = 512;
 
-/// How long pages may exist before their head, which a command or a restore writes last. A renamed value gets longer: a
-/// restore proceeds by slot, and its head is in a different slot.
-const GRACE_MS: u64 = 3600 * 1000;
-const RENAMED_GRACE_MS: u64 = 24 * GRACE_MS;
+/// How long pages may exist before a head in their slot. A command writes them together, and a client that copies rows
+/// in their order sends the head first.
+const GRACE_MS: u64 = 20 * 1000;
+
+/// The same for a head in another slot: a restore proceeds by slot, and stages pages under a provisional owner. This is
+/// waived for a renamed value whose head the sweep has seen.
+const RENAMED_GRACE_MS: u64 = 24 * 3600 * 1000;
+
+/// After that day, how long the copy must have written no page.
+const STALLED_COPY_MS: u64 = 3600 * 1000;
+
+/// The most renamed values that one search remembers.
+const RENAMED_VALUES_MAX: usize = 1 << 14;
+
+/// The result of a search for orphans, which the next search of the same slots uses.
+#[derive(Clone, Debug, Default)]
+pub struct Findings {
+    /// A value without a head is still in its short grace period.
+    pub is_pending: bool,
+    /// The renamed values whose head was seen, with the version of their owner row.
+    renamed: BTreeSet<(ValueId, u64)>,
+}
+
+impl Findings {
+    /// Returns whether a change in another slot may leave an orphan.
+    #[must_use]
+    pub fn has_renamed_values(&self) -> bool {
+        !self.renamed.is_empty()
+    }
+}
 
 /// Applies a batch, if its conditions hold.
 pub type Commit<'c> = &'c dyn Fn(Batch) -> Result<()>;
@@ -120,38 +147,48 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
 }
 
 /// Writes a garbage row for each value that its key no longer references.
-pub fn orphans(rows: &Rc<dyn Rows>, now: u64, commit: Commit<'_>) -> Result<()> {
+pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &Findings, commit: Commit<'_>) -> Result<Findings> {
+    let mut findings = Findings::default();
     each(rows, Sort::Owner.prefix(), &mut |keys| {
         keys.into_iter().try_for_each(|key| {
             let Some((id, owner)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
-            let grace = if kv_proto::slot::Slot::of(&owner.value) == id.slot { GRACE_MS } else { RENAMED_GRACE_MS };
-            if Timestamp(owner.version).millis() + grace > now {
-                return Ok(());
-            }
             let head_key = head_key(&owner.value);
             let head = rows.get(&head_key)?;
             let conditions = vec![(key, Some(owner.version)), (head_key, head.as_ref().map(|head| head.version))];
-            match head.map(|head| Value::decode(head.value, &RowSource::new(Rc::clone(rows)))) {
-                Some(Ok(Value::Collection(held))) if held.id() == id => Ok(()),
+            let is_linked = match head.map(|head| Value::decode(head.value, &RowSource::new(Rc::clone(rows)))) {
+                Some(Ok(Value::Collection(held))) => held.id() == id,
                 // Keep the pages of an undecodable head, which a newer version may have written.
-                Some(Err(_)) => Ok(()),
-                Some(Ok(_)) | None if has_recent_page(rows, id, now)? => Ok(()),
-                Some(Ok(_)) | None => {
-                    commit(Batch { conditions, edits: vec![Edit::put(id.key(Sort::Garbage, None), "")] })
-                }
+                Some(Err(_)) => return Ok(()),
+                Some(Ok(Value::String(_))) | None => false,
+            };
+            let is_renamed = kv_proto::slot::Slot::of(&owner.value) != id.slot;
+            let awaits_head = is_renamed && !is_linked && !earlier.renamed.contains(&(id, owner.version));
+            if is_renamed && !awaits_head && findings.renamed.len() < RENAMED_VALUES_MAX {
+                findings.renamed.insert((id, owner.version));
             }
+            if is_linked {
+                return Ok(());
+            }
+            let (owner_ms, page_ms) =
+                if awaits_head { (RENAMED_GRACE_MS, STALLED_COPY_MS) } else { (GRACE_MS, GRACE_MS) };
+            if Timestamp(owner.version).millis() + owner_ms > now || last_page_write(rows, id)? + page_ms > now {
+                findings.is_pending |= !awaits_head;
+                return Ok(());
+            }
+            commit(Batch { conditions, edits: vec![Edit::put(id.key(Sort::Garbage, None), "")] })
         })
-    })
+    })?;
+    Ok(findings)
 }
 
-/// Whether a page of the value was written within the grace period, as by a restore whose head is still to come.
-fn has_recent_page(rows: &Rc<dyn Rows>, id: ValueId, now: u64) -> Result<bool> {
+/// Returns the Unix time in milliseconds at which a page of the value was last written.
+fn last_page_write(rows: &Rc<dyn Rows>, id: ValueId) -> Result<u64> {
     let mut newest = 0;
     each(rows, id.key(Sort::Page, None), &mut |pages| {
         newest = rows.versions(&pages)?.into_iter().flatten().fold(newest, u64::max);
         Ok(())
     })?;
-    Ok(Timestamp(newest).millis() + GRACE_MS > now)
+    Ok(Timestamp(newest).millis())
 }
 
 fn each(rows: &Rc<dyn Rows>, prefix: Bytes, take: &mut dyn FnMut(Vec<Bytes>) -> Result<()>) -> Result<()> {

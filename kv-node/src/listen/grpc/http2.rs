@@ -30,6 +30,7 @@ use tonic::transport::server::Connected as _;
 use crate::config::Config;
 use crate::connections::Connection;
 use crate::connections::keepalive::Keepalive;
+use crate::listen::partial_messages::PartialMessages;
 use crate::services::receipts::{self, Receipts};
 
 /// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
@@ -60,6 +61,7 @@ pub(super) struct Http2Server {
     connections: JoinSet<()>,
     closing: CancellationToken,
     pacer: Arc<Pacer>,
+    partial_messages: Arc<PartialMessages>,
 }
 
 impl Http2Server {
@@ -84,6 +86,7 @@ impl Http2Server {
             connections: JoinSet::new(),
             closing: CancellationToken::new(),
             pacer: Arc::new(Pacer::new(CONNECTIONS_PER_ROUND)),
+            partial_messages: PartialMessages::new(config.memory().requests),
         }
     }
 
@@ -112,6 +115,7 @@ impl Http2Server {
         let ping_interval =
             if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
         let routes = self.routes.clone();
+        let partial_messages = Arc::clone(&self.partial_messages);
         let is_starting = Arc::new(AtomicBool::new(is_paced));
         let awaits_request = Arc::clone(&is_starting);
         let receipts = Arc::new(Receipts::default());
@@ -123,7 +127,8 @@ impl Http2Server {
             if request.headers().contains_key(receipts::METADATA) {
                 request.extensions_mut().insert(Arc::clone(&receipts));
             }
-            routes.clone().call(request.map(Body::new))
+            let uri = request.uri().clone();
+            routes.clone().call(request.map(|body| Body::new(partial_messages.meter(uri, body))))
         });
         let builder = self.builder.keep_alive_interval(ping_interval).clone();
         // A token of its own, because every poll locks the token.

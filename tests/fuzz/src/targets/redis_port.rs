@@ -1,6 +1,6 @@
 //! The arguments of the commands that a Redis connection serves itself, such as CLIENT, CLUSTER and SUBSCRIBE.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -9,7 +9,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
 use kv_redis::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions};
-use kv_redis::{Frontend, Port};
+use kv_redis::{BufferBudgets, Frontend, Port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::database::{Database, commands, is_error};
@@ -137,8 +137,9 @@ impl Node for Database {
         }
     }
 
-    fn hold(&self, _: usize) -> Option<Box<dyn Send + Sync>> {
-        Some(Box::new(()))
+    fn buffer_budgets(&self) -> &BufferBudgets {
+        static BUDGETS: OnceLock<BufferBudgets> = OnceLock::new();
+        BUDGETS.get_or_init(|| BufferBudgets::new(64 << 20, 320 << 20))
     }
 }
 

@@ -1,12 +1,15 @@
 //! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Reading a script adds no
 //! condition to the commit.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::Db;
 use crate::errors::{CommandError, Result, error};
 use crate::rows::{Among, Edit, Sort};
+use crate::value::pages::RowSource;
 
 /// A script stored by EVAL rather than SCRIPT LOAD expires after a week, because some applications generate a new
 /// script for every call.
@@ -17,6 +20,11 @@ pub(super) fn key(name: &str) -> Bytes {
 }
 
 impl Db {
+    /// Returns the round's memory accounting, to which a script charges its Lua state.
+    pub(crate) fn memory_account(&self) -> Rc<RowSource> {
+        Rc::clone(&self.source)
+    }
+
     /// Returns the source of a script by its lower-case SHA-1.
     pub fn script(&mut self, name: &str) -> Result<Option<Bytes>> {
         Ok(self.stored_script(&key(name))?.map(|(text, _)| text))

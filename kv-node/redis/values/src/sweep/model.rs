@@ -306,7 +306,8 @@ fn sweep_between_steps(world: &RefCell<World>) {
         world.memory.commit(&batch);
         if world.random.random_bool(0.1) { Err(crate::errors::CommandError::Unreadable) } else { Ok(()) }
     };
-    let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &commit).and_then(|()| garbage(&rows, &commit));
+    let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::Findings::default(), &commit)
+        .and_then(|_| garbage(&rows, &commit));
 }
 
 /// Runs one history, and returns the number of paged values that it published.

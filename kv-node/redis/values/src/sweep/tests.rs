@@ -137,8 +137,34 @@ fn a_value_with_a_recently_written_page_is_no_orphan() {
             memory.commit(&batch);
             Ok(())
         };
-        orphans(&rows, now, &commit).unwrap();
+        assert_eq!(orphans(&rows, now, &Findings::default(), &commit).unwrap().is_pending, garbage_rows == 0);
         assert_eq!(memory.count(&Sort::Garbage.prefix()), garbage_rows);
+    }
+}
+
+#[test]
+fn the_pages_of_an_overwritten_value_are_freed_within_half_a_minute() {
+    let memory = with_list();
+    memory.run("SET a x");
+    memory.sweep(30_000);
+    assert_eq!(memory.count(b""), 1);
+}
+
+#[test]
+fn a_renamed_value_waits_a_day_for_its_head_unless_that_was_seen() {
+    for was_seen in [false, true] {
+        let memory = with_list();
+        let rows: Rc<dyn Rows> = Rc::new(memory.clone());
+        let commit = |batch: Batch| {
+            memory.commit(&batch);
+            Ok(())
+        };
+        memory.run("RENAME a b");
+        let seen = orphans(&rows, 0, &Findings::default(), &commit).unwrap();
+        assert!(seen.has_renamed_values());
+        memory.run("SET b x");
+        let findings = orphans(&rows, 30_000, &if was_seen { seen } else { Findings::default() }, &commit).unwrap();
+        assert_eq!((memory.count(&Sort::Garbage.prefix()), findings.is_pending), (usize::from(was_seen), false));
     }
 }
 

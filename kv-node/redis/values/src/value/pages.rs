@@ -25,7 +25,8 @@ const OVERFLOW_BYTES: usize = 512 << 10;
 /// The position of the byte in a page number that counts the overflow pages. They have the numbers that follow.
 const OVERFLOW_SHIFT: u32 = 48;
 
-const NOT_ADMITTED: &str = "LOADING the node is busy with other large commands: retry, or raise its memory_budget";
+pub(crate) const NOT_ADMITTED: &str =
+    "LOADING the node is busy with other large commands: retry, or raise its memory_budget";
 
 /// A round's row source and memory accounting.
 pub(crate) struct RowSource {
@@ -34,6 +35,8 @@ pub(crate) struct RowSource {
     lookup_bytes: Cell<usize>,
     /// The part of `lookup_bytes` that exists only in memory.
     overhead_bytes: Cell<usize>,
+    /// The memory of the running script.
+    pub(crate) script_bytes: Cell<usize>,
     /// Whether the feature level allows overflow pages.
     pub(crate) may_overflow: Cell<bool>,
     /// The cause of the last [`CommandError::Torn`].
@@ -57,6 +60,7 @@ impl RowSource {
             held: Cell::new(0),
             lookup_bytes: Cell::new(0),
             overhead_bytes: Cell::new(0),
+            script_bytes: Cell::new(0),
             may_overflow: Cell::new(true),
             mismatch: Cell::new(None),
         })
@@ -89,7 +93,8 @@ impl RowSource {
     }
 
     fn admit(&self) -> Result<()> {
-        let is_admitted = self.held() <= LARGE_ROUND_BYTES || self.rows.admits_large_round();
+        let bytes = self.held() + self.script_bytes.get();
+        let is_admitted = bytes <= LARGE_ROUND_BYTES || self.rows.reserve_memory(bytes).is_some();
         if is_admitted { Ok(()) } else { Err(CommandError::Abort(NOT_ADMITTED.to_owned())) }
     }
 

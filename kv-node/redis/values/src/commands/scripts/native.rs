@@ -6,12 +6,13 @@ use std::rc::Rc;
 
 use mlua::{Error, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
+use super::memory::ScriptMemory;
 use crate::db::ScriptClock;
 
-/// The memory limit of a Lua state. Decoding, changing and encoding a value of 64 MiB takes several copies of it.
-pub(super) const MEMORY_BYTES_MAX: usize = 512 << 20;
 /// The size limit of a string that is built outside the Lua state, and of all arguments of one command.
 pub(super) const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// A longer string that is built outside the Lua state is charged like the state.
+const UNCHARGED_BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The growth of a Lua state after which a full garbage collection is due.
 const COLLECTION_STEP_BYTES: usize = 96 << 20;
 /// The nesting limit for JSON and MessagePack, which are processed recursively.
@@ -32,6 +33,7 @@ const CALLERS_MAX: usize = 16;
 /// All state that a script can change outside Lua. It is reset for each script.
 pub(super) struct ScriptRun {
     pub(super) clock: Cell<ScriptClock>,
+    pub(super) memory: ScriptMemory,
     /// The chunk name of the running code.
     pub(super) source: Cell<&'static str>,
     /// The memory in use after the last full garbage collection.
@@ -48,10 +50,11 @@ pub(super) struct ScriptRun {
 }
 
 impl ScriptRun {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(lua: &Lua) -> Self {
         let (source, live_bytes, steps, is_aborted, hit_memory_limit, is_resp3, seed) = Default::default();
         Self {
             clock: Cell::new(ScriptClock::start()),
+            memory: ScriptMemory::new(lua),
             source,
             live_bytes,
             steps,
@@ -81,9 +84,9 @@ impl ScriptRun {
         Ok(())
     }
 
-    /// Fails if the script has been aborted or has timed out.
+    /// Fails if the script has been aborted, has timed out, or must wait for memory.
     pub(super) fn check(&self) -> Result<()> {
-        self.is_aborted.set(self.is_aborted.get() || self.clock.get().is_over());
+        self.is_aborted.set(self.is_aborted.get() || self.clock.get().is_over() || !self.memory.update(0));
         if self.is_aborted.get() { fail("the script was aborted") } else { Ok(()) }
     }
 
@@ -100,6 +103,9 @@ impl ScriptRun {
         if bytes > BUFFER_BYTES_MAX {
             self.hit_memory_limit.set(true);
             return fail(OUT_OF_MEMORY);
+        }
+        if bytes > UNCHARGED_BUFFER_BYTES_MAX && !self.memory.update(bytes) {
+            return self.check();
         }
         self.spend(STEPS / 64)
     }

@@ -57,7 +57,11 @@ local function compile(text, name)
   local _, compiled, why = pcall(load, piece, name)
   collectgarbage("restart")
   check()
-  if type(compiled) ~= "function" then return nil, why or compiled end
+  if type(compiled) ~= "function" then
+    -- The host must learn of a memory error that the script survives.
+    explain(why or compiled)
+    return nil, why or compiled
+  end
   return setfenv(compiled, globals)
 end
 

@@ -15,17 +15,19 @@ use kv_resp::Reply;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use super::json_settings::JsonSettings;
-use super::native::{BUFFER_BYTES_MAX, Call, Library, MEMORY_BYTES_MAX, OUT_OF_MEMORY, ScriptRun, line, type_name};
+use super::memory::MEMORY_BYTES_MAX;
+use super::native::{BUFFER_BYTES_MAX, Call, Library, OUT_OF_MEMORY, ScriptRun, line, type_name};
 use super::redis::{self, Refusal};
 use super::{NO_SCRIPT, json, long_strings, message_pack, numbers, replies, sha1, strings, structs};
 use crate::db::{Db, ScriptClock};
 use crate::errors::{CommandError, Result};
+use crate::value::pages::{NOT_ADMITTED, RowSource};
 
 /// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.
 const INSTRUCTIONS: u32 = 100;
 /// A state that uses more memory after a script is garbage-collected. Unless it then uses less than half of this, it is
 /// dropped with its compiled scripts.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+const KEPT_BYTES_MAX: usize = 8 << 20;
 /// The name of `sandbox.lua` in Lua's errors.
 const OWN_SOURCE: &str = "sandbox";
 
@@ -63,13 +65,23 @@ pub(super) struct Sandbox {
     lua: Lua,
 }
 
-/// Runs `work` with this thread's sandbox. `source` is the chunk name of the code that it compiles or runs.
-pub(super) fn with<T>(clock: ScriptClock, source: &'static str, work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
+/// Runs `work` with this thread's sandbox, and charges its memory to `round`. `source` is the chunk name of the code that
+/// it compiles or runs.
+pub(super) fn with<T>(
+    clock: ScriptClock,
+    round: Rc<RowSource>,
+    source: &'static str,
+    work: impl FnOnce(&Sandbox) -> Result<T>,
+) -> Result<T> {
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
     sandbox.run.begin(clock, source);
     sandbox.json_settings.set(JsonSettings::DEFAULT);
-    let result = work(&sandbox);
     let lua = &sandbox.lua;
+    sandbox.run.memory.begin(lua, round);
+    let result = work(&sandbox);
+    if !sandbox.run.memory.end(sandbox.run.hit_memory_limit.get()) {
+        return Err(CommandError::Abort(NOT_ADMITTED.to_owned()));
+    }
     let is_aborted = sandbox.run.is_aborted.get();
     if !is_aborted
         && (lua.used_memory() < KEPT_BYTES_MAX || (lua.gc_collect().is_ok() && lua.used_memory() < KEPT_BYTES_MAX / 2))
@@ -82,7 +94,7 @@ pub(super) fn with<T>(clock: ScriptClock, source: &'static str, work: impl FnOnc
 impl Sandbox {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let run = Rc::new(ScriptRun::new());
+        let run = Rc::new(ScriptRun::new(&lua));
         let library = |name: &str| {
             let table = lua.globals().raw_get::<Option<Table>>(name)?.map_or_else(|| lua.create_table(), Ok)?;
             lua.globals().raw_set(name, &table).map(|()| Library { lua: &lua, run: &run, table })
@@ -182,7 +194,7 @@ impl Sandbox {
         }
         let db = db.into_inner();
         replies::from_lua(db, run, &result, 0).or_else(|error| match run.check() {
-            Ok(()) => Ok(Reply::error(format!("ERR {}", explain(&error).0))),
+            Ok(()) => Ok(Reply::error(format!("ERR {}", self.note(explain(&error)).0))),
             Err(error) => Err(self.abort(&error)),
         })
     }
@@ -195,7 +207,7 @@ impl Sandbox {
         let why = if clock.is_over() {
             format!("it exceeded the time limit of {}", clock.describe())
         } else {
-            explain(error).0
+            self.note(explain(error)).0
         };
         CommandError::Abort(format!("ERR the script was aborted and has changed nothing: {why}"))
     }
@@ -205,8 +217,7 @@ impl Sandbox {
         let (mut text, is_reply) = self.text(problem);
         let source = self.run.source.get();
         // Lua's own error is only a string, without a source position. `error(text, 0)` can imitate it.
-        let hit_limit = self.run.hit_memory_limit.get() || text == OUT_OF_MEMORY;
-        let is_out_of_memory = hit_limit && !is_reply && text.ends_with(OUT_OF_MEMORY);
+        let is_out_of_memory = self.run.hit_memory_limit.get() && !is_reply && text.ends_with(OUT_OF_MEMORY);
         if is_out_of_memory {
             text += &format!(
                 " (a script is limited to {} MiB, and {} MiB for a string)",
@@ -228,12 +239,18 @@ impl Sandbox {
     /// Returns the text of a raised value without running script code, and whether that text is a complete error reply.
     fn text(&self, problem: &Value) -> (String, bool) {
         if let Value::Error(error) = problem {
-            return explain(error);
+            return self.note(explain(error));
         }
         let reply = problem.as_table().and_then(|table| table.raw_get::<Value>("err").ok()).filter(Value::is_string);
         let text = self.lua.coerce_string(reply.as_ref().unwrap_or(problem).clone()).ok().flatten();
         let other = || problem.as_boolean().map_or_else(|| type_name(problem).to_owned(), |is_so| is_so.to_string());
-        (text.map_or_else(other, |text| replies::one_line(&text.as_bytes())), reply.is_some())
+        self.note((text.map_or_else(other, |text| replies::one_line(&text.as_bytes())), reply.is_some()))
+    }
+
+    /// Records whether the explanation of an error names a memory limit, and returns it.
+    fn note(&self, explanation: (String, bool)) -> (String, bool) {
+        self.run.hit_memory_limit.update(|hit| hit || explanation.0 == OUT_OF_MEMORY);
+        explanation
     }
 }
 

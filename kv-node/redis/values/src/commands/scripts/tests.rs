@@ -1,5 +1,6 @@
 //! What a comparison with Redis does not show: that scripts are kept apart, and within bounds.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
@@ -283,5 +284,55 @@ fn a_script_cannot_catch_a_panic_and_leaves_nothing_behind() {
         let reply = &round.answers[0][0].as_ref().unwrap().reply;
         assert!(matches!(reply, Reply::Error(text) if text.contains("panic")), "{caught}: {reply:?}");
         assert_eq!(eval("return 1"), Reply::Integer(1), "after {caught}");
+    }
+}
+
+/// Rows of a node that reserves at most 8 MiB for a round.
+#[derive(Default)]
+struct ScarceMemory {
+    memory: Memory,
+    is_repeated: Cell<bool>,
+}
+
+impl Rows for ScarceMemory {
+    fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+        self.memory.get(key)
+    }
+
+    fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+        self.memory.keys(among, from, most)
+    }
+
+    fn reserve_memory(&self, bytes: usize) -> Option<usize> {
+        self.is_repeated.update(|is_repeated| is_repeated || bytes > 8 << 20);
+        (bytes <= 8 << 20).then_some(8 << 20)
+    }
+
+    fn repeat_with_more_memory(&self) {
+        self.is_repeated.set(true);
+    }
+}
+
+#[test]
+fn a_script_that_outgrows_its_reservation_is_repeated_even_if_it_catches_the_error() {
+    let concatenation = format!("local s = string.rep('x', 1e6) return #(s{})", " .. s".repeat(30));
+    for (body, is_repeated) in [
+        ("return #string.rep('x', 1e6)", false),
+        ("return #string.rep('x', 3e7)", true),
+        ("local t = {} for i = 1, 1e6 do t[i] = {} end", true),
+        ("return #cjson.decode('[' .. string.rep('{},', 3e5) .. '1]')", true),
+        (concatenation.as_str(), true),
+    ] {
+        for call in ["f()", "pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))"] {
+            let script = format!("redis.call('set', 'a', 1) local function f() {body} end {call} return 1");
+            assert_eq!(eval(&script), Reply::Integer(1), "{script}");
+            let words = ["EVAL", script.as_str(), "0"].map(|word| word.to_owned().into()).to_vec();
+            let job = Job { commands: vec![Command { words }], ..Job::default() };
+            let rows = Rc::new(ScarceMemory::default());
+            let batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
+            let round = crate::round::evaluate(&[batch], &(Rc::clone(&rows) as Rc<dyn Rows>), &Context::default());
+            let wrote_nothing = round.unwrap().batch.edits.is_empty();
+            assert_eq!((rows.is_repeated.get(), wrote_nothing), (is_repeated, is_repeated), "{script}");
+        }
     }
 }

@@ -1,0 +1,54 @@
+//! Backpressure for large replies. The size of a reply is known only once its command has run. If the node has no memory
+//! for it and the command only read, the reply is dropped, and the command is repeated once the memory is reserved.
+//!
+//! Invariants: the later reads of the pipeline are repeated too, in order and before any new command starts, so that
+//! none returns an older state than the read before it.
+
+use kv_resp::Reply;
+
+use super::{Connection, InFlightRequest, RequestState};
+use crate::commands::Handler;
+use crate::failure::Result;
+use crate::pipeline::Dependency;
+use crate::request::words_of;
+
+/// Smaller replies are not worth repeating their commands.
+pub(super) const LARGE_REPLY_BYTES: usize = 1 << 20;
+
+impl InFlightRequest {
+    fn is_plain_read(&self) -> bool {
+        matches!(self.dependency, Dependency::Job(queue_id) if queue_id.only_reads)
+            && self.command.is_some_and(|command| matches!(command.run, Handler::Job))
+            && !matches!(self.work, RequestState::Refused(_))
+    }
+}
+
+impl Connection {
+    /// Returns whether this result of the first request was dropped for lack of memory.
+    pub(super) fn defers_reply(&mut self, result: &Result<Reply>) -> bool {
+        let bytes = result.as_ref().map_or(0, Reply::bytes);
+        bytes > LARGE_REPLY_BYTES
+            && self.in_flight.front().is_some_and(InFlightRequest::is_plain_read)
+            && !self.wire.expect_reply(bytes)
+            && self.repeat_reads()
+    }
+
+    /// Drops the results of all reads in flight, each of which then runs again in its turn. Returns false, and changes
+    /// nothing, if another request depends on their order.
+    pub(super) fn repeat_reads(&mut self) -> bool {
+        let is_repeatable =
+            |request: &InFlightRequest| request.is_plain_read() || request.dependency == Dependency::Free;
+        if !self.in_flight.iter().all(is_repeatable) || !self.in_flight.iter().any(InFlightRequest::is_plain_read) {
+            return false;
+        }
+        let mut in_flight = std::mem::take(&mut self.in_flight);
+        for request in in_flight.iter_mut().filter(|request| request.is_plain_read()) {
+            if let Some(command) = request.command {
+                request.work = self.task(command, words_of(&request.frame));
+            }
+        }
+        self.in_flight = in_flight;
+        self.is_repeating = true;
+        true
+    }
+}

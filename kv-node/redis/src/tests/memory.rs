@@ -1,0 +1,57 @@
+//! Connections wait for the memory of their requests and replies.
+
+use futures::future::join_all;
+
+use super::*;
+
+const VALUE_BYTES: usize = 2 << 20;
+
+/// Each value needs an overdraft.
+fn small_cluster() -> Cluster {
+    Cluster::with_budgets(1 << 20, 64 << 20)
+}
+
+#[tokio::test]
+async fn requests_that_exceed_the_budget_take_turns() {
+    let cluster = small_cluster();
+    cluster.world.state.lock().paused = Some([].into());
+    let value = "x".repeat(VALUE_BYTES);
+    let write = |_| async {
+        let commands = format!("SET b {value}; MULTI; SET b {value}; SET b {value}; EXEC");
+        cluster.client(1).check(&commands, "OK; OK; QUEUED; QUEUED; [OK OK]").await;
+    };
+    let observe = async {
+        until(async || cluster.world.budgets().waiters() == 3).await;
+        cluster.until(|state| state.paused.iter().flatten().count() == 1).await;
+        cluster.client(1).check("PING", "PONG").await;
+        cluster.world.state.lock().resume();
+    };
+    tokio::join!(join_all((0..4).map(write)), observe);
+    until(async || cluster.world.budgets().is_unused()).await;
+}
+
+#[tokio::test]
+async fn reads_whose_replies_do_not_fit_are_repeated_in_order() {
+    let cluster = small_cluster();
+    let [mut writer, mut slow, mut waiting] = [(); 3].map(|()| cluster.client(1));
+    writer.check(&format!("SET b {}; SET {{b}}n 1", "x".repeat(VALUE_BYTES)), "OK; OK").await;
+    slow.send("GET b").await;
+    cluster.until(|state| state.evaluated == 3).await;
+    waiting.send("GET b; GET {b}n; PING; INCR {b}n").await;
+    until(async || cluster.world.budgets().waiters() == 1).await;
+    writer.check("SET b short; INCR {b}n", "OK; 2").await;
+    assert_eq!(slow.next().await.len(), VALUE_BYTES);
+    waiting.expect("short; 2; PONG; 3").await;
+    until(async || cluster.world.budgets().is_unused()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_is_disconnected_only_while_others_wait() {
+    let cluster = small_cluster();
+    let [mut stalled, mut other] = [(); 2].map(|()| cluster.client(1));
+    stalled.stream.write_all(format!("*2\r\n$4\r\nECHO\r\n${VALUE_BYTES}\r\nx").as_bytes()).await.unwrap();
+    sleep(DEADLINE).await;
+    other.until_info("connected_clients:2").await;
+    other.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    stalled.expect("closed").await;
+}
