@@ -4,8 +4,8 @@
 //! leader's timestamp or just after the previous commit, whichever is later, so log order is commit order; chunk
 //! boundaries do not affect the result.
 //!
-//! Not here: waiting for the log's fsync (`state_machine`); evaluating a command (`decide`); writing to RocksDB
-//! (`data_engine::write_buffer`).
+//! Not here: waiting for the log's fsync (`state_machine`); evaluating a command (`decide`); old versions, which may be
+//! written ahead of their chunk (`history`); writing to RocksDB (`data_engine::write_buffer`).
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use openraft::EntryPayload;
 use typed_arena::Arena;
 
 use super::decide::{Decision, Edit, View as _, decide};
+use super::history::HistoryWriter;
 use super::overlay::Overlay;
 use super::session::Sessions;
 use super::steps;
@@ -29,6 +30,10 @@ use crate::data_engine::{
 };
 use crate::transaction::{Step, is_staged};
 use crate::types::{Entry, LogId, StoredMembership};
+
+/// A chunk ends early, after the entry with which it has written values of this size. Small entries get there by
+/// changing the expiry of large values, or by committing prepared transactions.
+const WRITTEN_BYTES_MAX: usize = 4 << 20;
 
 /// The mutable state of a replica's state machine.
 pub(crate) struct Core {
@@ -45,6 +50,8 @@ pub(crate) struct Chunk<'a> {
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
     pub(crate) may_be_slow: bool,
+    /// Whether a proposer waits for the replies. Otherwise refusals omit the current value, which may be large.
+    pub(crate) is_awaited: bool,
     /// How many operations its commands hold.
     operations: usize,
 }
@@ -60,7 +67,7 @@ impl<'a> Chunk<'a> {
     /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
     /// proposed.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
-        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, operations: 0 };
+        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, is_awaited: true, operations: 0 };
         for entry in entries {
             let content = match &entry.payload {
                 EntryPayload::Blank => Content::Nothing,
@@ -169,7 +176,8 @@ impl Core {
         self.replica_state.write_out(self.engine.store())
     }
 
-    /// Applies a chunk as a whole and returns the replies of each entry. May block on the disk if commands read.
+    /// Applies a chunk atomically and returns the replies of each entry. It stops after the entry that reaches
+    /// [`WRITTEN_BYTES_MAX`], and the caller applies the rest as another chunk. May block on the disk if commands read.
     pub(crate) fn apply(&mut self, chunk: &Chunk<'_>) -> Result<Vec<Replies>, DataError> {
         let replica_state = Arc::clone(&self.replica_state);
         let store = Arc::clone(self.engine.store());
@@ -186,6 +194,8 @@ impl Core {
         let state = (&mut self.sessions, &mut self.transactions);
         let mut overlay = Overlay::new(&store, &replica_state, &areas, state, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
+        let mut history = HistoryWriter::new(&store, &replica_state, &areas);
+        let mut written_bytes = 0;
         let mut changed = ChunkWrites::default();
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
@@ -230,6 +240,9 @@ impl Core {
                             }
                             None => (decide(&overlay, commit, command)?, commit),
                         };
+                        if overlay.keeps_history() {
+                            history.keep(&overlay, &edits, written, &mut changed)?;
+                        }
                         if Some(log_id) == last_entry && answers.len() + 1 == commands.len() {
                             overlay.end_reads();
                         }
@@ -237,18 +250,21 @@ impl Core {
                         let command_index =
                             CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };
                         let before = changed.latest.len();
-                        put(&mut changed, &command_index, written, edits, &mut overlay)?;
+                        written_bytes += put(&mut changed, &command_index, written, edits, &mut overlay)?;
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
                         }
                         progress.idle_periods.record(progress.last_commit, commit, replica_state.retention());
                         progress.last_commit = commit;
                         progress.safepoint = replica_state.safepoint_at(overlay.pins_mut(), commit, progress.safepoint);
-                        answers.push(reply);
+                        answers.push(if chunk.is_awaited { reply } else { without_value(reply) });
                     }
                 }
             }
             replies.push(Replies(answers));
+            if written_bytes >= WRITTEN_BYTES_MAX {
+                break;
+            }
         }
         progress.pins = std::mem::take(overlay.pins_mut());
         changed.sessions = self.sessions.take_changed();
@@ -277,6 +293,10 @@ impl Core {
     }
 }
 
+fn without_value(reply: Reply) -> Reply {
+    if let Reply::Refused { condition, .. } = reply { Reply::Refused { condition, current: None } } else { reply }
+}
+
 /// Loads a replica's unresolved transactions. Blocking.
 pub(super) fn load_transactions(
     store: &Store,
@@ -303,14 +323,15 @@ struct CommandLocation<'p> {
     command_index: u32,
 }
 
-/// Converts the edits of one command to rows, and adds them to `changed`.
+/// Converts the edits of one command to rows, and adds them to `changed`. Returns the size of the written values.
 fn put<'a>(
     changed: &mut ChunkWrites,
     at: &CommandLocation<'_>,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
     overlay: &mut Overlay<'a, '_>,
-) -> Result<(), DataError> {
+) -> Result<usize, DataError> {
+    let mut written_bytes = 0;
     let mut keys_changed = Vec::new();
     let records = overlay.keeps_history();
     let mut note = |key: &[u8]| {
@@ -320,11 +341,10 @@ fn put<'a>(
     };
     for edit in edits {
         match edit {
-            Edit::Keep { key, stamp, value } => {
-                let row = rows::version(stamp, &value);
-                changed.once.push((Table::History, keys::history(at.areas.of(key), key, commit), Some(row)));
-            }
+            // `HistoryWriter` has copied the version.
+            Edit::Keep { .. } => {}
             Edit::Put { key, value, ends } => {
+                written_bytes += value.len();
                 let stamp = VersionHeader { commit, ends };
                 changed.latest.push(LatestRow::new(at.areas.of(key), key, (stamp, &value)));
                 changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
@@ -333,6 +353,7 @@ fn put<'a>(
                 note(key);
             }
             Edit::Renew { key, value, stamp } => {
+                written_bytes += value.len();
                 changed.latest.push(LatestRow::renewed(at.areas.of(key), key, (stamp, &value)));
                 changed.note_leased(key, stamp.ends);
                 overlay.record(key, || Some((stamp, value)));
@@ -364,5 +385,5 @@ fn put<'a>(
         let change = keys::change(at.journal, at.commit, at.index, at.command_index);
         changed.once.push((Table::Changes, change, Some(keys_changed)));
     }
-    Ok(())
+    Ok(written_bytes)
 }

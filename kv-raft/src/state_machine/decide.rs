@@ -61,8 +61,9 @@ pub(crate) trait View {
 /// One change of the state.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Edit<'a> {
-    /// Moves the version that this commit replaces to the history.
-    Keep { key: &'a [u8], stamp: VersionHeader, value: Vec<u8> },
+    /// Copies the version that the key had before this command, if any, to the history. The edit does not hold the
+    /// value, because a small command can replace gibibytes.
+    Keep { key: &'a [u8] },
     /// Writes a key.
     Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime },
     /// Extends a lease without creating a new version.
@@ -206,10 +207,10 @@ pub(super) fn operate<'a, V: View>(
     let mut deleted = 0;
     for operation in operations {
         match *operation {
-            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Lifetime::Never)?,
+            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Lifetime::Never),
             Operation::PutUntil { key, value, expiry } => {
                 changes.unmark(key)?;
-                changes.put(key, Cow::Borrowed(value), changes.ends(expiry))?;
+                changes.put(key, Cow::Borrowed(value), changes.ends(expiry));
             }
             Operation::Delete { key } => deleted += u32::from(changes.delete(key)?),
             Operation::Expire { key, expiry } => {
@@ -319,12 +320,11 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
 
-    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime) -> Result<(), V::Error> {
-        self.keep(key)?;
+    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime) {
+        self.keep(key);
         self.touch(key, Some(VersionHeader { commit: self.commit, ends }));
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
         self.edits.push(Edit::Put { key, value, ends });
-        Ok(())
     }
 
     /// Writes a key and keeps its expiry. A new key gets `expiry`.
@@ -336,23 +336,23 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
                 expiry.map(|expiry| self.ends(expiry)).unwrap_or_default()
             }
         };
-        self.put(key, Cow::Borrowed(value), ends)
+        self.put(key, Cow::Borrowed(value), ends);
+        Ok(())
     }
 
     /// Deletes a key. Returns whether it existed and had not expired.
     fn delete(&mut self, key: &'a [u8]) -> Result<bool, V::Error> {
         let Some(found) = self.found(key)? else { return Ok(false) };
-        self.remove(key, found.ends)?;
+        self.remove(key, found.ends);
         Ok(found.is_alive(self.commit))
     }
 
     /// Deletes a stored key and its entry in the expiry index. The caller has read `ends`, which saves another lookup.
-    fn remove(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
+    fn remove(&mut self, key: &'a [u8], ends: Lifetime) {
         self.edits.extend(ends.marked().map(|expires| Edit::Unmark { key, expires }));
-        self.keep(key)?;
+        self.keep(key);
         self.touch(key, None);
         self.edits.push(Edit::Delete { key });
-        Ok(())
     }
 
     fn expire(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
@@ -376,7 +376,8 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
             return Ok(());
         }
         self.unmark(key)?;
-        self.put(key, value, ends)
+        self.put(key, value, ends);
+        Ok(())
     }
 
     /// Deletes a key if it has expired, or is attached to the lease `ended`. If the key was rewritten, only its stale
@@ -392,7 +393,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         if ends.marked() != Some(expired) {
             self.edits.push(Edit::Unmark { key, expires: expired });
         } else if is_over {
-            self.remove(key, ends)?;
+            self.remove(key, ends);
         }
         Ok(())
     }
@@ -407,14 +408,10 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
 
     /// Moves the key's version to the history, unless this command wrote it. A lease that this command renewed still
     /// has its old version.
-    fn keep(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
+    fn keep(&mut self, key: &'a [u8]) {
         let is_own = |left: Option<VersionHeader>| left.is_none_or(|left| left.commit == self.commit);
-        if self.view.keeps_history()
-            && !self.touched(key).is_some_and(is_own)
-            && let Some(Version { stamp, value }) = self.view.version(key)?
-        {
-            self.edits.push(Edit::Keep { key, stamp, value: value.into_owned() });
+        if self.view.keeps_history() && !self.touched(key).is_some_and(is_own) {
+            self.edits.push(Edit::Keep { key });
         }
-        Ok(())
     }
 }

@@ -17,6 +17,7 @@
 mod apply;
 mod counter;
 mod decide;
+mod history;
 mod overlay;
 #[cfg(test)]
 mod scripts;
@@ -201,7 +202,10 @@ impl StateMachine {
         failpoint!("apply.wait");
         self.log.wait_durable(last).await?;
         failpoint!("apply.write");
-        let replies = self.decide_and_write(&entries, bytes)?;
+        let mut replies = self.decide_and_write(&entries, bytes)?;
+        while let Some(rest @ [_, ..]) = entries.get(replies.len()..) {
+            replies.extend(self.decide_and_write(rest, bytes)?);
+        }
         failpoint!("apply.reply");
         #[cfg(kv_sim)]
         for ((entry, _), replies) in entries.iter().zip(&replies) {
@@ -236,8 +240,11 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Applies one or more of the first entries, and returns their replies.
     fn decide_and_write(&self, entries: &[EntryResponder<ShardRaft>], bytes: usize) -> Result<Vec<Replies>, DataError> {
-        let chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
+        let mut chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
+        // The simulation compares the replies of all replicas.
+        chunk.is_awaited = cfg!(kv_sim) || entries.iter().any(|(_, responder)| responder.is_some());
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
         let blocks = chunk.may_be_slow || bytes > INLINE_BYTES || core.keeps_history() || is_full;

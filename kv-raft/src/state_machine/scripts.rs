@@ -242,11 +242,12 @@ impl Model {
             Reply::NotOwner { key } => writeln!(out, "not the owner of {}", text(&key)),
             Reply::ClockAhead { commit } => writeln!(out, "{} is too late", stamp(commit)),
         };
+        let before = self.keys.clone();
         for edit in edits {
             let _ = match edit {
-                Edit::Keep { key, stamp: VersionHeader { commit: start, .. }, value } => {
-                    writeln!(out, "  keep {}={} of [{}, {})", text(key), text(&value), stamp(start), stamp(commit))
-                }
+                Edit::Keep { key } => before.get(key).map_or(Ok(()), |(VersionHeader { commit: start, .. }, value)| {
+                    writeln!(out, "  keep {}={} of [{}, {})", text(key), text(value), stamp(*start), stamp(commit))
+                }),
                 Edit::Put { key, value, ends } => {
                     self.keys.insert(key.to_vec(), (VersionHeader { commit, ends }, value.to_vec()));
                     writeln!(out, "  put {}={}{}", text(key), text(&value), until(ends))

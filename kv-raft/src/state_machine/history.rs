@@ -1,0 +1,68 @@
+//! Copies the versions that commands replace to the history, in bounded memory.
+//!
+//! A deletion of a few bytes can replace a mebibyte. Once a chunk has collected [`COLLECTED_BYTES_MAX`] of old versions,
+//! they go to RocksDB ahead of the chunk's other changes. That is safe (docs/adr/0078):
+//! - an old version states when a value was current, and its command is already committed;
+//! - readers prefer a latest version that was committed by their timestamp, so the early copy changes no result;
+//! - after a crash, the entry is applied again and writes the same rows.
+//!
+//! Invariants: an early row reaches RocksDB after all changes of earlier chunks, so a replayed consistency check, which
+//! ends its chunk, never sees one.
+//!
+//! Not here: deciding which versions to keep (`decide`); reading them (`data_engine::read`).
+
+use kv_proto::timestamp::Timestamp;
+
+use super::decide::{Edit, Version, View as _};
+use super::overlay::Overlay;
+use crate::data_engine::{Areas, Batch, ChunkWrites, DataError, LocalReplicaState, Store, Table, keys, rows};
+
+/// The size of old versions at which a chunk writes them ahead.
+const COLLECTED_BYTES_MAX: usize = 2 << 20;
+
+/// Writes the old versions of one chunk.
+pub(super) struct HistoryWriter<'s> {
+    store: &'s Store,
+    replica_state: &'s LocalReplicaState,
+    areas: &'s Areas,
+    /// The size of the old versions among the chunk's writes.
+    collected_bytes: usize,
+}
+
+impl<'s> HistoryWriter<'s> {
+    pub(super) fn new(store: &'s Store, replica_state: &'s LocalReplicaState, areas: &'s Areas) -> Self {
+        Self { store, replica_state, areas, collected_bytes: 0 }
+    }
+
+    /// Carries out the [`Edit::Keep`] edits of a command that writes at `commit`. Call it before `overlay` records the
+    /// command's other edits. Blocking.
+    pub(super) fn keep(
+        &mut self,
+        overlay: &Overlay<'_, '_>,
+        edits: &[Edit<'_>],
+        commit: Timestamp,
+        changed: &mut ChunkWrites,
+    ) -> Result<(), DataError> {
+        for edit in edits {
+            let Edit::Keep { key } = edit else { continue };
+            let Some(Version { stamp, value }) = overlay.version(key)? else { continue };
+            let (key, row) = (keys::history(self.areas.of(key), key, commit), rows::version(stamp, &value));
+            self.collected_bytes += key.len() + row.len();
+            changed.once.push((Table::History, key, Some(row)));
+            if self.collected_bytes >= COLLECTED_BYTES_MAX {
+                self.write_ahead(changed)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_ahead(&mut self, changed: &mut ChunkWrites) -> Result<(), DataError> {
+        self.replica_state.write_out(self.store)?;
+        let mut batch = Batch::default();
+        for (table, key, row) in changed.once.extract_if(.., |(table, _, _)| *table == Table::History) {
+            self.store.put(&mut batch, table, key, row.unwrap_or_default());
+        }
+        self.collected_bytes = 0;
+        self.store.write(batch)
+    }
+}
