@@ -99,6 +99,7 @@ pub fn data(error: DataError, shard: &ShardInfo, asked: u64) -> ServiceError {
             ServiceError::SnapshotUnavailable { asked, why: format!("the oldest readable one is {oldest}") }
         }
         DataError::Locked(_) => locked(shard.id()),
+        DataError::Cancelled => deadline("read", Outcome::NotApplied),
         error @ (DataError::Failed(_) | DataError::BadSnapshot(_)) => {
             ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied }
         }

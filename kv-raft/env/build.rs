@@ -1,9 +1,9 @@
-//! Compiles `file_system.cc` against the headers of the RocksDB version that the node links.
+//! Compiles the C++ files against the headers of the RocksDB version that the node links.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     cxx_build::bridge("src/bridge.rs")
-        .file("src/file_system.cc")
+        .files(["src/allocator.cc", "src/file_system.cc", "src/iterator.cc"])
         .std("c++20")
         .flag("-isystem")
         .flag(&headers)
@@ -11,7 +11,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .opt_level(2)
         .compile("kv-env");
-    for file in ["bridge.rs", "file_system.cc", "file_system.h"] {
+    for file in
+        ["allocator.cc", "bridge.rs", "file_system.cc", "file_system.h", "iterator.cc", "iterator.h", "scheduler.h"]
+    {
         println!("cargo:rerun-if-changed=src/{file}");
     }
     // For clang-tidy and editors.

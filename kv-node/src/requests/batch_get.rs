@@ -80,6 +80,7 @@ async fn find(
     let mut _first = None;
     let (found, at) = loop {
         let (view, at) = call.view(batch.read.as_ref(), ReadKeys::Keys(&wanted)).await?;
+        let (view, _cancel_on_drop) = view.cancellable();
         let wanted = keys.to_vec();
         let get_many = move || {
             let wanted: Vec<&[u8]> = wanted.iter().map(AsRef::as_ref).collect();

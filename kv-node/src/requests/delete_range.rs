@@ -3,6 +3,7 @@
 //! Not here: sending its scans and batches (`serve::delete_range`).
 
 pub mod deletion;
+mod batch_size;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;

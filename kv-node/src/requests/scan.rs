@@ -6,6 +6,8 @@ pub mod cursor;
 pub mod page;
 pub mod ranges;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
@@ -26,6 +28,9 @@ use crate::router::creating;
 
 /// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;
+
+/// The longest time for which a page is read, however distant its deadline. Other reads may wait for the thread.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl Kind for ScanRequest {
     fn check(&self, violations: &mut Violations) {
@@ -171,6 +176,9 @@ async fn read_page(
             // The shard has shrunk, so the cursor would skip the rest of its former range.
             return Err(range_changed());
         }
+        // Leave most of the time for the response: a page that arrives too late would be retried forever.
+        let now = Instant::now();
+        let page_time = (call.deadline.saturating_duration_since(now) / 3).min(PAGE_TIME_MAX);
         let job = page::Job {
             bounds: bounds.clone(),
             from: from.clone(),
@@ -180,10 +188,10 @@ async fn read_page(
             bytes_max: bytes_max(scan),
             keys_only: scan.keys_only || scan.count_only,
             at,
-            // Leave half of the time for the response: a page that arrives too late would be retried forever.
-            deadline: (Instant::now() + call.deadline.saturating_duration_since(Instant::now()) / 2).into_std(),
+            deadline: (now + page_time).into_std(),
         };
         let clock = call.shared.clock.clone();
+        let (view, _cancel_on_drop) = view.cancellable();
         match call.blocking(move || job.run(&view, &clock)).await? {
             Err(DataError::Locked(transactions)) => _first = Some(call.released(&transactions).await?),
             page => return Ok((page.map_err(|error| call.failed(error, at))?, at)),

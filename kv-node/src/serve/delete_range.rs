@@ -6,6 +6,7 @@
 //! Not here: choosing the scans and batches (`requests::delete_range::deletion`).
 
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::ShardId;
 use kv_proto::levels::RANGE_CALLS;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -59,7 +60,10 @@ impl Server {
                 return Err(internal("a scan had a response of another kind", Outcome::NotApplied));
             };
             seen = seen.max(page.header.map_or(0, |header| header.timestamp));
-            deletion.listed(page);
+            let view = self.shared.view.load();
+            let shard = page.header.and_then(|header| view.shard(ShardId(header.shard_id)));
+            let shard_end = shard.map(|shard| shard.range.end().clone()).unwrap_or_default();
+            deletion.listed(page, &shard_end, self.shared.clock.millis_or_wall());
             if Instant::now() >= until {
                 break;
             }
@@ -81,6 +85,7 @@ impl Server {
                 response.deleted = if deletion.is_atomic() { listed } else { listed.min(written.deleted.into()) };
                 response.commit_timestamp = if listed == 0 { 0 } else { written.commit_timestamp };
                 response.header = written.header;
+                deletion.adjust_batch_size(self.shared.clock.millis_or_wall());
                 deletion.deleted();
             }
             Ok(_) => deletion.conflicted(),

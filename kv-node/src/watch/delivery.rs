@@ -19,6 +19,7 @@ use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
 use kv_proto::positions::position;
 use kv_raft::command::{Lifetime, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
+use tokio::sync::MutexGuard;
 
 use super::feed::ChangeBatch;
 use super::read_limit::ReadLimit;
@@ -64,9 +65,7 @@ impl Watcher {
         let mut message = WatchChanges::default();
         let mut bytes = 0;
         let mut last = None;
-        // Exclude the watch's other parts, because the client reassembles consecutive messages.
-        let _alone = self.send_lock.lock().await;
-        self.send_late_marker().await;
+        let _alone = self.begin_sending().await;
         while !left.is_empty() {
             let before = match &history {
                 Some(history) => replaced(history, &left, &self.feeds.lookups).await?,
@@ -91,7 +90,14 @@ impl Watcher {
         Ok(())
     }
 
-    /// Decrypts and relays the messages that another node sent for one part.
+    /// Excludes the watch's other parts from sending, because the client reassembles consecutive messages.
+    pub(super) async fn begin_sending(&self) -> MutexGuard<'_, ()> {
+        let guard = self.send_lock.lock().await;
+        self.send_late_marker().await;
+        guard
+    }
+
+    /// Decrypts and relays the messages that another node sent for one part, after [`Watcher::begin_sending`].
     pub(super) async fn relay(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
         if let Some(cipher) = self.cipher()? {
             let entries = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
@@ -102,8 +108,6 @@ impl Watcher {
                 entry.value = decrypt(&cipher, &entry.key, &entry.value)?;
             }
         }
-        let _alone = self.send_lock.lock().await;
-        self.send_late_marker().await;
         for message in messages {
             self.send(Response::Changes(message)).await;
         }
@@ -164,7 +168,7 @@ async fn replaced(
     changes: &VecDeque<Change>,
     limit: &ReadLimit,
 ) -> Result<Vec<Option<Versioned>>, ServiceError> {
-    let history = history.clone();
+    let (history, _cancel_on_drop) = history.clone().cancellable();
     let changes = changes.iter().take(LOOKUP_BATCH_MAX).cloned().collect::<Vec<_>>();
     match limit.run(move || history.replaced(&changes, MESSAGE_BYTES)).await {
         Ok(Ok(before)) => Ok(before),

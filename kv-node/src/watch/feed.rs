@@ -228,10 +228,9 @@ impl Feed {
         range: &KeyRange,
         limit: &ReadLimit,
     ) -> Result<Changes, Gap> {
-        let data = self.data.clone();
-        let shard = self.follower.shard();
+        let (view, _cancel_on_drop) = self.view().ok_or(Gap::Ended)?.cancellable();
         let range = range.clone();
-        let read = limit.run(move || data.view(shard)?.changes_after(position, &range, PAGE_BYTES)).await;
+        let read = limit.run(move || view.changes_after(position, &range, PAGE_BYTES)).await;
         match read {
             Ok(Ok(changes)) => Ok(changes),
             Ok(Err(DataError::TooOld { oldest, .. })) => Err(Gap::Since(oldest)),

@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
+use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{WatchRequest, WatchResponse};
+use kv_proto::pb::v1::{WatchChanges, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{Gap, ReadView};
+use prost::Message as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::feed::{ChangeBatch, Feed};
@@ -22,6 +25,13 @@ use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
 const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
+
+/// A command from another node is collected up to this size before it is relayed. Only its previous values or rewritten
+/// values can make it larger.
+const COLLECTED_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+
+/// How long a partly relayed command may keep the watch's other parts waiting for its next message.
+const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The source of a part's changes.
 pub(super) enum Source {
@@ -144,22 +154,25 @@ async fn follow_remote(
 ) -> Result<ResumePoints, ServiceError> {
     let mut positions = Positions::default();
     let mut begun = Vec::new();
+    let mut begun_bytes = 0;
     positions.reach(&range, position);
     // If the connection breaks for any reason, the part resumes at another node.
     while let Ok(Some(WatchResponse { response: Some(response), .. })) = answers.message().await {
         match response {
             Response::Started(_) => {}
             Response::Changes(changes) => {
-                if let Some(reported) = &changes.position
-                    && let Some(own) = KeyRange::new(reported.start.clone(), reported.end.clone())
-                {
-                    positions.reach(&own, Timestamp(reported.place));
-                }
-                // Relay only complete commands. After a failover, the next node would repeat a partial one.
+                note_position(&mut positions, &changes);
+                // Relay only complete commands if possible. After a failover, the next node repeats a partial one.
                 let goes_on = changes.goes_on;
+                begun_bytes += if goes_on { changes.encoded_len() } else { 0 };
                 begun.push(changes);
-                if !goes_on {
+                if !goes_on || begun_bytes > COLLECTED_BYTES_MAX {
+                    begun_bytes = 0;
+                    let _alone = watcher.begin_sending().await;
                     watcher.relay(std::mem::take(&mut begun)).await?;
+                    if goes_on {
+                        relay_rest(&mut answers, &mut positions, watcher).await?;
+                    }
                 }
             }
             Response::Ended(failure) => {
@@ -172,4 +185,33 @@ async fn follow_remote(
         }
     }
     Ok(positions.iter().map(|(range, position)| (range.clone(), position)).collect())
+}
+
+/// Relays the remaining messages of a command as they arrive. If they do not, the watch fails with a retryable error,
+/// upon which the client discards the partial command and resumes.
+async fn relay_rest(
+    answers: &mut Streaming<WatchResponse>,
+    positions: &mut Positions,
+    watcher: &Watcher,
+) -> Result<(), ServiceError> {
+    while let Ok(Ok(Some(WatchResponse { response: Some(Response::Changes(changes)), .. }))) =
+        timeout(NEXT_MESSAGE_TIMEOUT, answers.message()).await
+    {
+        note_position(positions, &changes);
+        let goes_on = changes.goes_on;
+        watcher.relay(vec![changes]).await?;
+        if !goes_on {
+            return Ok(());
+        }
+    }
+    let why = "the node that served this watch stopped in the middle of a large commit".to_owned();
+    Err(ServiceError::NotReady { why, retry_after: REOPEN_BACKOFF })
+}
+
+fn note_position(positions: &mut Positions, changes: &WatchChanges) {
+    if let Some(reported) = &changes.position
+        && let Some(range) = KeyRange::new(reported.start.clone(), reported.end.clone())
+    {
+        positions.reach(&range, Timestamp(reported.place));
+    }
 }

@@ -1,4 +1,4 @@
-//! The declarations that `file_system.cc` and Rust share. cxx checks them on both sides, and turns errors into
+//! The declarations that the C++ files and Rust share. cxx checks them on both sides, and turns errors into
 //! exceptions and back. Paths are bytes, since they need not be UTF-8.
 //!
 //! Not here: the safe interface (`environment`).
@@ -37,6 +37,7 @@ pub(crate) mod ffi {
         fn memory_files() -> SharedPtr<Files>;
 
         fn new_env(self: &Files) -> *mut RawEnv;
+        fn set_urgent(self: &Files, threads: u16) -> Result<()>;
         fn wait_for_new_files(self: &Files);
         fn create(self: &Files, path: &[u8]) -> Result<UniquePtr<Writer>>;
         fn open(self: &Files, path: &[u8]) -> Result<UniquePtr<Reader>>;
@@ -50,6 +51,16 @@ pub(crate) mod ffi {
         fn read_at(self: &Reader, offset: u64, buffer: &mut [u8]) -> Result<usize>;
         fn append(self: Pin<&mut Writer>, data: &[u8]) -> Result<()>;
         fn close(self: Pin<&mut Writer>) -> Result<()>;
+    }
+
+    unsafe extern "C++" {
+        include!("kv-env/src/iterator.h");
+
+        #[namespace = ""]
+        #[cxx_name = "rocksdb_iterator_t"]
+        type RawIterator;
+
+        fn stop_key(iterator: &RawIterator) -> Result<UniquePtr<CxxString>>;
     }
 }
 

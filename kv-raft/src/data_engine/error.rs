@@ -1,7 +1,7 @@
 //! Errors of the data engine, which stores replica data in RocksDB.
 //!
 //! Invariants: an error is fatal for the replica or the node, unless its variant describes a request for unavailable
-//! data.
+//! data or a cancelled read.
 //!
 //! Not here: refused commands, which are ordinary replies (`command::Reply`).
 
@@ -94,6 +94,9 @@ pub enum DataError {
     /// These prepared transactions may have committed writes to the keys. Retry after they are resolved.
     #[error("locked by {} unresolved transactions", .0.len())]
     Locked(Vec<TransactionId>),
+    /// The read stopped early, because its caller no longer waits for it.
+    #[error("the read was cancelled")]
+    Cancelled,
     /// The received snapshot does not match its announcement.
     #[error("snapshot refused: {0}")]
     BadSnapshot(String),

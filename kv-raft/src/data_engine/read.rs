@@ -15,6 +15,7 @@ use bytes::Bytes;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBPinnableSlice, ErrorKind, ReadOptions, ReadTier, Snapshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::cache_stats::thread_block_lookups;
 use super::error::DataError;
@@ -42,12 +43,14 @@ pub struct ReadView {
     heeds_locks: bool,
     /// The time against which expiry is evaluated.
     now: Timestamp,
+    /// Stops the reads of many keys.
+    cancellation: Option<CancellationToken>,
 }
 
 impl ReadView {
     pub(crate) fn new(store: Arc<Store>, replica_state: Arc<LocalReplicaState>) -> Self {
         let progress = replica_state.progress();
-        Self { store, replica_state, now: progress.last_commit, progress, heeds_locks: false }
+        Self { store, replica_state, now: progress.last_commit, progress, heeds_locks: false, cancellation: None }
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be
@@ -62,6 +65,21 @@ impl ReadView {
     #[must_use]
     pub fn heeding_locks(self) -> Self {
         Self { heeds_locks: true, ..self }
+    }
+
+    /// Ties the view's reads of many keys to a guard: once it is dropped, they fail with [`DataError::Cancelled`] at
+    /// their next key. A future that waits for a blocking read holds the guard, so that the read ends with the future.
+    #[must_use]
+    pub fn cancellable(self) -> (Self, DropGuard) {
+        let token = CancellationToken::new();
+        (Self { cancellation: Some(token.clone()), ..self }, token.drop_guard())
+    }
+
+    pub(super) fn check_cancelled(&self) -> Result<(), DataError> {
+        if self.cancellation.as_ref().is_some_and(CancellationToken::is_cancelled) {
+            return Err(DataError::Cancelled);
+        }
+        Ok(())
     }
 
     /// The last entry applied when the view was taken.
@@ -184,12 +202,15 @@ impl ReadView {
             None => self.latest_state(keys),
         };
         self.check_current()?;
-        let read = |key: &[u8], buffered: Option<Option<Bytes>>| match (at, buffered) {
-            (Some(at), _) => self.version_at(&snapshot, key, at),
-            (None, Some(row)) => Ok(row.map(to_shared).transpose()?.filter(|row| self.is_alive(row))),
-            (None, None) => {
-                let row = self.latest(&snapshot, key)?.map(|row| to_versioned(&row)).transpose()?;
-                Ok(row.filter(|row| self.is_alive(row)))
+        let read = |key: &[u8], buffered: Option<Option<Bytes>>| {
+            self.check_cancelled()?;
+            match (at, buffered) {
+                (Some(at), _) => self.version_at(&snapshot, key, at),
+                (None, Some(row)) => Ok(row.map(to_shared).transpose()?.filter(|row| self.is_alive(row))),
+                (None, None) => {
+                    let row = self.latest(&snapshot, key)?.map(|row| to_versioned(&row)).transpose()?;
+                    Ok(row.filter(|row| self.is_alive(row)))
+                }
             }
         };
         let mut found = Vec::with_capacity(keys.len());
@@ -258,34 +279,65 @@ impl ReadView {
     }
 
     fn version_at(&self, snapshot: &Snapshot<'_>, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
-        Ok(self.stored_at(snapshot, key, at)?.filter(|version| version.ends.is_alive(at)))
+        Ok(self.stored_at(snapshot, key, at, &mut 0)?.filter(|version| version.ends.is_alive(at)))
     }
 
-    /// Returns the version that was stored at a timestamp, even if it had expired by then.
+    /// Returns the version that was stored at a timestamp, even if it had expired by then. Adds the size of the rows
+    /// that it reads to `read_bytes`.
     pub(super) fn stored_at(
         &self,
         snapshot: &Snapshot<'_>,
         key: &[u8],
         at: Timestamp,
+        read_bytes: &mut usize,
     ) -> Result<Option<Versioned>, DataError> {
-        if let Some(row) = self.latest(snapshot, key)?
-            && let (stamp, _) = read_version(&row)?
-            && stamp.commit <= at
-        {
-            return to_versioned(&row).map(Some);
+        if let Some(row) = self.latest(snapshot, key)? {
+            *read_bytes += row.len();
+            if read_version(&row)?.0.commit <= at {
+                return to_versioned(&row).map(Some);
+            }
         }
+        self.old_version_at(snapshot, key, at, read_bytes)
+    }
+
+    /// Like [`ReadView::stored_at`], but finds only a version that has been replaced or deleted.
+    pub(super) fn old_version_at(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        at: Timestamp,
+        read_bytes: &mut usize,
+    ) -> Result<Option<Versioned>, DataError> {
         let extent = self.progress.areas.of(key);
-        let mut rows = snapshot.raw_iterator_cf_opt(self.store.table(Table::History), ReadOptions::default());
+        let mut options = ReadOptions::default();
+        // Without a bound, the seek would skip the collected versions of all following keys.
+        options.set_iterate_upper_bound(keys::history(extent, key, Timestamp(u64::MAX)));
+        let mut rows = snapshot.raw_iterator_cf_opt(self.store.table(Table::History), options);
         rows.seek(keys::history(extent, key, at.next()));
         self.store.checked(rows.status())?;
-        let prefix = keys::history_prefix(extent, key);
-        match (rows.key(), rows.value()) {
-            (Some(found), Some(row)) if found.starts_with(&prefix) => {
-                let version = to_versioned(row)?;
-                Ok((version.commit <= at).then_some(version))
+        let Some(row) = rows.value() else { return Ok(None) };
+        *read_bytes += row.len();
+        if read_version(row)?.0.commit <= at { to_versioned(row).map(Some) } else { Ok(None) }
+    }
+
+    /// Returns how many of the first `keys` it takes for their values to reach `bytes_max`, or the number of all keys.
+    /// It ignores the write buffer, whose size is bounded. Blocking.
+    pub(crate) fn keys_within<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        bytes_max: usize,
+    ) -> Result<usize, DataError> {
+        let (mut count, mut bytes) = (0, 0);
+        for key in keys {
+            if bytes >= bytes_max {
+                break;
             }
-            (Some(_) | None, Some(_) | None) => Ok(None),
+            count += 1;
+            if self.progress.range.contains(key) {
+                bytes += self.store.get(Table::Latest, &self.latest_key(key), |row| Ok(row.len()))?.unwrap_or(0);
+            }
         }
+        Ok(count)
     }
 
     fn latest<'s>(&self, snapshot: &'s Snapshot<'_>, key: &[u8]) -> Result<Option<DBPinnableSlice<'s>>, DataError> {

@@ -3,25 +3,28 @@
 //! One pass serves a page even if it covers many subranges. The scan seeks past unwanted keys, so empty subranges cost
 //! nothing.
 //!
-//! Invariants: those of point reads (`read`); each page shows one consistent state.
+//! Invariants: those of point reads (`read`); each page shows one consistent state; the work between two calls of the
+//! filter is bounded, so the filter can bound the work of a page.
 //!
-//! Not here: choosing which keys a request needs (kv-node, `scan`).
+//! Not here: moving through a table (`scan_cursor`); choosing which keys a request needs (kv-node, `scan`).
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::Snapshot;
 
 use super::error::DataError;
 use super::keys;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::{VersionHeader, damaged, read_version};
-use super::store::Store;
+use super::scan_cursor::{Cursor, after};
 use crate::command::Versioned;
+
+/// A scan steps through this many old versions of a key, and seeks if there are more.
+const VERSIONS_STEPPED_MAX: usize = 8;
 
 /// The parameters of a scan.
 #[derive(Clone, Debug)]
@@ -59,6 +62,20 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
 }
 
+/// The work that a page has done so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScanWork {
+    /// The stored keys that were visited.
+    pub keys: usize,
+    /// The size of the rows that were read, even if the page omits them or their values.
+    pub bytes: usize,
+    /// The tombstones and overwritten rows that were skipped. Short runs between two stored keys do not count.
+    pub skipped: usize,
+}
+
+/// Decides about a key, given the work up to that key.
+type Filter<'a> = &'a mut dyn FnMut(&Bytes, ScanWork) -> ScanAction;
+
 /// A scan filter's decision about one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanAction {
@@ -78,19 +95,15 @@ pub enum ScanAction {
 impl ReadView {
     /// Returns one page of the range.
     pub fn scan(&self, spec: &ScanSpec) -> Result<ScanPage, DataError> {
-        self.scan_some(spec, &mut |_| ScanAction::Take)
+        self.scan_some(spec, &mut |_, _| ScanAction::Take)
     }
 
-    /// Returns one page of the keys that `turn` accepts. It is called in scan order, possibly also for keys that are
-    /// not visible.
-    pub fn scan_some(
-        &self,
-        spec: &ScanSpec,
-        turn: &mut dyn FnMut(&Bytes) -> ScanAction,
-    ) -> Result<ScanPage, DataError> {
+    /// Returns one page of the keys that `turn` accepts. It is called in scan order, also for keys that are not
+    /// visible, and for some keys in each long run of deleted ones.
+    pub fn scan_some(&self, spec: &ScanSpec, turn: Filter<'_>) -> Result<ScanPage, DataError> {
         let Some(range) = spec.range.intersection(self.range()) else { return Ok(ScanPage::default()) };
         let snapshot = self.snapshot()?;
-        let mut page = Page { spec, turn, bytes: 0, page: ScanPage::default() };
+        let mut page = Page { spec, turn, visited: 0, bytes: 0, page: ScanPage::default() };
         match spec.at {
             None => {
                 self.scan_latest(&snapshot, &range, &mut page)?;
@@ -111,23 +124,26 @@ impl ReadView {
     }
 
     fn scan_latest(&self, snapshot: &Snapshot<'_>, range: &KeyRange, page: &mut Page<'_>) -> Result<(), DataError> {
-        let mut rows = Cursor::open(self, snapshot, Table::Latest, (range, page.spec.reverse));
-        while let (Some(key), Some(row)) = (rows.rows.key(), rows.rows.value()) {
+        let mut rows = Cursor::open(self, snapshot, Table::Latest, (range, page.spec.reverse))?;
+        while let Some(key) = rows.key() {
+            self.check_cancelled()?;
             let key = keys::decode_latest(key).ok_or_else(|| damaged("key"))?;
-            match page.turn(&key) {
+            let row = rows.row();
+            page.visited += usize::from(row.is_some());
+            match page.turn(&key, &[&rows]) {
                 ControlFlow::Continue(Move::Add) => {
-                    let (stamp, value) = read_version(row)?;
-                    if stamp.is_alive(self.now()) {
+                    let version = row.map(read_version).transpose()?;
+                    if let Some((stamp, value)) = version.filter(|(stamp, _)| stamp.is_alive(self.now())) {
                         page.add(key, stamp, value);
                     }
-                    rows.step();
+                    rows.step()?;
                 }
-                ControlFlow::Continue(Move::Pass) => rows.step(),
-                ControlFlow::Continue(Move::To(to)) => rows.skip(&to),
+                ControlFlow::Continue(Move::Pass) => rows.step()?,
+                ControlFlow::Continue(Move::To(to)) => rows.skip(&to)?,
                 ControlFlow::Break(()) => break,
             }
         }
-        self.store().checked(rows.rows.status())
+        Ok(())
     }
 
     /// Scans at a timestamp by merging the `latest` and `history` tables.
@@ -139,161 +155,70 @@ impl ReadView {
         page: &mut Page<'_>,
     ) -> Result<(), DataError> {
         let reverse = page.spec.reverse;
-        let mut latest = Cursor::open(self, snapshot, Table::Latest, (range, reverse));
-        let mut old = Cursor::open(self, snapshot, Table::History, (range, reverse));
+        let mut latest = Cursor::open(self, snapshot, Table::Latest, (range, reverse))?;
+        let mut old = Cursor::open(self, snapshot, Table::History, (range, reverse))?;
         loop {
-            let newest = latest.rows.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key")));
-            let ended = old.rows.key().map(|key| keys::decode_history(key).ok_or_else(|| damaged("old key")));
+            self.check_cancelled()?;
+            let newest = latest.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key")));
+            let ended = old.key().map(|key| keys::decode_history(key).ok_or_else(|| damaged("old key")));
             let newest = newest.transpose()?;
             let ended = ended.transpose()?.map(|(key, _)| Bytes::from(key));
-            let Some(key) = nearer(newest.clone(), ended.clone(), reverse) else { break };
-            let takes = match page.turn(&key) {
+            let Some(key) = nearer(newest.clone(), ended.clone(), reverse) else { return Ok(()) };
+            let (is_in_latest, is_in_history) = (newest.as_ref() == Some(&key), ended.as_ref() == Some(&key));
+            page.visited += usize::from(is_in_latest && latest.row().is_some() || is_in_history && old.row().is_some());
+            let takes = match page.turn(&key, &[&latest, &old]) {
                 ControlFlow::Continue(Move::Add) => true,
                 ControlFlow::Continue(Move::Pass) => false,
                 ControlFlow::Continue(Move::To(to)) => {
-                    latest.skip(&to);
-                    old.skip(&to);
+                    latest.skip(&to)?;
+                    old.skip(&to)?;
                     continue;
                 }
-                ControlFlow::Break(()) => break,
+                ControlFlow::Break(()) => return Ok(()),
             };
             let mut seen = None;
-            if newest.as_ref() == Some(&key) {
-                let (stamp, value) = read_version(latest.rows.value().unwrap_or_default())?;
-                seen = (stamp.commit <= at).then(|| (stamp, Bytes::copy_from_slice(value)));
-                latest.step();
+            if is_in_latest {
+                let version = latest.row().map(read_version).transpose()?.filter(|(stamp, _)| stamp.commit <= at);
+                seen = version.map(|(stamp, value)| (stamp, Bytes::copy_from_slice(value)));
+                latest.step()?;
             }
-            if ended.as_ref() == Some(&key) {
-                let found = old.visible(&key, at)?;
+            if is_in_history {
+                let found = self.pass_old_versions(snapshot, &mut old, &key, at, reverse)?;
                 seen = seen.or(found);
             }
             if let Some((stamp, value)) = seen.filter(|(stamp, _)| takes && stamp.is_alive(at)) {
                 page.add(key, stamp, &value);
             }
         }
-        // Check both iterators even if the page ended early: one may have continued after the other failed.
-        self.store().checked(latest.rows.status())?;
-        self.store().checked(old.rows.status())
-    }
-}
-
-/// Returns an iterator over a range in one extent, at its first row in scan order.
-fn walk<'s>(
-    (store, snapshot, table): (&Store, &'s Snapshot<'s>, Table),
-    (extent, range): &(ExtentId, KeyRange),
-    reverse: bool,
-) -> DBRawIterator<'s> {
-    let (start, end) = match table {
-        Table::History => keys::history_range(*extent, range),
-        Table::Latest | Table::Changes | Table::Meta => keys::latest_range(*extent, range),
-    };
-    let mut options = ReadOptions::default();
-    options.set_iterate_lower_bound(start);
-    options.set_iterate_upper_bound(end);
-    let mut rows = snapshot.raw_iterator_cf_opt(store.table(table), options);
-    if reverse {
-        rows.seek_to_last()
-    } else {
-        rows.seek_to_first()
-    }
-    rows
-}
-
-/// An iterator over one table that crosses extents in scan order.
-struct Cursor<'s> {
-    store: &'s Store,
-    snapshot: &'s Snapshot<'s>,
-    table: Table,
-    reverse: bool,
-    rows: DBRawIterator<'s>,
-    /// The extent and range that `rows` covers.
-    here: (ExtentId, KeyRange),
-    /// The remaining subranges, with the next one last.
-    left: Vec<(ExtentId, KeyRange)>,
-}
-
-impl<'s> Cursor<'s> {
-    fn open(view: &'s ReadView, snapshot: &'s Snapshot<'s>, table: Table, (range, reverse): (&KeyRange, bool)) -> Self {
-        let mut left: Vec<_> = view.areas().within(range).collect();
-        if !reverse {
-            left.reverse();
-        }
-        let here = left.pop().expect("a subrange of the replica has an extent");
-        let store = view.store();
-        let rows = walk((store, snapshot, table), &here, reverse);
-        let mut cursor = Self { store, snapshot, table, reverse, rows, here, left };
-        cursor.settle();
-        cursor
     }
 
-    fn enter(&mut self, there: (ExtentId, KeyRange)) {
-        self.rows = walk((self.store, self.snapshot, self.table), &there, self.reverse);
-        self.here = there;
-    }
-
-    /// Returns whether the whole current subrange precedes `key` in scan order.
-    fn is_before(&self, key: &Bytes) -> bool {
-        let (_, keys) = &self.here;
-        if self.reverse { keys.start() >= key } else { !keys.end().is_empty() && keys.end() <= key }
-    }
-
-    /// Advances to the next extent while the current one is exhausted.
-    fn settle(&mut self) {
-        while !self.rows.valid() && self.rows.status().is_ok() {
-            let Some(next) = self.left.pop() else { return };
-            self.enter(next);
-        }
-    }
-
-    fn step(&mut self) {
-        if self.reverse {
-            self.rows.prev()
-        } else {
-            self.rows.next()
-        }
-        self.settle();
-    }
-
-    /// Seeks to the first row at or after `to`, or in reverse to the last row before it. Never moves backward in scan
-    /// order.
-    fn skip(&mut self, to: &Bytes) {
-        while self.is_before(to)
-            && let Some(next) = self.left.pop()
-        {
-            self.enter(next);
-        }
-        let bound = match self.table {
-            Table::History => keys::history_bound(self.here.0, to),
-            Table::Latest | Table::Changes | Table::Meta => keys::latest(self.here.0, to),
-        };
-        match (self.rows.key(), self.reverse) {
-            (Some(key), false) if key < &bound[..] => self.rows.seek(&bound),
-            (Some(key), true) if key >= &bound[..] => {
-                self.rows.seek_for_prev(&bound);
-                if self.rows.key() == Some(&bound[..]) {
-                    self.rows.prev();
-                }
-            }
-            (Some(_) | None, false | true) => {}
-        }
-        self.settle();
-    }
-
-    /// Moves over all old versions of a key and returns the one visible at a timestamp.
-    fn visible(&mut self, key: &[u8], at: Timestamp) -> Result<Option<(VersionHeader, Bytes)>, DataError> {
+    /// Moves `old` past all old versions of a key, and returns the one that was stored at a timestamp.
+    fn pass_old_versions(
+        &self,
+        snapshot: &Snapshot<'_>,
+        old: &mut Cursor<'_>,
+        key: &Bytes,
+        at: Timestamp,
+        reverse: bool,
+    ) -> Result<Option<(VersionHeader, Bytes)>, DataError> {
         let mut seen = None;
-        while let (Some(found), Some(row)) = (self.rows.key(), self.rows.value()) {
+        for _ in 0..VERSIONS_STEPPED_MAX {
+            let Some(found) = old.key() else { return Ok(seen) };
             let (found, end) = keys::decode_history(found).ok_or_else(|| damaged("old key"))?;
-            if found != key {
-                break;
+            if found != key[..] {
+                return Ok(seen);
             }
-            let (stamp, value) = read_version(row)?;
-            if stamp.commit <= at && at < end {
+            if let Some((stamp, value)) = old.row().map(read_version).transpose()?
+                && stamp.commit <= at
+                && at < end
+            {
                 seen = Some((stamp, Bytes::copy_from_slice(value)));
             }
-            self.step();
+            old.step()?;
         }
-        Ok(seen)
+        old.skip(&if reverse { key.clone() } else { after(key) })?;
+        let found = self.old_version_at(snapshot, key, at, &mut old.read_bytes)?;
+        Ok(found.map(|Versioned { commit, value, ends }| (VersionHeader { commit, ends }, value)))
     }
 }
 
@@ -310,16 +235,24 @@ enum Move {
 /// A page being filled.
 struct Page<'a> {
     spec: &'a ScanSpec,
-    turn: &'a mut dyn FnMut(&Bytes) -> ScanAction,
+    turn: Filter<'a>,
+    /// The number of stored keys that were visited.
+    visited: usize,
+    /// The size of the entries.
     bytes: usize,
     page: ScanPage,
 }
 
 impl Page<'_> {
     /// Returns the move for `key`, or `Break` if the page ends.
-    fn turn(&mut self, key: &Bytes) -> ControlFlow<(), Move> {
+    fn turn(&mut self, key: &Bytes, cursors: &[&Cursor<'_>]) -> ControlFlow<(), Move> {
         let reverse = self.spec.reverse;
-        match (self.turn)(key) {
+        let work = ScanWork {
+            keys: self.visited,
+            bytes: cursors.iter().map(|cursor| cursor.read_bytes).sum(),
+            skipped: cursors.iter().map(|cursor| cursor.skipped).sum(),
+        };
+        match (self.turn)(key, work) {
             ScanAction::Take if self.is_full() => self.end(if reverse { after(key) } else { key.clone() }),
             ScanAction::Take => ControlFlow::Continue(Move::Add),
             ScanAction::Leave => ControlFlow::Continue(Move::Pass),
@@ -349,11 +282,6 @@ impl Page<'_> {
         self.bytes += key.len() + value.len();
         self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, ends } });
     }
-}
-
-/// Returns the smallest key that is greater than `key`.
-fn after(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 fn nearer(left: Option<Bytes>, right: Option<Bytes>, reverse: bool) -> Option<Bytes> {

@@ -10,13 +10,17 @@ use super::error::DataError;
 use super::keys;
 use super::options::Table;
 use super::read::ReadView;
-use super::scan::ScanSpec;
+use super::scan::{ScanAction, ScanSpec, ScanWork};
 
 /// The maximum number of bisection steps.
 const BISECTIONS_MAX: usize = 256;
 
 /// The maximum number of keys to count when the data is too small or too recent for RocksDB's size estimates.
 const COUNTED_MAX: usize = 100_000;
+
+/// Counting also ends once the keys have this size, or once this many bytes of rows were read.
+const COUNTED_KEY_BYTES_MAX: usize = 16 << 20;
+const COUNTED_ROW_BYTES_MAX: usize = 256 << 20;
 
 /// The halves may differ in size by 1/N of the total.
 const TOLERANCE_DIVISOR: u64 = 16;
@@ -74,11 +78,15 @@ impl ReadView {
     /// Returns up to `limit_entries` keys from `start` on.
     fn keys_from(&self, start: Bytes, limit_entries: usize) -> Result<Vec<Bytes>, DataError> {
         let Some(range) = KeyRange::new(start, self.range().end().clone()) else { return Ok(Vec::new()) };
-        let limit_bytes = usize::MAX;
+        let limit_bytes = COUNTED_KEY_BYTES_MAX;
         let keys_only = true;
         let at = None;
         let reverse = false;
-        let page = self.scan(&ScanSpec { range, limit_entries, limit_bytes, keys_only, at, reverse })?;
+        let mut turn = |_: &Bytes, work: ScanWork| {
+            if work.bytes > COUNTED_ROW_BYTES_MAX { ScanAction::End } else { ScanAction::Take }
+        };
+        let page =
+            self.scan_some(&ScanSpec { range, limit_entries, limit_bytes, keys_only, at, reverse }, &mut turn)?;
         Ok(page.entries.into_iter().map(|entry| entry.key).collect())
     }
 }

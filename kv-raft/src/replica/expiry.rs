@@ -15,11 +15,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use super::{ProposeError, ReadError, Replica};
-use crate::blocking::spawn_blocking;
+use crate::blocking::{off_async_threads, spawn_blocking};
 use crate::command::{Command, EncodedCommand, Operation};
 use crate::tasks::SpawnBoxed as _;
 
@@ -28,6 +29,9 @@ const COMMAND_KEYS_MIN: usize = 16;
 
 /// The keys per deletion command once deletion lags by [`LAG_MS_MAX`].
 const COMMAND_KEYS_MAX: usize = 512;
+
+/// The size of the values that one command deletes. Applying it reads them, and copies them if old versions are kept.
+const COMMAND_VALUE_BYTES_MAX: usize = COMMAND_KEYS_MIN * VALUE_BYTES_MAX;
 
 /// The time since a key's expiry at which deletion commands reach their full size.
 const LAG_MS_MAX: usize = 5000;
@@ -99,9 +103,13 @@ impl Replica {
         Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
     }
 
-    /// Proposes the deletions in commands of `per_command` operations.
+    /// Proposes the deletions in commands of at most `per_command` operations.
     pub(super) async fn collect(&self, operations: &[Operation<'_>], per_command: usize) -> Result<(), ProposeError> {
-        for operations in operations.chunks(per_command) {
+        let mut remaining = operations;
+        while !remaining.is_empty() {
+            let count = self.command_length(remaining, per_command)?;
+            let (operations, rest) = remaining.split_at(count);
+            remaining = rest;
             let begun = Instant::now();
             let command = Command { session: None, conditions: Vec::new(), operations: operations.to_vec() };
             self.propose(EncodedCommand::new(&command)).await?;
@@ -113,6 +121,19 @@ impl Replica {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many of the first deletions go into one command, by the size of their values.
+    fn command_length(&self, operations: &[Operation<'_>], per_command: usize) -> Result<usize, ProposeError> {
+        let count = operations.len().min(per_command);
+        if count <= COMMAND_KEYS_MIN {
+            return Ok(count);
+        }
+        let view = self.view().map_err(|_| ProposeError::Stopped)?;
+        let keys = operations.iter().take(count).map(|operation| {
+            if let Operation::Collect { key, .. } | Operation::Release { key, .. } = operation { *key } else { &[] }
+        });
+        off_async_threads(|| view.keys_within(keys, COMMAND_VALUE_BYTES_MAX)).map_err(|_| ProposeError::Stopped)
     }
 
     /// Advances the shard's commit timestamp to `at`, which this leader's clock must have reached.

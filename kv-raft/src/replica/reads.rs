@@ -398,6 +398,7 @@ impl Replica {
             | DataError::RangeChanged
             | DataError::TooOld { .. }
             | DataError::Locked(_)
+            | DataError::Cancelled
             | DataError::BadSnapshot(_)
             | DataError::OutsideRange { .. } => ReadError::Fatal(error.to_string()),
         })

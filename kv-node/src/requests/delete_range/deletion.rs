@@ -6,6 +6,9 @@
 //! | spans hash slots | the versions on which two listings in a row agree | one commit, which may miss new keys |
 //! | is too large, or keeps changing | nothing; there may be many batches | none |
 //!
+//! A deletion that is not atomic ends each batch at its [`BatchSize`], or where a shard cut a page short. A page reads a
+//! bounded number of bytes, so that also bounds the values that a batch deletes in one shard.
+//!
 //! Invariants: one cursor always yields the same batch, so a session deduplicates its retries; even a forged cursor
 //! deletes only keys within the request's bounds, and none that [`is_kept`].
 
@@ -24,6 +27,7 @@ use kv_proto::pb::v1::{
 use kv_proto::reserved_keys::ReservedKey;
 use prost::Message;
 
+use super::batch_size::BatchSize;
 use crate::requests::scan::cursor::{self, Fingerprint};
 use crate::requests::scan::ranges::{Bounds, user_keys};
 use crate::requests::validate;
@@ -31,9 +35,6 @@ use crate::router::Space;
 
 /// After this many conflicts with concurrent writes, the deletion gives up atomicity.
 const CONFLICTS_MAX: u32 = 5;
-
-/// One more key than a batch takes, so that one page shows whether a shard's keys fit.
-const PAGE_KEYS: i32 = DELETE_RANGE_KEYS_MAX as i32 + 1;
 
 /// An upper bound on a cursor: the keys, their versions and framing, and a scan cursor.
 const CURSOR_BYTES_MAX: usize = DELETE_RANGE_BYTES_MAX + 32 * DELETE_RANGE_KEYS_MAX + 2 * KEY_BYTES_MAX;
@@ -76,6 +77,14 @@ struct Progress {
     /// Reserves the range after a conflict, as a retrying transaction does.
     #[prost(fixed64, tag = "10")]
     reservation: u64,
+    #[prost(message, optional, tag = "11")]
+    batch_size: Option<BatchSize>,
+    /// How many of the keys were listed up to the first page that was cut short; 0 if none was.
+    #[prost(uint64, tag = "12")]
+    keys_before_cut: u64,
+    /// When the last step that listed keys ended, in Unix milliseconds; 0 from older builds.
+    #[prost(uint64, tag = "13")]
+    listed_ms: u64,
 }
 
 #[derive(Hash, Message)]
@@ -92,10 +101,15 @@ pub(super) fn listing(request: &DeleteRangeRequest) -> ScanRequest {
         start: request.start.clone(),
         end: request.end.clone(),
         prefix: request.prefix.clone(),
-        page_size: PAGE_KEYS,
+        page_size: page_size(DELETE_RANGE_KEYS_MAX),
         keys_only: true,
         ..ScanRequest::default()
     }
+}
+
+/// Returns one more than the keys that a batch takes, so that one page shows whether a shard's keys fit.
+fn page_size(batch_keys: usize) -> i32 {
+    i32::try_from(batch_keys + 1).unwrap_or(i32::MAX)
 }
 
 /// Returns whether a key holds the state of a lease, a lock, a consumer group or replication, not a user's data.
@@ -193,11 +207,25 @@ impl<'r> Deletion<'r> {
     #[must_use]
     pub fn scan(&self) -> ScanRequest {
         let header = Some(RequestHeader { session: None, ..self.header() });
-        ScanRequest { header, cursor: self.progress.scan_cursor.clone(), ..listing(self.request) }
+        let page_size = page_size(self.batch_keys_max());
+        ScanRequest { header, cursor: self.progress.scan_cursor.clone(), page_size, ..listing(self.request) }
     }
 
-    /// Adds the keys of a page, as far as they fit in one batch.
-    pub fn listed(&mut self, page: ScanResponse) {
+    fn batch_keys_max(&self) -> usize {
+        if self.is_atomic() || self.request.dry_run {
+            DELETE_RANGE_KEYS_MAX
+        } else {
+            self.progress.batch_size.unwrap_or_default().keys()
+        }
+    }
+
+    /// Adds the keys of a page, as far as they fit in one batch. `shard_end` is the end of the page's shard, and `now_ms`
+    /// the Unix time.
+    pub fn listed(&mut self, page: ScanResponse, shard_end: &[u8], now_ms: u64) {
+        let keys_max = self.batch_keys_max();
+        let next = cursor::decode(self.scan_fingerprint, &page.cursor);
+        let is_cut_short = !page.entries.is_empty() && next.is_ok_and(|next| next[..] != *shard_end);
+        self.progress.listed_ms = now_ms;
         let shard = page.header.map_or(0, |header| header.shard_id);
         let progress = &mut self.progress;
         let mut bytes: usize = progress.keys.iter().map(|listed| listed.key.len()).sum();
@@ -207,12 +235,13 @@ impl<'r> Deletion<'r> {
             bytes += entry.key.len();
             progress.shards = progress.shards.saturating_add((shard != progress.last_shard).into());
             progress.last_shard = shard;
-            if progress.keys.len() == DELETE_RANGE_KEYS_MAX
+            if progress.keys.len() >= keys_max
                 || bytes > DELETE_RANGE_BYTES_MAX
                 || progress.shards > TRANSACTION_SHARDS_MAX as u64
             {
                 progress.scan_cursor = cursor::encode(self.scan_fingerprint, &self.space.encode(&entry.key));
                 progress.is_atomic = false;
+                self.shorten_batch();
                 return self.begin_batch();
             }
             progress.keys.push(ListedKey { key: entry.key, version: entry.commit_timestamp });
@@ -220,6 +249,20 @@ impl<'r> Deletion<'r> {
         progress.scan_cursor = page.cursor;
         if progress.scan_cursor.is_empty() {
             self.end_listing();
+        } else if is_cut_short && !progress.is_atomic {
+            self.begin_batch();
+        } else if is_cut_short && progress.keys_before_cut == 0 {
+            progress.keys_before_cut = progress.keys.len() as u64;
+        }
+    }
+
+    /// Leaves keys for later batches, if they were listed for an atomic deletion that has turned out to be too large.
+    fn shorten_batch(&mut self) {
+        let before_cut = usize::try_from(self.progress.keys_before_cut).ok().filter(|keys| *keys > 0);
+        let count = before_cut.unwrap_or(usize::MAX).min(self.batch_keys_max());
+        if let Some(next) = self.progress.keys.get(count).filter(|_| !self.request.dry_run) {
+            self.progress.scan_cursor = cursor::encode(self.scan_fingerprint, &self.space.encode(&next.key));
+            self.progress.keys.truncate(count);
         }
     }
 
@@ -243,6 +286,7 @@ impl<'r> Deletion<'r> {
 
     fn begin_listing(&mut self) {
         self.progress.keys.clear();
+        self.progress.keys_before_cut = 0;
         self.progress.shards = 0;
         self.progress.last_shard = 0;
         self.progress.set_phase(Phase::List);
@@ -268,7 +312,8 @@ impl<'r> Deletion<'r> {
         let delete =
             |key: &Bytes| WriteOperation { operation: Some(Operation::Delete(DeleteOperation { key: key.clone() })) };
         let operations = self.keys_to_delete().map(delete).collect();
-        BatchWriteRequest { header: Some(self.header()), conditions: self.conditions(), operations }
+        let header = Some(RequestHeader { maintenance: true, ..self.header() });
+        BatchWriteRequest { header, conditions: self.conditions(), operations }
     }
 
     fn conditions(&self) -> Vec<Condition> {
@@ -281,6 +326,14 @@ impl<'r> Deletion<'r> {
             keys.map(|listed| condition(&listed.key, Expected::Exists(true))).chain([no_others]).collect()
         } else {
             keys.map(|listed| condition(&listed.key, Expected::CommitTimestamp(listed.version))).collect()
+        }
+    }
+
+    /// Sizes the next batch by the time since this one was listed, which includes all attempts to send it.
+    pub fn adjust_batch_size(&mut self, now_ms: u64) {
+        let progress = &mut self.progress;
+        if let Some(took_ms) = now_ms.checked_sub(progress.listed_ms).filter(|_| progress.listed_ms != 0) {
+            progress.batch_size = Some(progress.batch_size.unwrap_or_default().after(progress.keys.len(), took_ms));
         }
     }
 
@@ -328,7 +381,7 @@ mod tests {
     fn a_cursor_yields_the_same_batch_which_keeps_leases() {
         let first = request();
         let mut deletion = resume(&first, Layout::Range).unwrap();
-        deletion.listed(page([Bytes::from("la"), LeaseId(1).key()], 1));
+        deletion.listed(page([Bytes::from("la"), LeaseId(1).key()], 1), b"", 1);
         let second = DeleteRangeRequest { cursor: deletion.cursor(), ..request() };
         let batch = resume(&second, Layout::Range).unwrap().batch();
         assert_eq!(batch, deletion.batch());
@@ -340,7 +393,7 @@ mod tests {
     fn a_cursor_with_a_key_outside_the_bounds_is_refused() {
         let first = request();
         let mut deletion = resume(&first, Layout::Range).unwrap();
-        deletion.listed(page(["other"], 1));
+        deletion.listed(page(["other"], 1), b"", 1);
         let forged = DeleteRangeRequest { cursor: deletion.cursor(), ..request() };
         assert_eq!(resume(&forged, Layout::Range).err(), Some(ServiceError::CursorMismatch));
     }
@@ -352,7 +405,7 @@ mod tests {
             let mut deletion = resume(&request, Layout::Hash).unwrap();
             for version in versions {
                 assert_eq!(deletion.phase(), Phase::List);
-                deletion.listed(page(["la"], *version));
+                deletion.listed(page(["la"], *version), b"", 1);
             }
             assert_eq!((deletion.phase(), deletion.is_atomic()), (Phase::Delete, is_atomic));
             assert_eq!(deletion.batch().conditions.len(), usize::from(is_atomic));
@@ -363,7 +416,7 @@ mod tests {
     fn an_empty_listing_is_verified_by_a_range_condition() {
         let request = request();
         let mut deletion = resume(&request, Layout::Range).unwrap();
-        deletion.listed(ScanResponse::default());
+        deletion.listed(ScanResponse::default(), b"", 1);
         let batch = deletion.batch();
         assert_eq!((deletion.phase(), batch.conditions.len(), batch.operations.len()), (Phase::Delete, 1, 0));
     }
@@ -374,11 +427,38 @@ mod tests {
         for (width, most) in [(8, DELETE_RANGE_KEYS_MAX), (1023, 1024)] {
             for (count, next) in [(most, Phase::Done), (most + 1, Phase::List)] {
                 let mut deletion = resume(&request, Layout::Range).unwrap();
-                deletion.listed(page((0..count).map(|number| format!("l{number:0width$}")), 1));
-                assert_eq!((deletion.batch_keys(), deletion.is_atomic()), (most as u64, count == most));
+                deletion.listed(page((0..count).map(|number| format!("l{number:0width$}")), 1), b"", 1);
+                let batch_keys = if count == most { most } else { BatchSize::default().keys() };
+                assert_eq!((deletion.batch_keys(), deletion.is_atomic()), (batch_keys as u64, count == most));
                 deletion.deleted();
                 assert_eq!(deletion.phase(), next);
             }
+        }
+    }
+
+    /// Lists 16 keys from `first` on, as a page that its shard cut short.
+    fn list_short_page(deletion: &mut Deletion<'_>, first: usize) {
+        let key = |number| format!("l{number:05}");
+        let next = deletion.space.encode(key(first + 16).as_bytes());
+        let cursor = cursor::encode(deletion.scan_fingerprint, &next);
+        deletion.listed(ScanResponse { cursor, ..page((first..first + 16).map(key), 1) }, b"", 1);
+    }
+
+    #[test]
+    fn beyond_the_atomic_limits_a_batch_ends_where_a_page_was_cut_short() {
+        let request = request();
+        let mut deletion = resume(&request, Layout::Range).unwrap();
+        for first in (0..DELETE_RANGE_KEYS_MAX).step_by(16) {
+            assert_eq!((deletion.phase(), deletion.is_atomic()), (Phase::List, true));
+            list_short_page(&mut deletion, first);
+        }
+        for first in [16, 32] {
+            assert_eq!((deletion.phase(), deletion.batch_keys()), (Phase::Delete, 16));
+            assert!(deletion.batch().header.unwrap().maintenance);
+            deletion.deleted();
+            let next = cursor::decode(deletion.scan_fingerprint, &deletion.scan().cursor).unwrap();
+            assert_eq!(next, deletion.space.encode(format!("l{first:05}").as_bytes()));
+            list_short_page(&mut deletion, first);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Reads one page of a scan from one shard. Blocks on disk I/O.
 //!
-//! Invariants: a page has at most the requested number of entries, and about the requested bytes; every page
-//! advances the cursor, so a scan terminates.
+//! Invariants: a page has at most the requested number of entries, and about the requested bytes; its work is
+//! bounded in keys, bytes read, tombstones and time, so it may be short or empty; every page advances the cursor, so a
+//! scan terminates.
 //!
 //! Not here: computing the key ranges (`ranges`); continuing in the next shard (`scan`).
 
@@ -14,7 +15,7 @@ use kv_proto::pb::v1::{KeyValue, ResponseHeader, ScanResponse};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::Lifetime;
-use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanPage, ScanSpec};
+use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 
 use super::super::key_value;
 use super::cursor;
@@ -27,8 +28,15 @@ const MOVES_MAX: usize = 4096;
 /// Maximum number of keys examined per page. A selective pattern can therefore yield short or empty pages.
 const KEYS_MAX: usize = 100_000;
 
-/// Number of keys between deadline checks.
-const KEYS_PER_DEADLINE_CHECK: usize = 1024;
+/// Maximum size of the rows read per page. Counts and scans of keys only read the values too.
+const READ_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum number of tombstones and overwritten rows skipped per page.
+const SKIPPED_MAX: usize = 1 << 16;
+
+/// The deadline is checked after this many keys or bytes, and within every run of tombstones.
+const KEYS_PER_DEADLINE_CHECK: usize = 256;
+const BYTES_PER_DEADLINE_CHECK: usize = 256 << 10;
 
 /// The parameters for reading one page.
 #[derive(Clone, Debug)]
@@ -77,7 +85,7 @@ impl Job {
     fn run_with(
         &self,
         clock: &Clock,
-        scan: impl FnOnce(&ScanSpec, &mut dyn FnMut(&Bytes) -> ScanAction) -> Result<ScanPage, DataError>,
+        scan: impl FnOnce(&ScanSpec, &mut dyn FnMut(&Bytes, ScanWork) -> ScanAction) -> Result<ScanPage, DataError>,
     ) -> Result<Page, DataError> {
         let Some((first, range)) = self.bounds.ranges_from(&self.from, &self.within) else {
             return Ok(Page::default());
@@ -90,8 +98,8 @@ impl Job {
             at: self.at,
             reverse: self.bounds.is_reverse(),
         };
-        let mut ranges = Ranges { job: self, range: first, moves: 0, asked: 0 };
-        let page = scan(&spec, &mut |key| ranges.turn(key))?;
+        let mut ranges = Ranges::new(self, first);
+        let page = scan(&spec, &mut |key, work| ranges.turn(key, work))?;
         let expires = page.entries.iter().filter_map(|entry| entry.versioned.ends.at()).min();
         let mut entries = Vec::with_capacity(page.entries.len());
         let mut leases = Vec::new();
@@ -107,7 +115,7 @@ impl Job {
             next: page.next,
             expires,
             leases,
-            examined: u32::try_from(ranges.asked).unwrap_or(u32::MAX),
+            examined: u32::try_from(ranges.examined).unwrap_or(u32::MAX),
         })
     }
 }
@@ -117,24 +125,47 @@ struct Ranges<'a> {
     job: &'a Job,
     range: KeyRange,
     moves: usize,
-    asked: usize,
+    examined: usize,
+    /// The work at the first key or at the last deadline check.
+    checked: Option<ScanWork>,
 }
 
-impl Ranges<'_> {
-    /// Decides how the iterator handles `key`. The first key is always consumed, so that even a late page makes
-    /// progress.
-    fn turn(&mut self, key: &Bytes) -> ScanAction {
-        self.asked += 1;
-        let is_late = || Instant::now() >= self.job.deadline;
+impl<'a> Ranges<'a> {
+    fn new(job: &'a Job, range: KeyRange) -> Self {
+        Self { job, range, moves: 0, examined: 0, checked: None }
+    }
+
+    fn is_late(&self) -> bool {
+        Instant::now() >= self.job.deadline
+    }
+
+    /// Returns whether the page has done enough work. Never at its first key, so that even a late page makes progress.
+    fn is_spent(&mut self, work: ScanWork) -> bool {
+        let Some(checked) = self.checked else {
+            self.checked = Some(work);
+            return false;
+        };
+        if work.keys > KEYS_MAX || work.bytes > READ_BYTES_MAX || work.skipped > SKIPPED_MAX {
+            return true;
+        }
+        let is_check_due = work.keys >= checked.keys + KEYS_PER_DEADLINE_CHECK
+            || work.bytes >= checked.bytes + BYTES_PER_DEADLINE_CHECK
+            || work.skipped > checked.skipped;
+        if is_check_due {
+            self.checked = Some(work);
+        }
+        is_check_due && self.is_late()
+    }
+
+    /// Decides how the iterator handles `key`.
+    fn turn(&mut self, key: &Bytes, work: ScanWork) -> ScanAction {
+        self.examined = work.keys;
+        let is_spent = self.is_spent(work);
         if self.range.contains(key) {
-            let late = self.asked.is_multiple_of(KEYS_PER_DEADLINE_CHECK) && is_late();
-            return match () {
-                () if late || self.asked > KEYS_MAX => ScanAction::Pause(self.job.bounds.position_at(key)),
-                () => self.filter(key),
-            };
+            return if is_spent { ScanAction::Pause(self.job.bounds.position_at(key)) } else { self.filter(key) };
         }
         let Some(range) = self.job.bounds.next_range(key, &self.job.within) else { return ScanAction::End };
-        if self.moves >= MOVES_MAX || is_late() {
+        if is_spent || self.moves >= MOVES_MAX || self.is_late() {
             return ScanAction::Pause(range.start().clone());
         }
         self.moves += 1;
@@ -178,13 +209,20 @@ mod tests {
     const KEYSPACE: KeyspaceId = KeyspaceId(7);
 
     /// A model of a replica's data.
-    fn scan(data: &BTreeMap<Bytes, Bytes>, spec: &ScanSpec, turn: &mut dyn FnMut(&Bytes) -> ScanAction) -> ScanPage {
+    fn scan(
+        data: &BTreeMap<Bytes, Bytes>,
+        spec: &ScanSpec,
+        turn: &mut dyn FnMut(&Bytes, ScanWork) -> ScanAction,
+    ) -> ScanPage {
         let (mut page, mut bytes, mut from) = (ScanPage::default(), 0, Bytes::new());
+        let mut work = ScanWork::default();
         for (key, value) in data.iter().filter(|(key, _)| spec.range.contains(key)) {
             if *key < from {
                 continue;
             }
-            match turn(key) {
+            work.keys += 1;
+            work.bytes += key.len() + value.len();
+            match turn(key, work) {
                 ScanAction::Take => {}
                 ScanAction::Leave => continue,
                 ScanAction::Skip(to) => {
@@ -356,12 +394,21 @@ mod tests {
     }
 
     #[test]
-    fn a_reverse_page_that_has_examined_too_many_keys_resumes_with_the_unread_key() {
-        let job = first_job(Layout::Range, &ScanRequest { reverse: true, ..ScanRequest::default() }, Instant::now());
+    fn a_reverse_page_that_has_done_too_much_work_resumes_with_the_unread_key() {
+        let far = Instant::now() + Duration::from_secs(60);
+        let job = first_job(Layout::Range, &ScanRequest { reverse: true, ..ScanRequest::default() }, far);
         let key = |key: &[u8]| keys::encode(KEYSPACE, Layout::Range, key);
-        let mut ranges = Ranges { job: &job, range: KeyRange::all(), moves: 0, asked: KEYS_MAX };
-        let ScanAction::Pause(next) = ranges.turn(&key(b"k")) else { panic!("the page continues") };
-        let remaining = job.bounds.next_range(&next, &job.within).unwrap();
-        assert!(remaining.contains(&key(b"k")) && !remaining.contains(&key(b"k\0")));
+        let none = ScanWork::default();
+        for work in [
+            ScanWork { keys: KEYS_MAX + 1, ..none },
+            ScanWork { bytes: READ_BYTES_MAX + 1, ..none },
+            ScanWork { skipped: SKIPPED_MAX + 1, ..none },
+        ] {
+            let mut ranges = Ranges::new(&job, KeyRange::all());
+            assert_eq!(ranges.turn(&key(b"l"), work), ScanAction::Take, "the first key is always read");
+            let ScanAction::Pause(next) = ranges.turn(&key(b"k"), work) else { panic!("the page continues") };
+            let remaining = job.bounds.next_range(&next, &job.within).unwrap();
+            assert!(remaining.contains(&key(b"k")) && !remaining.contains(&key(b"k\0")));
+        }
     }
 }

@@ -23,6 +23,9 @@ use crate::data_engine::rows::to_versioned;
 /// The maximum number of journal keys scanned for one page, in or outside the range. It bounds the page's latency.
 const SCANNED_KEYS_MAX: usize = 1 << 16;
 
+/// A page ends after the command with which it has read this many bytes. Reporting a deletion reads the deleted value.
+const READ_BYTES_MAX: usize = 16 << 20;
+
 impl ReadView {
     /// Returns about `bytes_max` of changes to `range` after a position. Fails with [`DataError::TooOld`] if changes
     /// may be missing. Blocking.
@@ -32,6 +35,7 @@ impl ReadView {
         let own = self.range().intersection(range);
         let mut changes = Vec::new();
         let mut bytes = 0;
+        let mut read_bytes = 0;
         let mut scanned = 0;
         let mut passed = position;
         let mut reached = self.last_commit().max(position);
@@ -41,17 +45,18 @@ impl ReadView {
             if position > reached {
                 break;
             }
-            if bytes >= bytes_max || scanned >= SCANNED_KEYS_MAX {
+            if bytes >= bytes_max || read_bytes >= READ_BYTES_MAX || scanned >= SCANNED_KEYS_MAX {
                 reached = passed;
                 break;
             }
             scanned += keys.len();
             for key in keys.into_iter().filter(|key| own.as_ref().is_some_and(|own| own.contains(key))) {
+                self.check_cancelled()?;
                 // A put that had expired at its commit is still a put. Its deletion has a later position.
-                let version = self.stored_at(&snapshot, &key, position)?;
+                let version = self.stored_at(&snapshot, &key, position, &mut read_bytes)?;
                 let commit = match &version {
                     Some(version) => version.commit,
-                    None => self.ended_by(&snapshot, &key, position)?.unwrap_or(position),
+                    None => self.ended_by(&snapshot, &key, position, &mut read_bytes)?.unwrap_or(position),
                 };
                 let change = Change { position, key: key.into(), version, commit };
                 bytes += change.bytes();
@@ -74,6 +79,7 @@ impl ReadView {
             if bytes >= bytes_max {
                 break;
             }
+            self.check_cancelled()?;
             let before = self.replaced_by(&snapshot, change)?;
             bytes += before.as_ref().map_or(0, |before| before.value.len());
             replaced.push(before);
@@ -102,8 +108,11 @@ impl ReadView {
         snapshot: &Snapshot<'_>,
         key: &[u8],
         position: Timestamp,
+        read_bytes: &mut usize,
     ) -> Result<Option<Timestamp>, DataError> {
-        Ok(self.history_until(snapshot, key, position)?.key().and_then(keys::history_end))
+        let rows = self.history_until(snapshot, key, position)?;
+        *read_bytes += rows.value().map_or(0, <[u8]>::len);
+        Ok(rows.key().and_then(keys::history_end))
     }
 
     /// Returns an iterator at the key's last version that ended by `until`. The iterator is invalid if there is none.

@@ -130,7 +130,7 @@ async fn a_scan_of_a_table_that_rots_fails_and_leaves_no_keys_out() {
         }
         assert!(rotten > 0);
         let view = engine.view(SHARD).unwrap();
-        let found = view.scan_some(&spec(Some(view.last_commit()), false), &mut |_| ScanAction::End);
+        let found = view.scan_some(&spec(Some(view.last_commit()), false), &mut |_, _| ScanAction::End);
         assert!(matches!(found, Err(DataError::Failed(_))), "{table:?}: {found:?}");
     }
 }

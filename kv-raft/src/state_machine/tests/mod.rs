@@ -2,6 +2,7 @@
 //!
 //! Not here: decisions alone (scripts); key encodings (data engine, keys).
 
+mod bounds;
 mod changes;
 mod conformance;
 mod crash;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::{Reply, Versioned};
-use crate::data_engine::{DataError, ReadView, ScanAction, ScanPage, ScanSpec, keys};
+use crate::data_engine::{DataError, ReadView, ScanAction, ScanPage, ScanSpec, ScanWork, keys};
 
 /// State after each commit.
 pub(super) type Versions = BTreeMap<Timestamp, BTreeMap<Vec<u8>, Versioned>>;
@@ -146,7 +146,7 @@ async fn a_keyspace_without_retention_keeps_neither_old_versions_nor_changes() {
 }
 
 /// What a page left of a range.
-fn rest(range: &KeyRange, next: Bytes, reverse: bool) -> KeyRange {
+pub(super) fn rest(range: &KeyRange, next: Bytes, reverse: bool) -> KeyRange {
     let (start, end) = if reverse { (range.start().clone(), next) } else { (next, range.end().clone()) };
     KeyRange::new(start, end).unwrap()
 }
@@ -230,7 +230,7 @@ async fn a_scan_takes_what_it_is_told_and_goes_on_where_it_paused() {
                 let (mut joined, mut range, mut pages) = (Vec::new(), KeyRange::all(), 0);
                 loop {
                     let mut asked = 0;
-                    let mut turn = |key: &Bytes| {
+                    let mut turn = |key: &Bytes, _: ScanWork| {
                         asked += 1;
                         match middle(key, reverse) {
                             ScanAction::Skip(to) if asked > asked_max => ScanAction::Pause(to),

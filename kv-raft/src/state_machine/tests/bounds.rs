@@ -1,0 +1,211 @@
+//! Small entries and single pages do bounded work, however large the values and however many the tombstones.
+
+use bytes::Bytes;
+
+use super::crash::copy_folder;
+use super::reads::{rest, spec};
+use super::*;
+use crate::command::Reply;
+use crate::data_engine::{DataError, ReadView, ScanAction, ScanSpec, ScanWork};
+
+const MIB: usize = 1 << 20;
+const LARGE_KEYS: usize = 24;
+
+/// The log index after the entries of [`with_large_values`].
+const NEXT: u64 = LARGE_KEYS as u64 + 1;
+
+fn names(count: usize) -> Vec<Vec<u8>> {
+    (0..count).map(|number| format!("k{number:05}").into_bytes()).collect()
+}
+
+fn entry(index: u64, operations: Vec<Operation<'_>>) -> Entry {
+    batch(index, Timestamp::from_millis(index), &[Command { session: None, conditions: Vec::new(), operations }])
+}
+
+fn deletions(keys: &[Vec<u8>]) -> Vec<Operation<'_>> {
+    keys.iter().map(|key| Operation::Delete { key }).collect()
+}
+
+/// Returns a replica with retention that holds large values, and their keys.
+async fn with_large_values(dir: &Path) -> (DataEngine, StateMachine, Vec<Vec<u8>>) {
+    let (engine, mut machine) = replica(dir, HOUR);
+    let (keys, value) = (names(LARGE_KEYS), vec![7; MIB]);
+    for (key, index) in keys.iter().zip(1..) {
+        apply(&mut machine, &[entry(index, vec![Operation::Put { key, value: &value }])]).await;
+    }
+    engine.flush().await.unwrap();
+    // Wait for the background drain that the last entry has started.
+    while engine.hold_write_out().is_none() {
+        tokio::task::yield_now().await;
+    }
+    (engine, machine, keys)
+}
+
+fn value_sizes(view: &ReadView, at: Option<Timestamp>) -> Vec<usize> {
+    let page = view.scan(&ScanSpec { limit_bytes: usize::MAX, ..spec(at, false) }).unwrap();
+    page.entries.iter().map(|entry| entry.versioned.value.len()).collect()
+}
+
+#[tokio::test]
+async fn old_versions_are_written_ahead_and_a_crash_before_the_rest_changes_no_result() {
+    let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (engine, mut state_machine, keys) = with_large_values(dir.path()).await;
+    let written = engine.view(SHARD).unwrap().last_commit();
+    let _no_drains = engine.hold_write_out().unwrap();
+    let deletion = [entry(NEXT, deletions(&keys))];
+    apply(&mut state_machine, &deletion).await;
+    let buffered = engine.store().write_buffer().bytes();
+    assert!(buffered < 3 * MIB, "{buffered} bytes are buffered");
+    engine.store().flush().unwrap();
+    copy_folder(&engine, crashed.path());
+
+    let recovered = open(crashed.path());
+    let view = recovered.view(SHARD).unwrap();
+    assert_eq!(view.applied(), Some(log_id(NEXT - 1)));
+    assert_eq!([None, Some(written)].map(|at| value_sizes(&view, at)), [[MIB; LARGE_KEYS]; 2]);
+    assert!(view.changes_after(written, &KeyRange::all(), usize::MAX).unwrap().changes.is_empty());
+    apply(&mut machine(&recovered, SHARD), &deletion).await;
+    assert_eq!(recovered.checksum(SHARD).unwrap(), engine.checksum(SHARD).unwrap());
+    let view = recovered.view(SHARD).unwrap();
+    assert!(value_sizes(&view, None).is_empty());
+    assert_eq!(value_sizes(&view, Some(written)), [MIB; LARGE_KEYS]);
+}
+
+#[tokio::test]
+async fn a_chunk_of_small_entries_that_rewrite_large_values_is_applied_in_parts() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine, keys) = with_large_values(dir.path()).await;
+    let _no_drains = engine.hold_write_out().unwrap();
+    let expiry = Some(Expiry::After(1_000_000));
+    let entries: Vec<_> =
+        keys.iter().zip(NEXT..).map(|(key, index)| entry(index, vec![Operation::Expire { key, expiry }])).collect();
+    apply(&mut machine, &entries).await;
+    let buffered = engine.store().write_buffer().bytes();
+    assert!(buffered < 8 * MIB, "{buffered} bytes are buffered");
+    let view = engine.view(SHARD).unwrap();
+    assert!(keys.iter().all(|key| view.get(key).unwrap().unwrap().ends.at().is_some()));
+}
+
+#[tokio::test]
+async fn refusals_that_no_proposer_waits_for_hold_no_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, machine, keys) = with_large_values(dir.path()).await;
+    let conditions = vec![Condition { key: &keys[0], expected: Expected::Exists(false) }];
+    let refused = batch(NEXT, Timestamp::from_millis(NEXT), &[Command { conditions, ..put(&keys[0], b"v") }]);
+    let replies = machine.decide_and_write(&[(refused, None)], 0).unwrap();
+    assert_eq!(replies[0].0, [Reply::Refused { condition: 0, current: None }]);
+}
+
+#[tokio::test]
+async fn a_page_of_past_deletions_ends_by_the_size_of_the_deleted_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine, keys) = with_large_values(dir.path()).await;
+    let written = engine.view(SHARD).unwrap().last_commit();
+    let entries: Vec<_> = keys.chunks(1).zip(NEXT..).map(|(key, index)| entry(index, deletions(key))).collect();
+    apply(&mut machine, &entries).await;
+    let view = engine.view(SHARD).unwrap();
+    let first = view.changes_after(written, &KeyRange::all(), MIB).unwrap();
+    let second = view.changes_after(first.reached, &KeyRange::all(), MIB).unwrap();
+    assert_eq!((first.changes.len(), second.changes.len()), (16, LARGE_KEYS - 16));
+}
+
+#[tokio::test]
+async fn cancelled_reads_stop_at_their_next_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    let keys = names(10);
+    apply(&mut machine, &[entry(1, keys.iter().map(|key| Operation::Put { key, value: b"v" }).collect())]).await;
+    let view = engine.view(SHARD).unwrap();
+    let changes = view.changes_after(Timestamp(0), &KeyRange::all(), MIB).unwrap().changes;
+    for at in [None, Some(view.last_commit())] {
+        let (view, guard) = view.clone().cancellable();
+        let (mut guard, mut visited) = (Some(guard), 0);
+        let scanned = view.scan_some(&spec(at, false), &mut |_, work| {
+            visited = work.keys;
+            drop(guard.take_if(|_| visited == 3));
+            ScanAction::Take
+        });
+        assert_eq!((scanned, visited), (Err(DataError::Cancelled), 3));
+        assert_eq!(view.get_many(&[&keys[0]], at, MIB), Err(DataError::Cancelled));
+        assert_eq!(view.changes_after(Timestamp(0), &KeyRange::all(), MIB).err(), Some(DataError::Cancelled));
+        assert_eq!(view.replaced(&changes, MIB), Err(DataError::Cancelled));
+    }
+}
+
+/// Scans with pages that end at their second key, and returns the keys with their values and the most work of a page.
+fn scan_in_smallest_pages(view: &ReadView, spec: &ScanSpec) -> (Vec<(Bytes, Bytes)>, ScanWork) {
+    let (mut found, mut most, mut spec) = (Vec::new(), ScanWork::default(), spec.clone());
+    loop {
+        let mut is_first = true;
+        let mut turn = |key: &Bytes, work: ScanWork| {
+            most.bytes = most.bytes.max(work.bytes);
+            most.skipped = most.skipped.max(work.skipped);
+            match (std::mem::take(&mut is_first), spec.reverse) {
+                (true, _) => ScanAction::Take,
+                (false, false) => ScanAction::Pause(key.clone()),
+                (false, true) => ScanAction::Pause([&key[..], &[0]].concat().into()),
+            }
+        };
+        let page = view.scan_some(&spec, &mut turn).unwrap();
+        found.extend(page.entries.into_iter().map(|entry| (entry.key, entry.versioned.value)));
+        let Some(next) = page.next else { return (found, most) };
+        let remaining = rest(&spec.range, next, spec.reverse);
+        assert_ne!(remaining, spec.range, "a page advances");
+        spec.range = remaining;
+    }
+}
+
+#[tokio::test]
+async fn pages_advance_through_tombstones_and_miss_no_key_between_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    // Runs of every length up to 150 deleted keys, so that moves stop before, at and after a live key.
+    let live: Vec<usize> = (1..=150).map(|run| run * (run + 1) / 2).collect();
+    let keys = names(12_000);
+    let is_live = |number: &usize| live.contains(number);
+    let deleted: Vec<_> =
+        (0..keys.len()).filter(|number| !is_live(number)).map(|number| keys[number].clone()).collect();
+    apply(&mut machine, &[entry(1, keys.iter().map(|key| Operation::Put { key, value: b"v" }).collect())]).await;
+    engine.write_out(SHARD).unwrap();
+    // A snapshot keeps compactions from dropping the tombstones.
+    let _snapshot = engine.store().raw_db().snapshot();
+    apply(&mut machine, &[entry(2, deletions(&deleted))]).await;
+    let view = engine.view(SHARD).unwrap();
+    for (at, reverse) in
+        [(None, false), (None, true), (Some(view.last_commit()), false), (Some(view.last_commit()), true)]
+    {
+        let mut expected: Vec<_> = live.iter().map(|number| (keys[*number].clone().into(), "v".into())).collect();
+        if reverse {
+            expected.reverse();
+        }
+        let whole = view.scan(&spec(at, reverse)).unwrap().entries;
+        let whole: Vec<(Bytes, Bytes)> = whole.into_iter().map(|entry| (entry.key, entry.versioned.value)).collect();
+        assert_eq!(whole, expected, "at {at:?}, reverse {reverse}");
+        if at.is_none() {
+            let (found, most) = scan_in_smallest_pages(&view, &spec(at, reverse));
+            assert_eq!(found, expected, "reverse {reverse}");
+            assert!((1..=256).contains(&most.skipped), "{most:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_scan_at_a_timestamp_reads_few_of_the_many_versions_of_a_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    let (keys, value) = (names(3), |index: u64| format!("{index:01000}"));
+    for index in 1..=300 {
+        let value = value(index);
+        let puts = keys.iter().map(|key| Operation::Put { key, value: value.as_bytes() }).collect();
+        apply(&mut machine, &[entry(index, puts)]).await;
+        engine.write_out(SHARD).unwrap();
+    }
+    let view = engine.view(SHARD).unwrap();
+    for (index, reverse) in [1, 8, 9, 150, 299, 300].into_iter().flat_map(|index| [(index, false), (index, true)]) {
+        let (mut found, most) = scan_in_smallest_pages(&view, &spec(Some(Timestamp::from_millis(index)), reverse));
+        found.sort();
+        let expected: Vec<(Bytes, Bytes)> = keys.iter().map(|key| (key.clone().into(), value(index).into())).collect();
+        assert_eq!(found, expected, "at {index}, reverse {reverse}");
+        assert!(most.bytes < 20_000, "{most:?}");
+    }
+}

@@ -1,0 +1,177 @@
+//! Small requests over large values or many tombstones do bounded work.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::{Entry, Keyspace};
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest};
+use kv_tests::node::NodeProcess;
+use kv_tests::settings::Settings;
+use kv_tests::{raw, wait};
+use kv_tier::HANG_TIMEOUT;
+use tokio::time::timeout;
+
+use super::fill;
+use crate::combinations::site::{HOUR, Site, events};
+
+const MIB: u64 = 1 << 20;
+
+/// The most large values that one page reads, and that one batch of a non-atomic deletion or of a lease deletes.
+const VALUES_PER_STEP: usize = 16;
+
+fn small_nodes(count: usize) -> Settings {
+    Settings::default().nodes(count).shards(1).line("memory_budget = \"128MiB\"")
+}
+
+fn large_value() -> Bytes {
+    vec![7; 1 << 20].into()
+}
+
+/// Writes `count` values of 1 MiB below `doc/`, and returns their keys.
+async fn fill_large(keyspace: &Keyspace, count: usize) -> Result<Vec<String>> {
+    let keys: Vec<String> = (0..count).map(|number| format!("doc/{number:03}")).collect();
+    let value = large_value();
+    for key in &keys {
+        keyspace.put(key, value.clone()).await?;
+    }
+    Ok(keys)
+}
+
+/// Returns the highest resident memory of the node's process so far, in MiB.
+fn peak_mib(node: &NodeProcess) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid().context("the node is stopped")?))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+    Ok((line.trim().trim_end_matches(" kB").parse::<u64>()? << 10) / MIB)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_restart() -> Result<()> {
+    const VALUES: usize = 100;
+    let mut site = Site::start(small_nodes(1).line("flush_interval = \"1h\"")).await?;
+    let retained = site.keyspace("retained", "--range --retention 1h").await?;
+    let pinned = site.keyspace("pinned", "--range --split doc/090").await?;
+    let keys = fill_large(&retained, VALUES).await?;
+    fill_large(&pinned, VALUES).await?;
+    let old_states = [retained.snapshot().keep(HOUR).await?, pinned.snapshot().keep(HOUR).await?];
+    let limit = peak_mib(site.cluster.node(1))? + VALUES as u64;
+
+    let deleted = retained.delete_prefix("doc/").await?;
+    ensure!(deleted.deleted == VALUES as u64 && deleted.atomic, "{deleted:?}");
+    // A cross-shard transaction of small puts.
+    keys.iter().fold(pinned.batch(), |batch, key| batch.put(key, "small")).await?;
+    let peak = peak_mib(site.cluster.node(1))?;
+    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+
+    site.cluster.kill_all().await?;
+    site.cluster.start_all().await?;
+    ensure!(retained.scan().count().await? == 0);
+    ensure!(pinned.get("doc/000").await?.is_some_and(|entry| entry.value == "small"));
+    let peak = peak_mib(site.cluster.node(1))?;
+    ensure!(peak < limit, "after the restart the peak is {peak} MiB, not below {limit}");
+    for state in old_states {
+        let sizes: Vec<usize> = state.scan().stream().map_ok(|entry| entry.value.len()).try_collect().await?;
+        ensure!(sizes == [1 << 20; VALUES], "{sizes:?}");
+    }
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_and_large_deletions_remove_few_large_values_per_commit() -> Result<()> {
+    const VALUES: usize = 40;
+    let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
+    let keyspace = site.keyspace("docs", "--range").await?;
+    let lease = keyspace.lease(HOUR).grant().await?;
+    for number in 0..VALUES {
+        keyspace.batch().put_leased(format!("leased/{number}"), large_value(), lease).await?;
+    }
+    fill_large(&keyspace, VALUES).await?;
+    let small = fill(&keyspace, "doc/small/", 4096).await?.len();
+    for (prefix, count) in [("leased/", VALUES), ("doc/", VALUES + small)] {
+        let mut watch = keyspace.watch().prefix(prefix).await?;
+        if prefix == "leased/" {
+            keyspace.revoke_lease(lease).await?;
+        } else {
+            ensure!(keyspace.delete_prefix(prefix).await?.deleted == count as u64);
+        }
+        let mut per_commit = BTreeMap::<_, usize>::new();
+        for event in events(&mut watch, count).await?.iter().filter(|event| !event.key().starts_with(b"doc/small/")) {
+            *per_commit.entry(event.version()).or_default() += 1;
+        }
+        ensure!(per_commit.values().all(|values| *values <= VALUES_PER_STEP), "{prefix}: {per_commit:?}");
+    }
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_end_by_bytes_read_and_by_tombstones_and_scans_continue() -> Result<()> {
+    const VALUES: usize = 20;
+    // Without a flush, no compaction removes the tombstones.
+    let site = Site::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"1h\"")).await?;
+    let keyspace = site.keyspace("docs", "--range").await?;
+    keyspace.batch().put("a", "v").put("z", "v").await?;
+    fill(&keyspace, "gone/", 36_000).await?;
+    keyspace.delete_prefix("gone/").await?;
+    let after_first = keyspace.scan().start("b").limit(1);
+    let before_last = keyspace.scan().end("y").reverse().limit(1);
+    for (scan, key) in [(after_first, "z"), (before_last, "a")] {
+        let page = scan.clone().page(None).await?;
+        ensure!(page.entries.is_empty() && page.next.is_some(), "one page skipped all tombstones: {page:?}");
+        let found: Vec<Entry> = scan.stream().try_collect().await?;
+        ensure!(found.iter().map(|entry| &entry.key).eq([key]), "{found:?}");
+    }
+    ensure!(keyspace.scan().count().await? == 2);
+    ensure!(site.run("-k docs scan --start b --limit 1 --keys-only").await?.contains('z'));
+
+    fill_large(&keyspace, VALUES).await?;
+    let documents = keyspace.scan().prefix("doc/").keys_only();
+    let listed = documents.clone().page(None).await?.entries.len();
+    ensure!((1..=VALUES_PER_STEP).contains(&listed), "one page read {listed} large values");
+    ensure!(documents.count().await? == VALUES as u64);
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_relays_a_commit_with_large_previous_values_in_bounded_memory() -> Result<()> {
+    const VALUES: usize = 80;
+    let site = Site::start(small_nodes(2)).await?;
+    site.run("keyspace create docs --range --replicas 1 --retention 1h").await?;
+    let keyspace = site.client.keyspace("docs");
+    fill_large(&keyspace, VALUES).await?;
+    let mut watches = Vec::new();
+    // One of the two nodes has no replica.
+    for node in site.cluster.nodes() {
+        let open = || async {
+            let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
+            let start = StartWatch { header, previous: true, ..StartWatch::default() };
+            let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
+            let requests = stream::iter([start]).chain(stream::pending());
+            let mut watch = raw::kv(&node.address()).await?.watch(requests).await?.into_inner();
+            let first = watch.message().await?.and_then(|message| message.response);
+            ensure!(matches!(first, Some(Response::Started(_))), "{first:?}");
+            Ok(watch)
+        };
+        watches.push((node, wait::until("a watch to start", HANG_TIMEOUT, open).await?));
+    }
+    let peaks = || site.cluster.nodes().map(peak_mib).collect::<Result<Vec<_>>>();
+    let before = peaks()?;
+    ensure!(keyspace.delete_prefix("doc/").await?.atomic);
+    for (node, mut watch) in watches {
+        let mut sizes = Vec::new();
+        while sizes.len() < VALUES {
+            let message = timeout(HANG_TIMEOUT, watch.message()).await??.and_then(|message| message.response);
+            let Some(Response::Changes(message)) = message else { bail!("the watch ended: {message:?}") };
+            sizes.extend(message.changes.iter().map(|change| change.previous.as_ref().map(|old| old.value.len())));
+            ensure!(sizes.is_empty() || message.goes_on == (sizes.len() < VALUES), "the commit was divided");
+        }
+        ensure!(sizes == [Some(1 << 20); VALUES], "node {}: {sizes:?}", node.number());
+    }
+    let after = peaks()?;
+    // The node that stores nothing has the lower peak.
+    let (before, after) = before.into_iter().zip(after).min().context("a node")?;
+    ensure!(after < before + VALUES as u64 / 2, "the peak rose from {before} to {after} MiB");
+    site.cluster.finish().await
+}
