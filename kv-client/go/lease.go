@@ -16,6 +16,9 @@ import (
 const (
 	// A lease is renewed so many times while it lasts.
 	renewals = 3
+	// renewalTimeoutShare is the timeout of a renewal, as a share of the TTL. A lease can outlast writes that take up to
+	// half of its TTL, and a renewal that fails does so before the lease lapses.
+	renewalTimeoutShare = 0.6
 	// ttlMin leaves a renewal the time for several attempts.
 	ttlMin = time.Second
 )
@@ -119,7 +122,7 @@ func (k *kept) renew(ctx context.Context, ttl time.Duration, sent time.Time) {
 	for ctx.Err() == nil {
 		k.client.scope.Pool.Sleep(ctx, time.Until(sent.Add(ttl/renewals)))
 		sent = time.Now()
-		renewal, cancel := context.WithTimeout(ctx, ttl/renewals)
+		renewal, cancel := context.WithTimeout(ctx, time.Duration(float64(ttl)*renewalTimeoutShare))
 		exists, err := k.client.expire(renewal, k.key, renewed(ttl))
 		cancel()
 		if err != nil {

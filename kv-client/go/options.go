@@ -82,7 +82,8 @@ func WithTimeout(timeout time.Duration) Option {
 	}
 }
 
-// WithAttemptTimeout sets the timeout of one attempt, after which another node is tried. The default is 2 s.
+// WithAttemptTimeout sets the timeout of one attempt, after which another node is tried. The default is 2 s. It
+// grows for slow or large requests.
 func WithAttemptTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.AttemptTimeout = timeout
@@ -98,7 +99,8 @@ func WithCompression() Option {
 	}
 }
 
-// WithConnectTimeout sets the timeout for connecting to a node. The default is 1 s.
+// WithConnectTimeout sets the timeout for connecting to a node. The default is 1 s. It doubles after each timeout, up
+// to 8 s.
 func WithConnectTimeout(timeout time.Duration) Option {
 	return func(s *settings) error {
 		s.ConnectTimeout = timeout

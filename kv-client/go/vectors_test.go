@@ -20,6 +20,7 @@ import (
 	"example.com/kv/internal/pb"
 	"example.com/kv/internal/retry"
 	"example.com/kv/internal/session"
+	"example.com/kv/internal/timeouts"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -236,6 +237,29 @@ func TestPositionsAreStoredAsInTheVectors(t *testing.T) {
 		read, ok := keys.ParsePositions([]byte(c.Stored))
 		if string(positions.Bytes()) != string(c.Stored) || !ok || string(read.Bytes()) != string(c.Stored) {
 			t.Errorf("case %d is stored as %x, and read as %x", i, positions.Bytes(), read.Bytes())
+		}
+	}
+}
+
+func TestTimeoutsGrowAfterSlowAttemptsAndWithTheSizeOfARequest(t *testing.T) {
+	for _, c := range vectors[struct {
+		Timeout   int64 `json:"timeout_ms"`
+		Elapsed   int64 `json:"elapsed_ms"`
+		Next      int64 `json:"next_ms"`
+		NextSetup int64 `json:"next_setup_ms"`
+	}](t, "timeouts") {
+		timeout, elapsed := time.Duration(c.Timeout)*time.Millisecond, time.Duration(c.Elapsed)*time.Millisecond
+		next, setup := timeouts.Next(timeout, elapsed), timeouts.NextSetup(timeout, elapsed)
+		if next.Milliseconds() != c.Next || setup.Milliseconds() != c.NextSetup {
+			t.Errorf("%+v: got %v and %v", c, next, setup)
+		}
+	}
+	for _, c := range vectors[struct {
+		Bytes     int
+		Allowance int64 `json:"allowance_ms"`
+	}](t, "sizes") {
+		if got := timeouts.SizeAllowance(c.Bytes); got.Milliseconds() != c.Allowance {
+			t.Errorf("%+v: got %v", c, got)
 		}
 	}
 }

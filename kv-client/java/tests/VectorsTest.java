@@ -57,6 +57,23 @@ final class VectorsTest {
     }
 
     @Test
+    void timeoutsGrowAfterSlowAttemptsAndWithTheSizeOfARequest() throws IOException {
+        for (JsonObject one : cases("timeouts")) {
+            Duration timeout = Duration.ofMillis(number(one, "timeout_ms"));
+            Duration elapsed = Duration.ofMillis(number(one, "elapsed_ms"));
+            assertEquals(number(one, "next_ms"), Timeouts.next(timeout, elapsed).toMillis());
+            assertEquals(
+                    number(one, "next_setup_ms"),
+                    Timeouts.nextSetup(timeout, elapsed).toMillis());
+        }
+        for (JsonObject one : cases("sizes")) {
+            assertEquals(
+                    number(one, "allowance_ms"),
+                    Timeouts.sizeAllowance(one.get("bytes").getAsInt()).toMillis());
+        }
+    }
+
+    @Test
     void patternsMatchTheSameKeys() throws IOException {
         for (JsonObject one : cases("patterns")) {
             Glob glob = new Glob(bytes(one, "pattern").wire);

@@ -7,6 +7,7 @@ from typing import Any
 from kv_client import Entry
 from kv_client._budget import Budget
 from kv_client._connection.circuit import Circuit
+from kv_client._connection.timeouts import next_setup_timeout, next_timeout, size_allowance
 from kv_client._failure import Failure, Silence, decode, silent
 from kv_client._generated import messages as pb
 from kv_client._glob import Glob
@@ -111,3 +112,12 @@ def test_positions_are_stored_the_same() -> None:
             positions.reach(KeyRange(bytes.fromhex(part["start"]), bytes.fromhex(part["end"])), int(part["place"]))
         assert bytes(positions).hex() == case["stored"]
         assert bytes(Positions.stored(bytes(positions))).hex() == case["stored"]
+
+
+def test_timeouts_grow_after_slow_attempts_and_with_the_size_of_a_request() -> None:
+    for case in cases("timeouts"):
+        timeout, elapsed = case["timeout_ms"] / 1000, case["elapsed_ms"] / 1000
+        assert next_timeout(timeout, elapsed) * 1000 == case["next_ms"]
+        assert next_setup_timeout(timeout, elapsed) * 1000 == case["next_setup_ms"]
+    for case in cases("sizes"):
+        assert size_allowance(case["bytes"]) * 1000 == case["allowance_ms"]

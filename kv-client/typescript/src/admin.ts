@@ -7,6 +7,7 @@
 
 import { LIST_ROUTES, type Method } from "./connection/channel.js";
 import type { Link } from "./connection/link.js";
+import { nextTimeoutMs } from "./connection/timeouts.js";
 import { DeadlineError, type Outcome, type Progress } from "./errors.js";
 import { toError } from "./execute.js";
 import { Failure, Silence, Told } from "./failure.js";
@@ -40,11 +41,13 @@ export class AdminCall implements Progress {
         const { core, routes } = this.#scope;
         const troubles = new Troubles();
         let untried: string[] = [];
+        let timeoutMs = core.settings.attemptTimeoutMs;
         for (this.attempts = 1; ; this.attempts++) {
             core.checkWanted(this.deadline.signal, this);
             untried = untried.length > 0 ? untried : core.addresses(routes.known);
             const address = untried.shift() ?? "";
-            const until = this.deadline.within(core.settings.attemptTimeoutMs);
+            const began = performance.now();
+            const until = this.deadline.within(timeoutMs);
             const link = await this.#connect(address, until);
             // A change may be slow, so it gets all the time. Another node can serve a read.
             const end = effect === "read" ? until : this.deadline.at;
@@ -56,6 +59,7 @@ export class AdminCall implements Progress {
                 core.answered(address);
                 return answer;
             }
+            timeoutMs = nextTimeoutMs(timeoutMs, performance.now() - began);
             troubles.note(address, answer);
             await this.#prepareRetry(answer, troubles, !(mayBeApplied && effect === "change"));
         }

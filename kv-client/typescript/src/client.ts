@@ -48,11 +48,11 @@ export interface TlsOptions {
 export interface ConnectOptions extends Proof {
     /** The default timeout of a call, including retries. The default of 5 s allows for several elections. */
     readonly timeoutMs?: number | undefined;
-    /** The timeout of one attempt, after which another node is tried. Default 2 s. */
+    /** The timeout of one attempt, after which another node is tried. Default 2 s; it grows for slow or large requests. */
     readonly attemptTimeoutMs?: number | undefined;
-    /** The timeout for connecting to a node. Default 1 s. */
+    /** The timeout for connecting to a node. Default 1 s; it doubles after each timeout, up to 8 s. */
     readonly connectTimeoutMs?: number | undefined;
-    /** The keepalive ping timeout, after which a connection is considered dead. Default 1 s. */
+    /** How long a pinged connection may stay silent before it is considered dead. Default 1 s. */
     readonly pingTimeoutMs?: number | undefined;
     /** Asks nodes to compress large responses with gzip. This trades CPU time for bandwidth. Off by default. */
     readonly compression?: boolean | undefined;

@@ -10,6 +10,7 @@ import { type Choice, choose, type Kind } from "./choice.js";
 import type { Link } from "./connection/link.js";
 import type { Request, Response } from "./connection/pipeline.js";
 import { PATIENCE_MS } from "./connection/pool.js";
+import { nextTimeoutMs, sizeAllowanceMs } from "./connection/timeouts.js";
 import {
     ClosedError,
     DeadlineError,
@@ -142,11 +143,14 @@ class Course implements Progress {
     /** That of the attempt that made the outcome unknown; until then, that of the last attempt. */
     #link: Link | undefined;
     #troubles: Troubles | undefined;
+    #attemptTimeoutMs: number;
+    #attemptStartedAt = 0;
 
     constructor(scope: Scope, operation: Operation<Request["$case"]>, trace: pb.TraceContext | undefined) {
         this.#scope = scope;
         this.#operation = operation;
         this.#trace = trace;
+        this.#attemptTimeoutMs = scope.core.settings.attemptTimeoutMs;
     }
 
     /** The node of the last attempt; undefined if routing failed. */
@@ -161,7 +165,9 @@ class Course implements Progress {
         core.checkWanted(signal, this);
         this.attempts++;
         this.#asked = undefined;
-        const until = deadline.within(core.settings.attemptTimeoutMs);
+        this.#attemptStartedAt = performance.now();
+        const extensionMs = this.#attemptTimeoutMs;
+        let until = Math.min(this.#attemptStartedAt + extensionMs, deadline.at);
         const route = this.#locate() ?? (await this.#fetchRoute(until));
         if (route instanceof Failure) {
             return route;
@@ -186,8 +192,16 @@ class Course implements Progress {
         } else if (this.#link?.hasSameUser(link) === false) {
             throw new Told("OUTCOME_UNKNOWN", USER_CHANGED).toError(this);
         }
+        until = Math.min(until + sizeAllowanceMs(bytes), deadline.at);
         const header = this.#header(route, choice, link, until);
-        const response = await link.pipeline.call({ request: message(header), bytes, until, signal });
+        const response = await link.pipeline.call({
+            request: message(header),
+            bytes,
+            until,
+            extensionMs,
+            limit: deadline.at,
+            signal,
+        });
         if (response instanceof Failure) {
             return node.withoutStrangers(await link.judge(response, until, signal));
         }
@@ -205,6 +219,7 @@ class Course implements Progress {
     async recover(failure: Failure): Promise<void> {
         const { core, routes } = this.#scope;
         const { deadline } = this.#operation;
+        this.#attemptTimeoutMs = nextTimeoutMs(this.#attemptTimeoutMs, performance.now() - this.#attemptStartedAt);
         this.#note(failure);
         this.#checkTime();
         const hasBudget = this.attempts === 1 || core.budget.spend();

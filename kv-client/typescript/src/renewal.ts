@@ -13,6 +13,12 @@ import { Deadline, ignore, sleepUntil } from "./waiting.js";
 /** It is renewed so many times while it lasts. */
 const RENEWALS = 3;
 
+/**
+ * The timeout of a renewal, as a share of the TTL. A lease can outlast writes that take up to half of its TTL, and a
+ * renewal that fails does so before the lease lapses.
+ */
+const RENEWAL_TIMEOUT_SHARE = 0.6;
+
 const TTL_MIN_MS = 1000;
 
 /** A shorter time counts as a second, as in the other clients. */
@@ -86,8 +92,9 @@ export class Renewal {
         while (this.#isRenewed) {
             await sleepUntil(sentAt + everyMs, [signal, this.#scope.core.pool.closed]);
             sentAt = performance.now();
-            const exists = await expire(this.#scope, this.key, leased(ttlMs), new Deadline(everyMs, signal)).catch(
-                (error: unknown) => this.#warn(`cannot renew ${this.key}: ${error}`),
+            const deadline = new Deadline(ttlMs * RENEWAL_TIMEOUT_SHARE, signal);
+            const exists = await expire(this.#scope, this.key, leased(ttlMs), deadline).catch((error: unknown) =>
+                this.#warn(`cannot renew ${this.key}: ${error}`),
             );
             if (exists) {
                 this.#until = sentAt + ttlMs;

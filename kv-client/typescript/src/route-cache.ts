@@ -5,6 +5,7 @@
 // Not here: the table itself (routes), when to refresh it (retry, execute).
 
 import { LIST_ROUTES } from "./connection/channel.js";
+import { nextSetupTimeoutMs } from "./connection/timeouts.js";
 import type { Core } from "./core.js";
 import { CLOSED, Failure, isTold, Told } from "./failure.js";
 import type * as pb from "./generated/kv/v1/kv.js";
@@ -12,11 +13,11 @@ import { Routes } from "./routes.js";
 import { Troubles } from "./trouble.js";
 import { Deadline, race } from "./waiting.js";
 
-/** Most time that one node gets before the next is asked. */
+/** Most time that one node gets before the next is asked. It grows after a slow, failed fetch. */
 const NODE_MS = 1000;
 
-/** Most time for one fetch over all nodes; callers with a later deadline begin another. */
-const FETCH_MS = 3000;
+/** Most time for one fetch over all nodes, in node timeouts; callers with a later deadline begin another. */
+const NODE_TIMEOUTS_PER_FETCH = 3;
 
 /** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
 const GRACE_MS = 200;
@@ -27,6 +28,7 @@ export class RouteCache {
     known: Routes | undefined;
     readonly #core: Core;
     readonly #keyspace: string;
+    #nodeMs = NODE_MS;
     #fetching: Promise<Routes | Failure> | undefined;
 
     constructor(core: Core, keyspace: string) {
@@ -44,9 +46,12 @@ export class RouteCache {
 
     async #fetch(): Promise<Routes | Failure> {
         const core = this.#core;
-        const deadline = new Deadline(FETCH_MS);
+        const began = performance.now();
+        const deadline = new Deadline(this.#nodeMs * NODE_TIMEOUTS_PER_FETCH);
         const isMeeting = core.clusterId === "" && core.settings.endpoints.length > 1;
         const listed = await (isMeeting ? this.#askAll(deadline) : this.#askInTurn(deadline));
+        this.#nodeMs =
+            listed instanceof Failure ? nextSetupTimeoutMs(this.#nodeMs, performance.now() - began) : NODE_MS;
         if (core.pool.closed.aborted) {
             return CLOSED;
         }
@@ -68,7 +73,7 @@ export class RouteCache {
         for (const address of addresses) {
             const listed = await this.#ask(
                 address,
-                address === addresses.at(-1) ? deadline.at : deadline.within(NODE_MS),
+                address === addresses.at(-1) ? deadline.at : deadline.within(this.#nodeMs),
             );
             if (!(listed instanceof Failure)) {
                 core.answered(address);

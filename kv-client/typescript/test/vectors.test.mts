@@ -7,6 +7,7 @@ import { test } from "node:test";
 import { Budget } from "#internal/budget";
 import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
+import { nextSetupTimeoutMs, nextTimeoutMs, sizeAllowanceMs } from "#internal/connection/timeouts";
 import { Silence, type SilenceKind, Told } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
 import { Glob } from "#internal/glob";
@@ -145,5 +146,16 @@ test("positions are stored in the bytes of every client", () => {
         }
         assert.equal(positions.store().toString("hex"), stored);
         assert.deepEqual(Positions.load(Buffer.from(stored, "hex"))?.toWire(), positions.toWire());
+    }
+});
+
+test("timeouts grow after slow attempts and with the size of a request", () => {
+    type Case = { timeout_ms: number; elapsed_ms: number; next_ms: number; next_setup_ms: number };
+    for (const one of cases<Case>("timeouts")) {
+        assert.equal(nextTimeoutMs(one.timeout_ms, one.elapsed_ms), one.next_ms);
+        assert.equal(nextSetupTimeoutMs(one.timeout_ms, one.elapsed_ms), one.next_setup_ms);
+    }
+    for (const one of cases<{ bytes: number; allowance_ms: number }>("sizes")) {
+        assert.equal(sizeAllowanceMs(one.bytes), one.allowance_ms);
     }
 });

@@ -13,18 +13,29 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-const methodHealth = "/grpc.health.v1.Health/Check"
+const (
+	methodHealth = "/grpc.health.v1.Health/Check"
+	// Progress is counted once for this many received bytes.
+	progressBytes = 16 << 10
+)
 
 // socket counts how often something came.
 type socket struct {
 	net.Conn
 	reads atomic.Uint64
+	// progress belongs to the link, and uncounted to the one goroutine that reads.
+	progress  *atomic.Uint64
+	uncounted int
 }
 
 func (s *socket) Read(into []byte) (int, error) {
 	n, err := s.Conn.Read(into)
 	if n > 0 {
 		s.reads.Add(1)
+	}
+	if s.uncounted += n; s.uncounted >= progressBytes {
+		s.uncounted = 0
+		s.progress.Add(1)
 	}
 	return n, err
 }

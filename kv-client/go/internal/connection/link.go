@@ -70,7 +70,7 @@ type ending struct {
 }
 
 // open connects; the node has answered once it returns.
-func open(ctx context.Context, address string, options *Options) (*Link, error) {
+func open(ctx context.Context, address string, options *Options, timeout time.Duration) (*Link, error) {
 	if options.Exposes(address) {
 		return nil, errors.New("credentials cannot be sent in plaintext: connect over TLS")
 	}
@@ -80,13 +80,13 @@ func open(ctx context.Context, address string, options *Options) (*Link, error) 
 	}
 	l.waiting, l.wake = map[uint64]*call{}, make(chan struct{}, 1)
 	l.ctx, l.cancel = context.WithCancel(ctx)
-	late := time.AfterFunc(options.ConnectTimeout, l.cancel)
+	late := time.AfterFunc(timeout, l.cancel)
 	err := l.dial()
 	if err == nil {
 		err = l.begin()
 	}
 	if !late.Stop() {
-		err = fmt.Errorf("no response within %v", options.ConnectTimeout)
+		err = fmt.Errorf("no response within %v", timeout)
 	}
 	if err != nil {
 		l.release()
@@ -102,7 +102,7 @@ func (l *Link) dial() error {
 	} else if err != nil {
 		return err
 	}
-	l.socket = &socket{Conn: plain}
+	l.socket = &socket{Conn: plain, progress: &l.progress}
 	var taken atomic.Bool
 	once := func(context.Context, string) (net.Conn, error) {
 		if taken.Swap(true) {
@@ -141,7 +141,9 @@ func (l *Link) begin() error {
 	if f != nil {
 		return l.deny(f)
 	}
-	stream, err := l.newStream(withToken(l.ctx, token), pb.MethodPipeline)
+	// Receipts are empty responses, which the node sends while a large request arrives.
+	ctx := metadata.AppendToOutgoingContext(withToken(l.ctx, token), "kv-receipts", "1")
+	stream, err := l.newStream(ctx, pb.MethodPipeline)
 	if err != nil {
 		return err
 	}

@@ -1,7 +1,8 @@
 // Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message.
 //
 // Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
-// never sent; when the stream ends, all its calls fail and it accepts no more.
+// never sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a call does not time out
+// while bulk data moves on the connection, because it may be waiting behind that data.
 
 package connection
 
@@ -17,6 +18,7 @@ import (
 
 	"example.com/kv/internal/fault"
 	"example.com/kv/internal/pb"
+	"example.com/kv/internal/timeouts"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -38,6 +40,8 @@ type pipeline struct {
 	confirmed atomic.Bool
 	// suspect is set when a call was given up without an answer.
 	suspect atomic.Bool
+	// progress grows while bulk data moves on the connection, in either direction.
+	progress atomic.Uint64
 	// wake tells the sender that the queue holds something.
 	wake chan struct{}
 
@@ -56,6 +60,21 @@ type call struct {
 	answer chan *pb.PipelineReply
 }
 
+// Deadline is when a call times out.
+type Deadline struct {
+	At time.Time
+	// Extension is the time that the call gains whenever it is due and its connection has made progress.
+	Extension time.Duration
+	// Limit is the latest time to which At may move.
+	Limit time.Time
+}
+
+func (d *Deadline) moveTo(at time.Time) {
+	if d.At = at; at.After(d.Limit) {
+		d.At = d.Limit
+	}
+}
+
 // TimeoutMs is what a node is told of a deadline: a little less, so that it says what it waited for before the client
 // gives up.
 func TimeoutMs(deadline time.Time) uint32 {
@@ -64,15 +83,21 @@ func TimeoutMs(deadline time.Time) uint32 {
 }
 
 // Call sends a request, whose header this is, and waits for its reply. Nothing refers to the request once it returns.
-func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.RequestHeader, deadline time.Time) (*pb.PipelineReply, *fault.Fault) {
+func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.RequestHeader, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
 	if l.denied != nil {
 		return nil, l.denied
 	}
 	if l.confirmed.Load() {
 		header.ClusterId = ""
 	}
-	request.Id, header.TimeoutMs = l.lastID.Add(1), TimeoutMs(deadline)
-	encoded, err := proto.Marshal(&pb.PipelineRequest{Calls: []*pb.PipelineCall{request}})
+	request.Id, header.TimeoutMs = l.lastID.Add(1), TimeoutMs(deadline.At)
+	message := &pb.PipelineRequest{Calls: []*pb.PipelineCall{request}}
+	encoded, err := proto.Marshal(message)
+	if allowance := timeouts.SizeAllowance(len(encoded)); err == nil && allowance > 0 {
+		deadline.moveTo(deadline.At.Add(allowance))
+		header.TimeoutMs = TimeoutMs(deadline.At)
+		encoded, err = proto.MarshalOptions{}.MarshalAppend(encoded[:0], message)
+	}
 	if err != nil {
 		return nil, fault.Invalid("request", "%v", err)
 	}
@@ -85,7 +110,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	case f != nil:
 		return nil, f
 	case reply.GetFailure() != nil:
-		return nil, l.refusal(ctx, deadline, fault.FromFailure(reply.GetFailure()))
+		return nil, l.refusal(ctx, deadline.At, fault.FromFailure(reply.GetFailure()))
 	case header.GetClusterId() != "":
 		l.confirmed.Store(true)
 	}
@@ -93,24 +118,32 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	return reply, nil
 }
 
-func (l *Link) await(ctx context.Context, id uint64, encoded []byte, deadline time.Time) (*pb.PipelineReply, *fault.Fault) {
+func (l *Link) await(ctx context.Context, id uint64, encoded []byte, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
 	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1)}
 	if !l.enter(id, c) {
 		return nil, fault.Broken(l.address, l.ended.Load().why, false)
 	}
-	late := time.NewTimer(time.Until(deadline))
+	late := time.NewTimer(time.Until(deadline.At))
 	defer late.Stop()
-	select {
-	case reply := <-c.answer:
-		if reply == nil {
-			return nil, fault.Broken(l.address, l.ended.Load().why, l.leave(id, c))
+	for progress := l.progress.Load(); ; {
+		select {
+		case reply := <-c.answer:
+			if reply == nil {
+				return nil, fault.Broken(l.address, l.ended.Load().why, l.leave(id, c))
+			}
+			return reply, nil
+		case <-ctx.Done():
+		case <-late.C:
+			if latest := l.progress.Load(); latest != progress && deadline.At.Before(deadline.Limit) {
+				progress = latest
+				deadline.moveTo(time.Now().Add(deadline.Extension))
+				late.Reset(time.Until(deadline.At))
+				continue
+			}
 		}
-		return reply, nil
-	case <-ctx.Done():
-	case <-late.C:
+		l.suspect.Store(true)
+		return nil, fault.Late(l.address, l.leave(id, c))
 	}
-	l.suspect.Store(true)
-	return nil, fault.Late(l.address, l.leave(id, c))
 }
 
 func (l *Link) enter(id uint64, c *call) bool {
@@ -196,6 +229,10 @@ func (l *Link) receive() {
 		} else if err != nil {
 			l.end(true, status.Convert(err).Message())
 			return
+		}
+		if len(response.GetReplies()) == 0 {
+			// A receipt: the node is receiving this client's requests.
+			l.progress.Add(1)
 		}
 		l.mu.Lock()
 		for _, reply := range response.GetReplies() {

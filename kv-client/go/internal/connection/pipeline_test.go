@@ -24,7 +24,8 @@ func put(ctx context.Context, l *Link, bytes int) <-chan *fault.Fault {
 	ended := make(chan *fault.Fault, 1)
 	go func() {
 		request := &pb.PutRequest{Header: new(pb.RequestHeader), Value: make([]byte, bytes)}
-		_, f := l.Call(ctx, &pb.PipelineCall{Request: &pb.PipelineCall_Put{Put: request}}, request.Header, time.Now().Add(time.Minute))
+		until := time.Now().Add(time.Minute)
+		_, f := l.Call(ctx, &pb.PipelineCall{Request: &pb.PipelineCall_Put{Put: request}}, request.Header, Deadline{At: until, Limit: until})
 		ended <- f
 	}()
 	synctest.Wait()

@@ -13,6 +13,7 @@ import (
 
 	"example.com/kv/internal/circuit"
 	"example.com/kv/internal/fault"
+	"example.com/kv/internal/timeouts"
 )
 
 const (
@@ -146,6 +147,8 @@ type Node struct {
 	// At most one of link and connecting is set.
 	link       *Link
 	connecting *connecting
+	// grownTimeout replaces the connect timeout after failed attempts; zero after a successful one.
+	grownTimeout time.Duration
 	// reached is when it was last known to answer, and trouble why it does not.
 	reached time.Time
 	trouble string
@@ -301,17 +304,18 @@ func (n *Node) noteFailure() {
 // connect begins a task that connects, tells all who wait, and serves the link to its end.
 func (n *Node) connect() bool {
 	attempt := &connecting{since: time.Now(), done: make(chan struct{})}
+	timeout := max(n.grownTimeout, n.pool.options.ConnectTimeout)
 	begun := n.pool.Go(func(ctx context.Context) {
-		link, err := open(ctx, n.Address, &n.pool.options)
+		link, err := open(ctx, n.Address, &n.pool.options, timeout)
 		n.mu.Lock()
 		n.refuses = err != nil && time.Since(attempt.since) < min(refusal, n.pool.options.ConnectTimeout)
 		if err == nil {
 			n.circuit.Succeeded()
 			n.link, n.reached, n.trouble = link, time.Now(), ""
-			attempt.link = link
+			attempt.link, n.grownTimeout = link, 0
 		} else {
 			n.circuit.Failed(time.Now(), rand.Float64())
-			n.trouble = err.Error()
+			n.trouble, n.grownTimeout = err.Error(), timeouts.NextSetup(timeout, time.Since(attempt.since))
 			attempt.fault = fault.NotReached(n.Address, n.trouble)
 		}
 		n.connecting = nil

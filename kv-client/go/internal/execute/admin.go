@@ -12,6 +12,7 @@ import (
 	"example.com/kv/internal/connection"
 	"example.com/kv/internal/fault"
 	"example.com/kv/internal/retry"
+	"example.com/kv/internal/timeouts"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -41,6 +42,7 @@ func (s *Scope) NewAdminCall(ctx context.Context) *AdminCall {
 // Send fills in the response, or returns why it could not.
 func (c *AdminCall) Send(ctx context.Context, method string, request, response proto.Message, effect Effect) *Failure {
 	var untried []*connection.Node
+	timeout := c.scope.options.AttemptTimeout
 	for c.attempts = 0; ; untried = untried[1:] {
 		if failure := c.over(ctx, c.scope.Core); failure != nil {
 			return failure
@@ -49,7 +51,7 @@ func (c *AdminCall) Send(ctx context.Context, method string, request, response p
 		if len(untried) == 0 {
 			untried = c.scope.nodes()
 		}
-		node, deadline := untried[0], within(c.deadline, c.scope.options.AttemptTimeout)
+		node, began, deadline := untried[0], time.Now(), within(c.deadline, timeout)
 		link, f := c.connect(ctx, node, deadline)
 		var mayBeApplied bool
 		if f == nil {
@@ -70,6 +72,7 @@ func (c *AdminCall) Send(ctx context.Context, method string, request, response p
 			}
 			return nil
 		}
+		timeout = timeouts.Next(timeout, time.Since(began))
 		c.troubles.note(node.Address, f)
 		if failure := c.prepareRetry(ctx, f, !mayBeApplied || effect != Change); failure != nil {
 			return failure

@@ -71,6 +71,8 @@ type Scope struct {
 	// changing is held to replace routes, and to begin or end a fetch.
 	changing sync.Mutex
 	fetching *fetch
+	// grownNodeTimeout replaces nodeTimeout after failed fetches; zero after a successful one.
+	grownNodeTimeout time.Duration
 }
 
 // NewCore connects to nothing yet.
@@ -116,10 +118,14 @@ func (c *Core) Deadline(ctx context.Context) time.Time {
 
 // within is the deadline, or so long from now if that is sooner.
 func within(deadline time.Time, most time.Duration) time.Time {
-	if limit := time.Now().Add(most); limit.Before(deadline) {
-		return limit
+	return earlier(deadline, time.Now().Add(most))
+}
+
+func earlier(one, other time.Time) time.Time {
+	if other.Before(one) {
+		return other
 	}
-	return deadline
+	return one
 }
 
 // Cluster is its id, once a node has told it.

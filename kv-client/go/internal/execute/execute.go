@@ -19,6 +19,7 @@ import (
 	"example.com/kv/internal/retry"
 	"example.com/kv/internal/routes"
 	"example.com/kv/internal/session"
+	"example.com/kv/internal/timeouts"
 	"google.golang.org/grpc/codes"
 )
 
@@ -61,13 +62,15 @@ type request struct {
 	avoid string
 	// turn is where the turn through the replicas begins; random, so that clients spread.
 	turn int
+	// attemptTimeout grows after slow attempts.
+	attemptTimeout time.Duration
 }
 
 // Execute gives the reply, and the route by which it came.
 func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message Message) (*pb.PipelineReply, *routes.Route, *Failure) {
 	header := &pb.RequestHeader{Keyspace: s.wireName()}
 	r := request{Scope: s, course: s.newCourse(ctx), kind: kind, target: target, call: message(header), header: header}
-	r.turn = rand.IntN(1 << 16)
+	r.turn, r.attemptTimeout = rand.IntN(1<<16), s.options.AttemptTimeout
 	finishes := make([]func(int, *Failure), len(s.options.Hooks))
 	for i, hook := range s.options.Hooks {
 		trace, finish := hook(ctx, r.operation(), s.Name)
@@ -93,7 +96,8 @@ func (r *request) run(ctx context.Context) (*pb.PipelineReply, *routes.Route, *F
 			return nil, nil, failure
 		}
 		r.attempts++
-		deadline := within(r.deadline, r.options.AttemptTimeout)
+		began := time.Now()
+		deadline := earlier(r.deadline, began.Add(r.attemptTimeout))
 		route, asked, f := r.aim(ctx, deadline)
 		if f == nil {
 			var reply *pb.PipelineReply
@@ -102,6 +106,7 @@ func (r *request) run(ctx context.Context) (*pb.PipelineReply, *routes.Route, *F
 				return reply, route, nil
 			}
 		}
+		r.attemptTimeout = timeouts.Next(r.attemptTimeout, time.Since(began))
 		if failure := r.recover(ctx, f, asked); failure != nil {
 			return nil, nil, failure
 		}
@@ -183,7 +188,7 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 	if r.kind == Write {
 		header.Session, header.SeenTimestamp = r.write.Session(), r.seen.Load()
 	}
-	reply, f := link.Call(ctx, r.call, header, deadline)
+	reply, f := link.Call(ctx, r.call, header, connection.Deadline{At: deadline, Extension: r.attemptTimeout, Limit: r.deadline})
 	if f != nil {
 		return nil, asked.node.WithoutStrangers(f)
 	}

@@ -13,13 +13,14 @@ import (
 	"example.com/kv/internal/fault"
 	"example.com/kv/internal/pb"
 	"example.com/kv/internal/routes"
+	"example.com/kv/internal/timeouts"
 )
 
 const (
 	// nodeTimeout is what one node gets to list routes before the next is asked.
 	nodeTimeout = time.Second
-	// fetchTimeout is for all nodes together, beside the time to connect. Callers with a later deadline begin another.
-	fetchTimeout = 2 * time.Second
+	// A fetch has this many node timeouts, beside the time to connect. Callers with a later deadline begin another.
+	nodeTimeoutsPerFetch = 2
 	// Once one endpoint has answered, the others get grace to say that they are of the same cluster.
 	grace = 200 * time.Millisecond
 )
@@ -68,13 +69,16 @@ func (s *Scope) join() *fetch {
 		return s.fetching
 	}
 	begun := &fetch{done: make(chan struct{})}
+	began, timeout := time.Now(), max(s.grownNodeTimeout, nodeTimeout)
 	if s.Pool.Go(func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, s.options.ConnectTimeout+fetchTimeout)
+		ctx, cancel := context.WithTimeout(ctx, s.options.ConnectTimeout+nodeTimeoutsPerFetch*timeout)
 		defer cancel()
-		answer, f := s.fetch(ctx)
+		answer, f := s.fetch(ctx, timeout)
 		s.changing.Lock()
 		defer s.changing.Unlock()
+		s.grownNodeTimeout = timeouts.NextSetup(timeout, time.Since(began))
 		if f == nil {
+			s.grownNodeTimeout = 0
 			var fetched *routes.Routes
 			if fetched, f = routes.New(answer, s.routes.Load()); f == nil {
 				s.routes.Store(fetched)
@@ -105,8 +109,8 @@ func (s *Scope) checkName() *fault.Fault {
 	return nil
 }
 
-// fetch asks one node after the other.
-func (s *Scope) fetch(ctx context.Context) (*pb.ListRoutesResponse, *fault.Fault) {
+// fetch asks one node after the other, each with this timeout.
+func (s *Scope) fetch(ctx context.Context, timeout time.Duration) (*pb.ListRoutesResponse, *fault.Fault) {
 	if f := s.checkName(); f != nil {
 		return nil, f
 	}
@@ -118,7 +122,7 @@ func (s *Scope) fetch(ctx context.Context) (*pb.ListRoutesResponse, *fault.Fault
 	for i, node := range nodes {
 		deadline, _ := ctx.Deadline()
 		if i+1 < len(nodes) {
-			deadline = within(deadline, nodeTimeout)
+			deadline = within(deadline, timeout)
 		}
 		answer, f := s.listRoutes(ctx, node, deadline)
 		if f == nil {

@@ -10,6 +10,7 @@ import (
 	"example.com/kv/internal/connection"
 	"example.com/kv/internal/fault"
 	"example.com/kv/internal/pb"
+	"example.com/kv/internal/timeouts"
 	"google.golang.org/grpc/codes"
 )
 
@@ -72,6 +73,7 @@ func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream,
 func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (*Stream, *Failure) {
 	start.Header = &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.wireName()}
 	var search watchSearch
+	timeout := s.options.AttemptTimeout
 	for pause := watchPauseMin; ; pause = min(2*pause, watchPauseMax) {
 		var answers []*fault.Fault
 		var untrusted *fault.Fault
@@ -83,15 +85,17 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 				return nil, failure
 			}
 			c.attempts++
-			deadline := time.Now().Add(s.options.AttemptTimeout)
+			began := time.Now()
+			deadline := began.Add(timeout)
 			if !c.deadline.IsZero() {
-				deadline = within(c.deadline, s.options.AttemptTimeout)
+				deadline = earlier(c.deadline, deadline)
 			}
 			stream, f := s.watchAt(ctx, node, start, deadline)
 			if f == nil {
 				s.noteAnswered(node)
 				return stream, nil
 			}
+			timeout = timeouts.Next(timeout, time.Since(began))
 			f = node.WithoutStrangers(f)
 			if isFinal(f) {
 				return nil, c.failed(f)

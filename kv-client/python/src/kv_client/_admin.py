@@ -8,9 +8,11 @@ Not here: what the calls mean (keyspaces).
 
 import random
 from enum import Enum
+from time import monotonic
 
 from google.protobuf.message import Message
 
+from ._connection.timeouts import next_timeout
 from ._core import Deadline, timeout_ms
 from ._execute import counted
 from ._failure import Failure, Troubles
@@ -42,14 +44,15 @@ class AdminCall:
         """Returns the encoded response."""
         core, deadline, troubles = self._scope.core, self._deadline, Troubles()
         untried: list[str] = []
-        attempts = 0
+        attempts, timeout = 0, core.options.attempt_timeout
         while True:
             attempts += 1
             if core.closed.value:
                 raise core.closed_error(self.outcome)
             untried = untried or core.addresses(self._scope.routes.known)
             address = untried.pop(0)
-            answer, is_sent = await self._attempt(address, method, request, effect)
+            began = monotonic()
+            answer, is_sent = await self._attempt(address, method, request, effect, min(began + timeout, deadline.at))
             may_be_applied = is_sent and (not isinstance(answer, Failure) or answer.outcome is Outcome.UNKNOWN)
             if may_be_applied and effect is not Effect.READ:
                 self.outcome = Outcome.UNKNOWN
@@ -58,6 +61,7 @@ class AdminCall:
                 return answer
             if core.closed.value:
                 raise core.closed_error(self.outcome)
+            timeout = next_timeout(timeout, monotonic() - began)
             troubles.note(address, answer)
             step, least, window = decide(answer, attempts, deadline.remaining(), budget=True)
             if step is Step.FAIL:
@@ -78,11 +82,11 @@ class AdminCall:
         await self._scope.pause(POLL_SECONDS)
 
     async def _attempt(
-        self, address: str, method: str, request: Message, effect: Effect
+        self, address: str, method: str, request: Message, effect: Effect, until: float
     ) -> tuple[bytes | Failure, bool]:
         """Returns the result, and whether the request itself may have been sent."""
         scope, core = self._scope, self._scope.core
-        node, until = core.pool.get(address), core.attempt_until(self._deadline)
+        node = core.pool.get(address)
         if failure := await core.await_token(scope.wait, until):
             return failure, False
         if not core.cluster:

@@ -14,6 +14,7 @@ from . import _arguments as arguments
 from ._background import Background
 from ._budget import Budget
 from ._connection.credentials import Credentials
+from ._connection.pipeline import TIMEOUT_MS_MAX
 from ._connection.pool import Pool
 from ._failure import CLOSED, Failure
 from ._options import Options
@@ -25,7 +26,6 @@ from .errors import ClosedError, DeadlineExceededError, Outcome
 
 WAY_BACK = 0.05
 """Most time that is kept for an answer on its way."""
-TIMEOUT_MS_MAX = 60_000
 
 
 class Deadline(NamedTuple):

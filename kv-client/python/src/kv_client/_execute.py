@@ -14,6 +14,7 @@ from time import monotonic
 from ._choice import Choice, choose
 from ._connection.link import Link
 from ._connection.pool import PATIENCE, Standing
+from ._connection.timeouts import next_timeout
 from ._core import Deadline, timeout_ms
 from ._failure import Failure, Silence, Troubles, not_ready
 from ._generated import messages as pb
@@ -75,14 +76,16 @@ class Request:
         hooks = self._scope.core.options.hooks
         keyspace = self._scope.routes.keyspace
         observation = Observation(hooks, name, keyspace, header) if hooks else None
-        attempts = 0
+        attempts, timeout = 0, self._scope.core.options.attempt_timeout
         try:
             while True:
                 attempts += 1
-                answer = await self._attempt(header, kind)
+                began = monotonic()
+                answer = await self._attempt(header, kind, min(began + timeout, self._deadline.at), timeout)
                 if not isinstance(answer, Failure):
                     self._succeeded(answer, name, kind)
                     break
+                timeout = next_timeout(timeout, monotonic() - began)
                 self._note(answer, header, kind)
                 await self._prepare_retry(answer, attempts)
                 LOGGER.debug("retrying %s in %s after attempt %d: %s", name, keyspace, attempts, answer.message)
@@ -103,12 +106,13 @@ class Request:
         """The node of the last attempt; empty if routing failed."""
         return self._choice.node.address if self._choice else ""
 
-    async def _attempt(self, header: pb.RequestHeader, kind: Kind) -> pb.PipelineReply | Failure:
+    async def _attempt(
+        self, header: pb.RequestHeader, kind: Kind, until: float, timeout: float
+    ) -> pb.PipelineReply | Failure:
         scope, core = self._scope, self._scope.core
         self._choice = None
         if core.closed.value:
             raise core.closed_error(self._outcome)
-        until = core.attempt_until(self._deadline)
         route = self._locate(scope.routes.known) or await self._find(until)
         if isinstance(route, Failure):
             return route
@@ -137,7 +141,7 @@ class Request:
             header.epoch = route.epoch
             header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
         header.timeout_ms = timeout_ms(until)
-        answer = await link.call(scope.wait, self._message, header, core.cluster, until)
+        answer = await link.call(scope.wait, self._message, header, core.cluster, (until, timeout, self._deadline.at))
         return choice.node.without_strangers(answer) if isinstance(answer, Failure) else answer
 
     def _locate(self, routes: Routes | None) -> Route | Failure | None:

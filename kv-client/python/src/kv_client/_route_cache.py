@@ -11,6 +11,7 @@ import threading
 from time import monotonic
 
 from ._background import Job
+from ._connection.timeouts import next_setup_timeout
 from ._core import Core, timeout_ms
 from ._failure import CLOSED, Failure, Silence, Troubles, silent
 from ._generated import messages as pb
@@ -18,8 +19,8 @@ from ._routes import Routes
 from ._waiting import ASYNCIO, Wait
 
 NODE_SECONDS = 1.0
-"""For one node to list routes before the next is asked."""
-FETCH_SECONDS = 2.0
+"""For one node to list routes before the next is asked. It grows after a slow, failed fetch."""
+NODE_TIMEOUTS_PER_FETCH = 2
 """For one fetch over all nodes, beside the time to connect; callers with a later deadline begin another."""
 GRACE = 0.2
 """Once one endpoint has answered, the others get so long to say that they are of the same cluster."""
@@ -34,6 +35,7 @@ class RouteCache:
         self._core = core
         self._lock = threading.Lock()
         self._fetching: Job[Routes | Failure] | None = None
+        self._node_timeout = NODE_SECONDS
 
     async def refresh(self, wait: Wait, until: float) -> Routes | Failure:
         """Fetches anew, or joins a fetch that is under way."""
@@ -60,13 +62,21 @@ class RouteCache:
                     self.known = self.known.merged(told)
 
     async def _fetch(self) -> Routes | Failure:
-        core, until = self._core, monotonic() + self._core.options.connect_timeout + FETCH_SECONDS
+        began, timeout = monotonic(), self._node_timeout
+        found = await self._ask_nodes(began + self._core.options.connect_timeout + NODE_TIMEOUTS_PER_FETCH * timeout)
+        self._node_timeout = (
+            next_setup_timeout(timeout, monotonic() - began) if isinstance(found, Failure) else NODE_SECONDS
+        )
+        return found
+
+    async def _ask_nodes(self, until: float) -> Routes | Failure:
+        core = self._core
         if not core.cluster and len(core.options.endpoints) > 1 and (failure := await self._meet(until)):
             return failure
         troubles, addresses, strangers = Troubles(), core.addresses(self.known), []
         for address in addresses:
             is_last = address == addresses[-1]
-            answer = await self._ask(address, until if is_last else min(until, monotonic() + NODE_SECONDS))
+            answer = await self._ask(address, until if is_last else min(until, monotonic() + self._node_timeout))
             if not isinstance(answer, Failure):
                 if (mismatch := core.check_cluster(answer.cluster_id)) is None:
                     core.answered(address)

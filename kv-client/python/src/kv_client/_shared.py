@@ -70,8 +70,9 @@ class ClientBase(KeyspaceBase):
             endpoints: `host:port` of nodes, as a list or comma-separated. One reachable node is enough.
             keyspace: The keyspace of calls made directly on the client.
             timeout: The default timeout of a call, including retries.
-            attempt_timeout: The timeout of one attempt, after which another node is tried.
-            connect_timeout: The timeout for connecting to a node.
+            attempt_timeout: The timeout of one attempt, after which another node is tried. It grows for slow or
+                large requests.
+            connect_timeout: The timeout for connecting to a node. It doubles after each timeout, up to 8 s.
             compression: Asks nodes to compress large responses with gzip. This trades CPU time for bandwidth.
             cluster_id: Rejects any other cluster. By default, the client adopts the id of the first response.
             tls: Enables TLS. Connections are plaintext by default.

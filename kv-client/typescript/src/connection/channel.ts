@@ -1,4 +1,5 @@
-// One gRPC connection to a node, and the methods that the client calls. Contains all code specific to grpc-js.
+// One gRPC connection to a node, and the methods that the client calls. With the watchdog, it contains all
+// code specific to grpc-js.
 //
 // Invariant: closing the channel destroys its socket in any connection state, even if the node is unresponsive.
 //
@@ -8,12 +9,13 @@ import { isIP } from "node:net";
 import { checkServerIdentity, type SecureContext } from "node:tls";
 import * as grpc from "@grpc/grpc-js";
 import { splitAddress } from "../address.js";
-import { type Failure, lost, NOT_TRUSTED, Told, timedOut } from "../failure.js";
+import { type Failure, lost, NOT_TRUSTED, Silence, Told, timedOut } from "../failure.js";
 import { LoginRequest, LoginResponse } from "../generated/kv/access/v1/access.js";
 import * as admin from "../generated/kv/admin/v1/admin.js";
 import * as pb from "../generated/kv/v1/kv.js";
 import { MESSAGE_BYTES_MAX } from "../limits.js";
 import { ignore } from "../waiting.js";
+import { PING_DELAY_MS_MAX, PING_INTERVAL_MS, type Probe, Watchdog } from "./watchdog.js";
 
 export type Stream<Request, Response> = grpc.ClientDuplexStream<Request, Response>;
 
@@ -40,6 +42,13 @@ export const WATCH = method("/kv.v1.KvService/Watch", pb.WatchRequest, pb.WatchR
 export const LIST_ROUTES = method("/kv.v1.KvService/ListRoutes", pb.ListRoutesRequest, pb.ListRoutesResponse);
 export const LOGIN = method("/kv.access.v1.AccessService/Login", LoginRequest, LoginResponse);
 
+/** Only that it is answered counts, so its fields are left out. */
+const HEALTH: Method<object, true> = {
+    path: "/grpc.health.v1.Health/Check",
+    encode: () => Buffer.alloc(0),
+    decode: () => true,
+};
+
 const ADMIN = "/kv.admin.v1.AdminService";
 export const CREATE_KEYSPACE = method(
     `${ADMIN}/CreateKeyspace`,
@@ -55,7 +64,7 @@ export const DELETE_KEYSPACE = method(
 
 const OPTIONS: grpc.ChannelOptions = {
     // A node that is silent but keeps its socket is noticed by pings.
-    "grpc.keepalive_time_ms": 500,
+    "grpc.keepalive_time_ms": PING_INTERVAL_MS,
     "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
     "grpc-node.flow_control_window": 4 << 20,
     // Only this client knows what may be sent again.
@@ -121,6 +130,7 @@ export interface ChannelSettings {
 
 export class Channel {
     readonly address: string;
+    readonly watchdog: Watchdog;
     readonly #client: grpc.Client;
     readonly #isSecure: boolean;
     readonly #compression: boolean;
@@ -132,7 +142,7 @@ export class Channel {
         const options = {
             ...OPTIONS,
             "grpc.default_authority": address,
-            "grpc.keepalive_timeout_ms": pingTimeoutMs,
+            "grpc.keepalive_timeout_ms": pingTimeoutMs + PING_DELAY_MS_MAX,
             [SIGNAL_OPTION]: this.#ending.signal,
         };
         // TLS names no server by an IP address, and Node warns of that. The certificate is checked against it all the same.
@@ -145,7 +155,11 @@ export class Channel {
         this.address = address;
         this.#isSecure = tls !== undefined;
         this.#compression = compression;
-        this.#client = new grpc.Client(`${SCHEME}:${address}`, security, { ...options, ...name });
+        this.watchdog = new Watchdog(pingTimeoutMs, () => probe(address, { tls, pingTimeoutMs }));
+        this.#client = new grpc.Client(`${SCHEME}:${address}`, this.watchdog.observe(security), {
+            ...options,
+            ...name,
+        });
     }
 
     get isClosed(): boolean {
@@ -183,6 +197,10 @@ export class Channel {
         bearer: string,
     ): Stream<Request, Response> {
         const headers = metadata(bearer);
+        if (path === PIPELINE.path) {
+            // Asks for empty responses while a large request arrives.
+            headers.set("kv-receipts", "1");
+        }
         if (this.#compression) {
             headers.set("kv-response-encoding", "gzip");
         }
@@ -231,10 +249,20 @@ export class Channel {
             for (const call of this.#calls) {
                 call.cancel();
             }
+            this.watchdog.stop();
             this.#client.close();
             this.#ending.abort();
         }
     }
+}
+
+function probe(address: string, settings: ChannelSettings): Probe {
+    const channel = new Channel(address, settings);
+    return {
+        ask: async () =>
+            !((await channel.ask(HEALTH, {}, "", performance.now() + settings.pingTimeoutMs)) instanceof Silence),
+        close: () => channel.close(),
+    };
 }
 
 /** Whether no trusted CA has signed the node's certificate. grpc-js keeps only OpenSSL's text of that error. */

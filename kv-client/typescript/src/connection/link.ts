@@ -45,7 +45,7 @@ export class Link {
             return "it was closed";
         }
         const stream = channel.open(PIPELINE, pass.bearer);
-        const pipeline = new Pipeline(channel.address, stream, () => channel.close());
+        const pipeline = new Pipeline(channel.address, stream, channel.watchdog, () => channel.close());
         let userId = "";
         const status = await new Promise<StatusObject | undefined>((resolve) => {
             stream.once("metadata", (headers: Metadata) => {
@@ -55,6 +55,9 @@ export class Link {
             stream.once("status", resolve);
         });
         if (!status) {
+            if (!channel.isClosed) {
+                channel.watchdog.start(() => pipeline.end(true, "no response to a keepalive ping"));
+            }
             return new Link(channel, pipeline, credentials, pass, userId);
         }
         const told = channel.explain(status);

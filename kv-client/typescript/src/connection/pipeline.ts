@@ -5,7 +5,8 @@
 // NOT_APPLIED.
 //
 // Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
-// never sent; when the stream ends, all its calls fail and it accepts no more. A call's promise never rejects.
+// never sent; when the stream ends, all its calls fail and it accepts no more. A call's promise never rejects. Until its
+// limit, a call does not time out while bulk data moves on the connection, because it may be waiting behind that data.
 //
 // Not here: when to connect (pool).
 
@@ -14,6 +15,7 @@ import type * as pb from "../generated/kv/v1/kv.js";
 import { PIPELINE_CALLS_MAX } from "../limits.js";
 import { onAbort } from "../waiting.js";
 import { describe, type Stream } from "./channel.js";
+import type { Watchdog } from "./watchdog.js";
 
 /** A message that holds several calls stays around this size: more only delays the first of them. */
 const GATHERED_BYTES_MAX = 1 << 20;
@@ -29,6 +31,10 @@ export interface Call {
     /** About how many bytes its keys and values take. */
     readonly bytes: number;
     readonly until: number;
+    /** The time that the call gains whenever it is due and its connection has made progress. */
+    readonly extensionMs: number;
+    /** The latest moment to which it may be extended. */
+    readonly limit: number;
     readonly signal: AbortSignal | undefined;
 }
 
@@ -45,16 +51,22 @@ interface Waiting {
     readonly call: Call;
     readonly resolve: (answer: Response | Failure) => void;
     unlisten: (() => void) | undefined;
+    until: number;
+    /** The connection's progress when the call started or was last extended. */
+    progress: number;
 }
 
 export class Pipeline {
     readonly #address: string;
     readonly #stream: Stream<pb.PipelineRequest, pb.PipelineResponse>;
+    readonly #watchdog: Watchdog;
     readonly #onEnd: () => void;
     readonly #waiting = new Map<number, Waiting>();
     /** In the order in which they came. */
     readonly #unsent = new Set<Waiting>();
     #nextId = 1;
+    /** Empty responses, which the node sends while it receives large requests. */
+    #receipts = 0;
     #isWriting = false;
     #hasStatus = false;
     /** One timer for all deadlines, which is due at the first. */
@@ -62,9 +74,15 @@ export class Pipeline {
     #timerAt = Number.POSITIVE_INFINITY;
     #ending: Ending | undefined;
 
-    constructor(address: string, stream: Stream<pb.PipelineRequest, pb.PipelineResponse>, onEnd: () => void) {
+    constructor(
+        address: string,
+        stream: Stream<pb.PipelineRequest, pb.PipelineResponse>,
+        watchdog: Watchdog,
+        onEnd: () => void,
+    ) {
         this.#address = address;
         this.#stream = stream;
+        this.#watchdog = watchdog;
         this.#onEnd = onEnd;
         stream.on("data", ({ replies }: pb.PipelineResponse) => this.#complete(replies));
         stream.on("status", (status) => {
@@ -87,7 +105,14 @@ export class Pipeline {
             return Promise.resolve(lost(this.#address, this.#ending.why, false));
         }
         return new Promise((resolve) => {
-            const waiting: Waiting = { id: this.#nextId++, call, resolve, unlisten: undefined };
+            const waiting: Waiting = {
+                id: this.#nextId++,
+                call,
+                resolve,
+                unlisten: undefined,
+                until: call.until,
+                progress: this.#progress,
+            };
             this.#waiting.set(waiting.id, waiting);
             this.#unsent.add(waiting);
             if (call.signal) {
@@ -114,6 +139,19 @@ export class Pipeline {
         this.#onEnd();
     }
 
+    get #progress(): number {
+        return this.#watchdog.progress + this.#receipts;
+    }
+
+    /** Extends a call that is due if the connection has made progress, and returns whether it has time left. */
+    #keepAlive(waiting: Waiting, now: number): boolean {
+        if (waiting.until <= now && waiting.progress !== this.#progress) {
+            waiting.progress = this.#progress;
+            waiting.until = Math.min(now + waiting.call.extensionMs, waiting.call.limit);
+        }
+        return waiting.until > now;
+    }
+
     #isSent(waiting: Waiting): boolean {
         return !this.#unsent.has(waiting);
     }
@@ -136,8 +174,9 @@ export class Pipeline {
         if (this.#hasStatus) {
             return;
         }
-        const calls = this.#gather();
+        const { calls, bytes } = this.#gather();
         if (calls.length > 0) {
+            this.#watchdog.writeStarted(bytes);
             this.#stream.write({ calls }, this.#written);
         } else {
             this.#isWriting = false;
@@ -145,30 +184,35 @@ export class Pipeline {
     };
 
     readonly #written = (): void => {
+        this.#watchdog.writeEnded();
         this.#isWriting = false;
         this.#writeSoon();
     };
 
-    #gather(): pb.PipelineCall[] {
+    #gather(): { calls: pb.PipelineCall[]; bytes: number } {
         const now = performance.now();
         const calls: pb.PipelineCall[] = [];
         let bytes = 0;
         for (const waiting of this.#unsent) {
-            if (waiting.call.until <= now) {
+            if (!this.#keepAlive(waiting, now)) {
                 this.#settle(waiting, timedOut(this.#address, false));
                 continue;
             }
-            bytes += waiting.call.bytes + CALL_OVERHEAD_BYTES;
-            if (calls.length === PIPELINE_CALLS_MAX || (calls.length > 0 && bytes > GATHERED_BYTES_MAX)) {
+            const size = waiting.call.bytes + CALL_OVERHEAD_BYTES;
+            if (calls.length === PIPELINE_CALLS_MAX || (calls.length > 0 && bytes + size > GATHERED_BYTES_MAX)) {
                 break;
             }
+            bytes += size;
             this.#unsent.delete(waiting);
             calls.push({ id: BigInt(waiting.id), request: waiting.call.request });
         }
-        return calls;
+        return { calls, bytes };
     }
 
     #complete(replies: readonly pb.PipelineReply[]): void {
+        if (replies.length === 0) {
+            this.#receipts++;
+        }
         for (const { id, response } of replies) {
             const waiting = this.#waiting.get(Number(id));
             if (!waiting) {
@@ -189,7 +233,9 @@ export class Pipeline {
         if (moment < this.#timerAt) {
             clearTimeout(this.#timer);
             this.#timerAt = moment;
-            this.#timer = setTimeout(() => this.#expire(), Math.max(1, Math.ceil(moment - performance.now())));
+            // Timers run before sockets are read, so after a stall the replies get their turn first.
+            const expire = (): void => void setImmediate(() => this.#expire());
+            this.#timer = setTimeout(expire, Math.max(1, Math.ceil(moment - performance.now())));
         }
     }
 
@@ -197,10 +243,10 @@ export class Pipeline {
         const now = performance.now();
         let next = Number.POSITIVE_INFINITY;
         for (const waiting of this.#waiting.values()) {
-            if (waiting.call.until <= now) {
-                this.#settle(waiting, timedOut(this.#address, this.#isSent(waiting)));
+            if (this.#keepAlive(waiting, now)) {
+                next = Math.min(next, waiting.until);
             } else {
-                next = Math.min(next, waiting.call.until);
+                this.#settle(waiting, timedOut(this.#address, this.#isSent(waiting)));
             }
         }
         this.#timerAt = Number.POSITIVE_INFINITY;

@@ -11,6 +11,7 @@ import { Channel, type ChannelSettings, isUnknownCa } from "./channel.js";
 import { Circuit } from "./circuit.js";
 import type { Credentials } from "./credentials.js";
 import { Link } from "./link.js";
+import { nextSetupTimeoutMs } from "./timeouts.js";
 
 /** Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked. */
 export const PATIENCE_MS = 200;
@@ -82,6 +83,8 @@ export class Node {
     readonly #options: ConnectionOptions;
     readonly #closed: AbortSignal;
     readonly #circuit = new Circuit();
+    /** The timeout of the next connection attempt. */
+    #connectTimeoutMs: number;
     #link: Link | undefined;
     #connecting: { readonly since: number; readonly done: Promise<Link | Failure> } | undefined;
     #denied: { readonly told: Told; readonly until: number } | undefined;
@@ -95,6 +98,7 @@ export class Node {
         this.address = address;
         this.#options = options;
         this.#closed = closed;
+        this.#connectTimeoutMs = options.connectTimeoutMs;
     }
 
     /** Begins a probe where one is due, so that a node that nobody calls any more is still found alive again. */
@@ -193,7 +197,8 @@ export class Node {
     }
 
     async #open(): Promise<Link | Told | string> {
-        const { connectTimeoutMs, tls, credentials } = this.#options;
+        const { tls, credentials } = this.#options;
+        const connectTimeoutMs = this.#connectTimeoutMs;
         if (credentials.isSet && !tls && !isLoopback(this.address)) {
             this.refuses = true;
             return "credentials cannot be sent in plaintext: set the option tls";
@@ -210,7 +215,12 @@ export class Node {
         if (!(opened instanceof Link)) {
             channel?.close();
         }
-        this.refuses = typeof opened === "string" && performance.now() - began < REFUSAL_MS;
+        const elapsedMs = performance.now() - began;
+        this.refuses = typeof opened === "string" && elapsedMs < REFUSAL_MS;
+        this.#connectTimeoutMs =
+            typeof opened === "object"
+                ? this.#options.connectTimeoutMs
+                : nextSetupTimeoutMs(connectTimeoutMs, elapsedMs);
         return opened ?? `no response within ${connectTimeoutMs} ms`;
     }
 

@@ -8,6 +8,7 @@ import { isUint8Array } from "node:util/types";
 import { checkUint64, toBounds, toEntry, toKey } from "../arguments.js";
 import { type Stream, WATCH } from "../connection/channel.js";
 import type { Link } from "../connection/link.js";
+import { nextTimeoutMs } from "../connection/timeouts.js";
 import type { Bounds, CallOptions, Data, Entry } from "../data.js";
 import { DeadlineError, invalid, type KvError, UNSENT, UnreachableError } from "../errors.js";
 import { Failure, lost, type Silence, Told, timedOut, unsupported } from "../failure.js";
@@ -217,6 +218,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         const troubles = new Troubles();
         const search = new Search();
         let attempts = 0;
+        let timeoutMs = core.settings.attemptTimeoutMs;
         for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS)) {
             const answers: (Told | undefined)[] = [];
             let untrusted: Silence | undefined;
@@ -229,10 +231,12 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
                     throw evidenceError(search.evidence, attempts) ?? late;
                 }
                 attempts++;
-                const failure = await this.#ask(address, deadline.within(core.settings.attemptTimeoutMs));
+                const began = performance.now();
+                const failure = await this.#ask(address, deadline.within(timeoutMs));
                 if (!failure) {
                     return;
                 }
+                timeoutMs = nextTimeoutMs(timeoutMs, performance.now() - began);
                 troubles.note(address, failure);
                 answers.push(this.#answerOf(address, failure));
                 untrusted ??= core.pool.get(address).untrusted();

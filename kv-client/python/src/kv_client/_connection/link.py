@@ -15,7 +15,7 @@ from .._generated import messages as pb
 from .._waiting import BLOCKING, Cell, Mailbox, Wait, run
 from ..errors import Outcome
 from .credentials import Credentials
-from .pipeline import Answer, Closed, Pipeline
+from .pipeline import Answer, CallDeadline, Closed, Pipeline
 from .wire import Stream, Wire
 
 DENIED_SECONDS = 1.0
@@ -100,15 +100,15 @@ class Link:
             self._source.accepted()
 
     async def call(
-        self, wait: Wait, message: pb.PipelineRequest, header: pb.RequestHeader, cluster: str, until: float
+        self, wait: Wait, message: pb.PipelineRequest, header: pb.RequestHeader, cluster: str, deadline: CallDeadline
     ) -> Answer:
         """Calls name their cluster until the node has served one that did: a stream leads to one node to its end."""
         if self.denied is not None:
             return self.denied
         named = header.cluster_id = "" if self._is_confirmed else cluster
-        answer = await self.pipeline.call(wait, message, until)
+        answer = await self.pipeline.call(wait, message, *deadline)
         if isinstance(answer, Failure):
-            return await self.refused(wait, until, answer)
+            return await self.refused(wait, deadline[0], answer)
         if self._source is not None:
             self._source.accepted()
         if named:

@@ -4,7 +4,8 @@ Whenever gRPC is ready to send, it takes all queued calls, so a lone call is sen
 bounds the queue.
 
 Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is never
-sent; when the stream ends, all its calls fail and it accepts no more.
+sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a call does not time out while
+bulk data moves on the stream, because it may be waiting behind that data.
 
 Not here: when to connect (pool).
 """
@@ -18,14 +19,23 @@ from typing import NamedTuple, TypeAlias
 from .._failure import UNIMPLEMENTED, Failure, Silence, decode, silent
 from .._generated import messages as pb
 from .._waiting import Cell, Wait, Waker, wake
+from .timeouts import size_allowance
 from .wire import MESSAGE_BYTES_MAX
 
 CALLS_MAX = 4096
 """Of one message."""
 GATHERED_BYTES_MAX = 1 << 20
 """A message of several calls stays below this: more only delays the first of them."""
+PROGRESS_BYTES = 16 << 10
+"""A message of this size counts as progress."""
+TIMEOUT_MS_MAX = 60_000
+LARGE_RESPONSES = ("scan", "batch_get")
+LARGE_RESPONSE_BYTES = 2 << 20
+"""gRPC hides the progress of an incomplete message, so calls with large responses get the time for a full page."""
 
 Answer: TypeAlias = pb.PipelineReply | Failure
+CallDeadline: TypeAlias = tuple[float, float, float]
+"""The `until`, `extension` and `limit` of `Pipeline.call`. A plain tuple, because every request builds one."""
 
 
 class Closed(NamedTuple):
@@ -47,31 +57,49 @@ class Pipeline:
         self._sent: dict[int, Cell[Answer]] = {}
         self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_idle = False
+        self._progress = 0
+        """Grows while bulk data moves, in either direction."""
 
     def pending(self) -> int:
         return len(self._unsent) + len(self._sent)
 
-    async def call(self, wait: Wait, message: pb.PipelineRequest, until: float) -> Answer:
+    async def call(
+        self, wait: Wait, message: pb.PipelineRequest, until: float, extension: float = 0.0, limit: float = 0.0
+    ) -> Answer:
         """Sends the one call of the message.
 
-        Such messages, one after the other, are one message with all their calls.
+        Such messages, one after the other, are one message with all their calls. The call gains `extension` whenever
+        it is due and the stream has made progress, but it ends by `limit` or `until`, whichever is later.
         """
         number = message.calls[0].id = next(self._ids)
         encoded = message.SerializeToString()
         if len(encoded) > MESSAGE_BYTES_MAX:
             why = f"invalid request: it has {len(encoded)} bytes, at most {MESSAGE_BYTES_MAX} are allowed"
             return Failure(why, "INVALID_REQUEST")
+        limit = max(limit, until)
+        if extra := min(size_allowance(len(encoded)), limit - until):
+            until += extra
+            header: pb.RequestHeader = getattr(message.calls[0], _kind(message)).header
+            header.timeout_ms = min(header.timeout_ms + int(extra * 1000), TIMEOUT_MS_MAX)
+            encoded = message.SerializeToString()
         answer: Cell[Answer] = Cell()
-        is_sent = False
+        is_sent, progress = False, self._progress
         try:
             with self._lock:
                 if self.closed is not None:
                     return silent(Silence.LOST, self.closed.why)
-                self._unsent[number] = encoded, answer, until
+                self._unsent[number] = encoded, answer, limit
                 if self._is_idle:
                     self._bell.put(None)
                     self._is_idle = False
             await wait(until, answer)
+            if answer.value is None and _kind(message) in LARGE_RESPONSES:
+                allowance = size_allowance(LARGE_RESPONSE_BYTES)
+                extension += allowance
+                await wait(min(until + allowance, limit), answer)
+            while answer.value is None and progress != self._progress and monotonic() < limit:
+                progress = self._progress
+                await wait(min(monotonic() + extension, limit), answer)
         finally:
             if answer.value is None:
                 with self._lock:
@@ -95,11 +123,11 @@ class Pipeline:
     def _gather(self) -> bytes:
         parts: list[bytes] = []
         size, now = 0, monotonic()
-        for number, (encoded, answer, until) in list(itertools.islice(self._unsent.items(), CALLS_MAX)):
+        for number, (encoded, answer, limit) in list(itertools.islice(self._unsent.items(), CALLS_MAX)):
             if parts and size + len(encoded) > GATHERED_BYTES_MAX:
                 break
             del self._unsent[number]
-            if until > now:
+            if limit > now:
                 self._sent[number] = answer
                 parts.append(encoded)
                 size += len(encoded)
@@ -107,6 +135,9 @@ class Pipeline:
 
     def complete(self, encoded: bytes) -> None:
         replies = [(reply.id, _answer(reply)) for reply in pb.PipelineResponse.FromString(encoded).replies]
+        # A message without replies is a receipt: the node is receiving this client's requests.
+        if not replies or len(encoded) >= PROGRESS_BYTES:
+            self._progress += 1
         wakers: list[Waker] = []
         with self._lock:
             for number, told in replies:
@@ -130,6 +161,10 @@ class Pipeline:
 
     def stop(self) -> None:
         self.close("the stream has ended", failed=True)
+
+
+def _kind(message: pb.PipelineRequest) -> str:
+    return message.calls[0].WhichOneof("request") or ""
 
 
 def _answer(reply: pb.PipelineReply) -> Answer:

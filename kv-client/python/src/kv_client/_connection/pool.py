@@ -21,6 +21,7 @@ from .circuit import Admission, Circuit
 from .credentials import Credentials
 from .link import Link
 from .pipeline import Pipeline
+from .timeouts import next_setup_timeout
 from .wire import FORKING, Wire, dial, is_unknown_ca
 
 PATIENCE = 0.2
@@ -29,6 +30,8 @@ TAKEOVER = 2.0
 """A shard whose leader fails has another one before that."""
 REFUSAL = 1.0
 """A refusal comes sooner. What fails later may have run out of time, as a ping does."""
+RECEIPTS = (("kv-receipts", "1"),)
+"""Asks the node for empty responses while a large request arrives."""
 READ_BY_OTHERS = "credentials cannot be sent in plaintext: enable TLS with tls=Tls(...)"
 UNTRUSTED = (
     "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA"
@@ -93,6 +96,7 @@ class Node:
         self._circuit = Circuit()
         self._connecting: Cell[Link | Failure] | None = None
         self._since = 0.0
+        self._connect_timeout = pool.options.connect_timeout
         self._reached = -TAKEOVER
         self._rejection: tuple[str, Failure] | None = None
         """The last answer of another cluster's node, with the trouble that it caused."""
@@ -192,8 +196,10 @@ class Node:
             self.refuses = is_soon and not isinstance(opened, Link)
             if isinstance(opened, Link):
                 self._circuit.succeeded()
+                self._connect_timeout = self._pool.options.connect_timeout
                 self.up, self._reached = opened, monotonic()
             else:
+                self._connect_timeout = next_setup_timeout(self._connect_timeout, monotonic() - self._since)
                 self._fail(monotonic(), opened)
         connected.set(opened if isinstance(opened, Link) else silent(Silence.UNREACHABLE, opened))
 
@@ -216,14 +222,14 @@ class Node:
     def _use(self, wire: Wire, connected: Cell[Link | Failure]) -> str:
         """Why it has ended."""
         credentials, pipeline = self._pool.credentials, Pipeline()
-        timer = self._pool.background.spawn(_cut_after(wire, self._pool.options.connect_timeout))
+        timer = self._pool.background.spawn(_cut_after(wire, self._connect_timeout))
         try:
             token = credentials.source.current() if credentials.source else ""
             said = credentials.authorize(wire, token)
             if isinstance(said, Failure) and said.reason != "UNAUTHENTICATED":
                 return said.message
             with wire.stream(
-                "/kv.v1.KvService/Pipeline", pipeline, () if isinstance(said, Failure) else said
+                "/kv.v1.KvService/Pipeline", pipeline, () if isinstance(said, Failure) else said + RECEIPTS
             ) as stream:
                 if stream.await_headers():
                     timer.cancel()

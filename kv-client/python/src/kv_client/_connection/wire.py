@@ -41,6 +41,10 @@ _OPTIONS = (
     ("grpc.keepalive_timeout_ms", 1000),
     ("grpc.http2.ping_timeout_ms", 1000),
     ("grpc.http2.max_pings_without_data", 0),
+    # Received bytes postpone a keepalive ping. The pings that size the window are sent amid data instead, where their
+    # acknowledgements are late on a slow link, and that closes the connection. So the window is fixed.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 << 20),
     # When to connect and to send again is decided here, not by what other channels have seen.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),

@@ -21,6 +21,9 @@ from . import writes
 
 RENEWALS = 3
 """While a lease lasts."""
+RENEWAL_TIMEOUT_SHARE = 0.6
+"""The timeout of a renewal, as a share of the TTL. A lease can outlast writes that take up to half of its TTL, and a
+renewal that fails does so before the lease lapses."""
 TTL_MIN = 1.0
 
 
@@ -54,6 +57,7 @@ class Kept:
 
     async def _renew(self, scope: Scope, sent: float) -> None:
         every, expiry = self.ttl / RENEWALS, pb.Expiry(lease_ms=self.ttl_ms)
+        timeout = min(self.ttl * RENEWAL_TIMEOUT_SHARE, arguments.TIMEOUT_MAX)
         while True:
             await scope.wait(sent + every, self._gone, scope.core.closed)
             if self._gone.value or scope.core.closed.value:
@@ -61,7 +65,7 @@ class Kept:
             sent = monotonic()
             # Time in which the cluster cannot be reached may not count there, so it goes on trying.
             try:
-                if await writes.expire(scope, self.key, expiry, scope.core.deadline(min(every, arguments.TIMEOUT_MAX))):
+                if await writes.expire(scope, self.key, expiry, scope.core.deadline(timeout)):
                     self._until = sent + self.ttl
                 elif not self._gone.value:
                     LOGGER.warning("%s has expired or was deleted", self.key.decode())

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from .. import _arguments as arguments
 from .._connection.link import Feed, Link
+from .._connection.timeouts import next_timeout
 from .._core import Deadline
 from .._failure import Failure, Retry, Silence, Troubles, decode, silent, unsupported
 from .._generated import messages as pb
@@ -180,16 +181,18 @@ class _Follower:
             found = await scope.routes.refresh(scope.wait, core.attempt_until(deadline))
             if isinstance(found, Failure) and found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST"):
                 raise found.error()
-        search = Search()
+        search, timeout = Search(), core.options.attempt_timeout
         while True:
             answers: list[Failure | None] = []
             untrusted: Failure | None = None
             for address in core.addresses(scope.routes.known):
                 scope.check_open()
-                opened = await self._ask(address, core.attempt_until(deadline))
+                began = monotonic()
+                opened = await self._ask(address, min(began + timeout, deadline.at))
                 if not isinstance(opened, Failure):
                     core.answered(address)
                     return opened
+                timeout = next_timeout(timeout, monotonic() - began)
                 node = core.pool.get(address)
                 failure = node.without_strangers(opened)
                 if not (_passes(failure) or is_behind(failure)):

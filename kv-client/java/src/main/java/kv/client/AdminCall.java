@@ -33,11 +33,13 @@ final class AdminCall {
     private final RouteCache scope;
     private Outcome outcome = Outcome.NOT_APPLIED;
     private int attempts;
+    private Duration attemptTimeout;
 
     private AdminCall(RouteCache scope, Job job, Deadline deadline) {
         this.scope = scope;
         this.job = job;
         this.deadline = deadline;
+        this.attemptTimeout = scope.core.settings.attemptTimeout();
     }
 
     /** Starts the timeout of a call of the public API, whose errors get the outcome of all its requests. */
@@ -64,7 +66,7 @@ final class AdminCall {
                 untried.addAll(scope.core.nodes(scope.known));
             }
             Node node = untried.remove();
-            Deadline until = deadline.within(scope.core.settings.attemptTimeout());
+            Deadline until = deadline.within(attemptTimeout);
             var answer = connect(node, until)
                     .thenCompose(open -> effect == Effect.READ
                             ? Node.unary(job, open, method, request, until)
@@ -74,6 +76,7 @@ final class AdminCall {
                         return Optional.of(response);
                     });
             return Futures.recover(answer, Miss.class, miss -> {
+                attemptTimeout = Timeouts.next(attemptTimeout, until.elapsed());
                 troubles.note(node.address, miss);
                 return prepareRetry(miss, troubles, effect != Effect.CHANGE || outcome == Outcome.NOT_APPLIED);
             });

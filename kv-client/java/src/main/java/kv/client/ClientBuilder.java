@@ -36,13 +36,13 @@ public final class ClientBuilder {
         return this;
     }
 
-    /** Sets the timeout of one attempt, after which another node is tried. The default is 2 s. */
+    /** Sets the timeout of one attempt, after which another node is tried. The default is 2 s. It grows for slow or large requests. */
     public ClientBuilder attemptTimeout(Duration timeout) {
         this.attemptTimeout = Durations.positive("attemptTimeout", timeout);
         return this;
     }
 
-    /** Sets the timeout for connecting to a node and for logging in. The default is 1 s. */
+    /** Sets the timeout for connecting to a node and for logging in. The default is 1 s. It doubles after each timeout, up to 8 s. */
     public ClientBuilder connectTimeout(Duration timeout) {
         this.connectTimeout = Durations.positive("connectTimeout", timeout);
         return this;

@@ -18,6 +18,20 @@ record Deadline(long at, Duration timeout) {
         return Math.max(0, at - System.nanoTime());
     }
 
+    /** The time since the timeout started. */
+    Duration elapsed() {
+        return timeout.minusNanos(at - System.nanoTime());
+    }
+
+    /** This deadline moved by {@code extra}, or {@code limit} if that is sooner. */
+    Deadline plus(Duration extra, Deadline limit) {
+        if (extra.isZero()) {
+            return this;
+        }
+        long later = at + extra.toNanos();
+        return later - limit.at < 0 ? new Deadline(later, timeout.plus(extra)) : limit;
+    }
+
     boolean isOver() {
         return remaining() == 0;
     }

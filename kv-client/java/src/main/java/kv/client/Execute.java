@@ -28,6 +28,7 @@ final class Execute {
     private final Troubles troubles = new Troubles();
     private final Listeners.Started listeners;
     private int attempts;
+    private Duration attemptTimeout;
     private Outcome outcome = Outcome.NOT_APPLIED;
     private Session.@Nullable Write write;
 
@@ -47,6 +48,7 @@ final class Execute {
         this.core = scope.core;
         this.job = job;
         this.operation = operation;
+        this.attemptTimeout = core.settings.attemptTimeout();
         this.chooser = new Choice.Chooser(scope);
         this.listeners = job.listeners.start(operation, scope.name);
     }
@@ -64,11 +66,14 @@ final class Execute {
         Futures.then(
                 Futures.attempt(() -> find(deadline)).thenCompose(route -> send(route, deadline)),
                 this::succeed,
-                this::failed);
+                error -> {
+                    attemptTimeout = Timeouts.next(attemptTimeout, deadline.elapsed());
+                    failed(error);
+                });
     }
 
     private Deadline attemptDeadline() {
-        return operation.deadline().within(core.settings.attemptTimeout());
+        return operation.deadline().within(attemptTimeout);
     }
 
     /** Fetches routes if there are none, or a hole where the shard should be. */
@@ -104,9 +109,11 @@ final class Execute {
                     checkUser(pipeline);
                     Pipeline.Call sent = pipeline.call(
                             core.cluster,
-                            cluster -> operation.message().apply(header(cluster, route, choice, deadline)));
+                            (cluster, until) -> operation.message().apply(header(cluster, route, choice, until)),
+                            deadline,
+                            operation.deadline());
                     call = sent;
-                    return job.own(sent.reply, deadline, sent::timedOut);
+                    return job.own(sent.reply);
                 })
                 .thenApply(reply -> new Answer(reply, route));
     }

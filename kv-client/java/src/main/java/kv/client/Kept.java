@@ -17,6 +17,12 @@ final class Kept {
     /** So many times while it lasts. */
     private static final int RENEWALS = 3;
 
+    /**
+     * The timeout of a renewal, as a share of the TTL. A lease can outlast writes that take up to half of its TTL, and a
+     * renewal that fails does so before the lease lapses.
+     */
+    private static final double RENEWAL_TIMEOUT_SHARE = 0.6;
+
     static final Duration TTL_MIN = Duration.ofSeconds(1);
     static final String OWNER = "process " + ProcessHandle.current().pid();
 
@@ -66,9 +72,8 @@ final class Kept {
                 new AtomicReference<>(new Deadline(lasts.at() - ttl.toNanos() + interval.toNanos(), interval));
         CompletableFuture<Boolean> ended = job.repeat(
                 () -> job.sleep(requireNonNull(due.get()).remaining()).thenCompose(slept -> {
-                    Deadline next = Deadline.after(interval);
-                    due.set(next);
-                    return renew(job, next);
+                    due.set(Deadline.after(interval));
+                    return renew(job);
                 }));
         Futures.whenEnded(ended, () -> {
             isGone = true;
@@ -79,7 +84,8 @@ final class Kept {
     }
 
     /** Gives something once the key is gone. It lasts from when the last renewal was sent that succeeded. */
-    private CompletableFuture<Optional<Boolean>> renew(Job job, Deadline deadline) {
+    private CompletableFuture<Optional<Boolean>> renew(Job job) {
+        Deadline deadline = Deadline.after(Duration.ofMillis((long) (ttl.toMillis() * RENEWAL_TIMEOUT_SHARE)));
         Deadline renewed = Deadline.after(ttl);
         CompletableFuture<Optional<Boolean>> gone = requests.until(deadline)
                 .expire(key, Expiry.leased(ttl))

@@ -54,6 +54,10 @@ final class Node {
     private Deadline patience = Deadline.after(Duration.ZERO);
     private Deadline takeover = Deadline.after(Duration.ZERO);
     private Deadline refusal = Deadline.after(Duration.ZERO);
+    private Deadline connecting = Deadline.after(Duration.ZERO);
+
+    /** The timeout of the next connection attempt. */
+    private Duration connectTimeout;
 
     /** Why it was not reached last. */
     private @Nullable String trouble;
@@ -64,6 +68,7 @@ final class Node {
     Node(String address, Pool pool) {
         this.address = address;
         this.pool = pool;
+        this.connectTimeout = pool.connectTimeout();
     }
 
     /** Begins a probe where one is due, so that a node which nobody calls any more is still found alive again. */
@@ -148,9 +153,10 @@ final class Node {
 
     private void connect() {
         refusal = Deadline.after(REFUSAL).within(pool.connectTimeout());
+        connecting = Deadline.after(connectTimeout);
         Pipeline made;
         try {
-            made = pool.dial(address, this::ended);
+            made = pool.dial(address, connectTimeout, this::ended);
         } catch (RuntimeException refused) {
             refuses = true;
             fail(String.valueOf(refused.getMessage()));
@@ -165,6 +171,7 @@ final class Node {
                     if (open.equals(pipeline)) {
                         circuit.succeeded();
                         isUp = true;
+                        connectTimeout = pool.connectTimeout();
                         refuses = false;
                         trouble = null;
                         mismatch = null;
@@ -179,6 +186,7 @@ final class Node {
             takeover = Deadline.after(TAKEOVER);
         } else {
             refuses = !refusal.isOver();
+            connectTimeout = Timeouts.nextSetup(connectTimeout, connecting.elapsed());
         }
         pipeline = null;
         isUp = false;

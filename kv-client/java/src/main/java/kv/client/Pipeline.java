@@ -3,7 +3,6 @@ package kv.client;
 import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
@@ -16,7 +15,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.function.Function;
+import java.util.function.BiFunction;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
@@ -46,6 +45,10 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private static final Metadata.Key<String> RESPONSE_ENCODING =
             Metadata.Key.of("kv-response-encoding", Metadata.ASCII_STRING_MARSHALLER);
 
+    /** Asks the node for empty responses while a large request arrives. */
+    private static final Metadata.Key<String> RECEIPTS =
+            Metadata.Key.of("kv-receipts", Metadata.ASCII_STRING_MARSHALLER);
+
     /** Is told once that the stream has ended, before its calls fail. */
     interface Owner {
         /** {@code failed} is false if the node is not to blame. */
@@ -57,6 +60,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         final CompletableFuture<Kv.PipelineReply> reply = new CompletableFuture<>();
         private final Kv.PipelineCall request;
         private final boolean namesCluster;
+        private Runnable dropTimer = () -> {};
         boolean sent;
 
         /** Set while the call, whose token was refused, waits for another token. */
@@ -67,7 +71,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
             this.namesCluster = namesCluster;
         }
 
-        Silence timedOut() {
+        private Silence timedOut() {
             return late == null ? Silence.timedOut(sent) : late;
         }
     }
@@ -91,6 +95,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private @Nullable Refusal denied;
     private @Nullable String ended;
     private long nextId = 1;
+    private long receipts;
     private boolean isFlushDue;
     private boolean isRetired;
 
@@ -124,17 +129,32 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
 
     private void start(Login.Token given) {
         token = given;
-        stream = channel.newCall(Rpc.PIPELINE, CallOptions.DEFAULT);
-        stream.start(this, newHeaders());
+        stream = channel.newCall(Rpc.PIPELINE, pings.counting);
+        Metadata headers = newHeaders();
+        headers.put(RECEIPTS, "1");
+        stream.start(this, headers);
         stream.request(2);
     }
 
-    /** Queues a request, which is made of what it is to name as its cluster. Whoever fails the reply gives the call up. */
-    Call call(String cluster, Function<String, Kv.PipelineCall.Builder> request) {
+    /**
+     * Queues a request, which is built from the cluster id to name and its deadline. Failing the reply cancels the call.
+     * The deadline moves, up to {@code limit}, for a large request and while bulk data moves on the connection.
+     */
+    Call call(
+            String cluster,
+            BiFunction<String, Deadline, Kv.PipelineCall.Builder> request,
+            Deadline deadline,
+            Deadline limit) {
         check();
         String named = isConfirmed ? "" : cluster;
         long id = nextId++;
-        Call call = new Call(request.apply(named).setId(id).build(), !named.isEmpty());
+        Kv.PipelineCall message = request.apply(named, deadline).setId(id).build();
+        Duration allowance = Timeouts.sizeAllowance(message.getSerializedSize());
+        Deadline until = deadline.plus(allowance, limit);
+        if (!allowance.isZero()) {
+            message = request.apply(named, until).setId(id).build();
+        }
+        Call call = new Call(message, !named.isEmpty());
         if (size(call) > Rpc.MESSAGE_BYTES_MAX) {
             // The node would end the stream, and with it everybody's calls.
             throw Refusal.foreseen(
@@ -145,10 +165,12 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         waiting.put(id, call);
         unsent.add(call);
         pings.need();
+        expire(call, until, deadline.timeout(), limit);
         Futures.whenEnded(call.reply, () -> {
             waiting.remove(id);
             unsent.remove(call);
             pings.release();
+            call.dropTimer.run();
         });
         if (!isFlushDue) {
             // After what the loop has to do already, which may bring more calls.
@@ -156,6 +178,22 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
             loop.execute(this::flush);
         }
         return call;
+    }
+
+    /** Fails a call when it is due, unless it may be waiting behind bulk data. Then it gains {@code extension}. */
+    private void expire(Call call, Deadline until, Duration extension, Deadline limit) {
+        long progress = progress();
+        call.dropTimer = loop.schedule(until.remaining(), () -> {
+            if (progress() == progress || limit.isOver()) {
+                call.reply.completeExceptionally(call.timedOut());
+            } else {
+                expire(call, limit.within(extension), extension, limit);
+            }
+        });
+    }
+
+    private long progress() {
+        return pings.progress() + receipts;
     }
 
     /** Whether the token file or provider has a newer token than this connection. */
@@ -259,6 +297,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     public void onMessage(Kv.PipelineResponse message) {
         pings.heard();
         requireNonNull(stream).request(1);
+        if (message.getRepliesCount() == 0) {
+            receipts++;
+        }
         for (Kv.PipelineReply reply : message.getRepliesList()) {
             Call call = waiting.remove(reply.getId());
             if (call != null) {

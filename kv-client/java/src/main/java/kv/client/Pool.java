@@ -57,7 +57,7 @@ final class Pool {
     }
 
     /** A connection that is still to be opened, and that ends if this takes too long. */
-    Pipeline dial(String address, Pipeline.Owner owner) {
+    Pipeline dial(String address, Duration timeout, Pipeline.Owner owner) {
         Tls tls = settings.tls();
         if (isClosed) {
             throw KvException.closed();
@@ -75,9 +75,7 @@ final class Pool {
         channels.removeIf(ManagedChannel::isTerminated);
         channels.add(channel);
         Pipeline pipeline = new Pipeline(loop, channel, login, settings.compression(), owner);
-        Duration limit = IS_LOADED.get()
-                ? settings.connectTimeout()
-                : settings.connectTimeout().plus(LOADING);
+        Duration limit = IS_LOADED.get() ? timeout : timeout.plus(LOADING);
         Runnable dropTimer = loop.schedule(
                 limit.toNanos(), () -> pipeline.end(true, "no response within " + Durations.words(limit)));
         Futures.whenEnded(pipeline.opened, () -> {

@@ -20,11 +20,11 @@ import org.jspecify.annotations.Nullable;
 final class RouteCache {
     static final String DEFAULT = "default";
 
-    /** Most time that one node gets before the next is asked. */
+    /** Most time that one node gets before the next is asked. It grows after a slow, failed fetch. */
     private static final Duration NODE_TIMEOUT = Duration.ofSeconds(1);
 
-    /** Most time for one fetch over all nodes; callers with a later deadline begin another. */
-    private static final Duration FETCH_TIMEOUT = Duration.ofSeconds(3);
+    /** Most time for one fetch over all nodes, in node timeouts; callers with a later deadline begin another. */
+    private static final int NODE_TIMEOUTS_PER_FETCH = 3;
 
     final Core core;
     final String name;
@@ -36,6 +36,7 @@ final class RouteCache {
     Routes known;
 
     private @Nullable CompletableFuture<Routes> fetch;
+    private Duration nodeTimeout = NODE_TIMEOUT;
 
     RouteCache(Core core, String name) {
         this.core = core;
@@ -75,7 +76,13 @@ final class RouteCache {
     }
 
     private CompletableFuture<Routes> fetch(Job job) {
-        Deadline deadline = Deadline.after(FETCH_TIMEOUT);
+        Deadline deadline = Deadline.after(nodeTimeout.multipliedBy(NODE_TIMEOUTS_PER_FETCH));
+        return askNodes(job, deadline)
+                .whenComplete((routes, error) -> nodeTimeout =
+                        error == null ? NODE_TIMEOUT : Timeouts.nextSetup(nodeTimeout, deadline.elapsed()));
+    }
+
+    private CompletableFuture<Routes> askNodes(Job job, Deadline deadline) {
         return Meeting.meet(job, this, deadline).thenCompose(met -> {
             List<Node> nodes = core.nodes(known);
             Iterator<Node> rest = nodes.iterator();
@@ -87,7 +94,7 @@ final class RouteCache {
                     throw strangers.size() == nodes.size() ? strangers.get(0) : troubles.cause();
                 }
                 Node node = rest.next();
-                var routes = list(job, node, rest.hasNext() ? deadline.within(NODE_TIMEOUT) : deadline)
+                var routes = list(job, node, rest.hasNext() ? deadline.within(nodeTimeout) : deadline)
                         .thenApply(answer -> Optional.of(take(node, answer)));
                 return Futures.recover(routes, Miss.class, miss -> {
                     if (miss.is("CLUSTER_MISMATCH")) {

@@ -3,7 +3,6 @@ package kv.client;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.Status;
@@ -23,7 +22,7 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
 
     private WatchStream(Pipeline pipeline) {
         this.pipeline = pipeline;
-        this.call = pipeline.channel.newCall(Rpc.WATCH, CallOptions.DEFAULT);
+        this.call = pipeline.channel.newCall(Rpc.WATCH, pipeline.pings.counting);
     }
 
     static WatchStream open(Pipeline pipeline, Kv.StartWatch start) {

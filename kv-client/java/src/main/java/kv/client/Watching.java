@@ -149,6 +149,7 @@ final class Watching {
         private final WatchEvidence evidence = new WatchEvidence();
         private @Nullable Silence untrusted;
         private long pause = PAUSE_MIN;
+        private Duration attemptTimeout = core.settings.attemptTimeout();
         private int attempts;
 
         Search(Job job, @Nullable Deadline deadline) {
@@ -181,13 +182,13 @@ final class Watching {
                 return job.sleep(now);
             }
             attempts++;
-            Duration most = core.settings.attemptTimeout();
-            Deadline until = deadline == null ? Deadline.after(most) : deadline.within(most);
+            Deadline until = deadline == null ? Deadline.after(attemptTimeout) : deadline.within(attemptTimeout);
             CompletableFuture<Optional<Boolean>> asked = core.pool
                     .awaitToken(job, until)
                     .thenCompose(loaded -> node.pipeline(job, until))
                     .thenCompose(pipeline -> ask(node, pipeline, until));
             return Futures.recover(asked, Miss.class, told -> {
+                attemptTimeout = Timeouts.next(attemptTimeout, until.elapsed());
                 Miss miss = node.withoutStrangers(told);
                 if (miss instanceof Refusal refusal && isFinal(refusal)) {
                     throw refusal.told(Outcome.NOT_APPLIED);
