@@ -1,19 +1,37 @@
-//! Bulk writes for imports and restores: collects writes into groups, sends each group to all its shards in parallel,
-//! and reduces the shards' responses to one report.
+//! Bulk writes and reads for imports, restores, exports and backups.
 //!
-//! A group is not atomic. After a failure, the caller can send it again from the write that the report names.
+//! The caller collects writes into groups, which bound its memory. [`Limiter::write_all`] sends a group in batches of
+//! the size that the cluster currently takes in good time, each to all its shards in parallel, and reduces the
+//! responses to one report. A group is not atomic. After a failure, the caller can send it again from the write that
+//! the report names.
 //!
 //! Invariants:
 //! - every write before [`GroupFailure::index`] was applied;
+//! - the writes of one key within a group are applied in order;
 //! - if the outcome of any shard's writes is unknown, the reported error says so.
 //!
-//! Not here: splitting a batch by shard (`requests::batch`); rate limits and the order of groups (the callers).
+//! Not here: choosing the sizes (`window`); splitting a batch by shard (`requests::batch`); rate limits and the order
+//! of groups (the callers).
 
+mod limiter;
+mod window;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
 use kv_proto::errors::Outcome;
 use kv_proto::limits::BATCH_BYTES_MAX;
+use kv_proto::pb::v1::KeyValue;
 
-use crate::error::Error;
-use crate::requests::{BatchResult, SpreadBatch, SpreadPart};
+use self::limiter::first_batch;
+pub use self::limiter::{ENTRY_COST_BYTES, Limiter};
+use self::window::GROWTH_MAX;
+use crate::error::{Error, Result};
+use crate::keyspace::Keyspace;
+use crate::maintenance::as_maintenance;
+use crate::requests::{
+    Batch, BatchGet, BatchResult, Cursor, DeleteRange, DeleteRangeError, RangeDeleted, Scan, SpreadBatch, SpreadPart,
+};
 
 /// Enough writes to fill a log entry in each shard.
 const GROUP_WRITES_MAX: usize = 2048;
@@ -124,11 +142,155 @@ impl GroupReport {
     }
 }
 
-/// Sends the batch of one group and waits for all its shards.
+/// Sends one batch as it is, and waits for all its shards.
 pub async fn send(batch: SpreadBatch) -> GroupReport {
-    match batch.await {
-        Ok(parts) => parts.into_iter().fold(GroupReport::default(), GroupReport::with_part),
-        Err(error) => GroupReport { failure: Some(GroupFailure { index: 0, error }), ..GroupReport::default() },
+    send_parts(batch).await.into_iter().fold(GroupReport::default(), GroupReport::with_part)
+}
+
+async fn send_parts(batch: SpreadBatch) -> Vec<SpreadPart> {
+    let operations = (0..batch.len()).collect();
+    batch.await.unwrap_or_else(|error| vec![SpreadPart { operations, result: Err(error) }])
+}
+
+impl Limiter {
+    /// Creates a limiter with the timeout of the keyspace's client.
+    #[must_use]
+    pub fn for_keyspace(keyspace: &Keyspace) -> Self {
+        Self::new(keyspace.0.core.timeouts.request)
+    }
+
+    /// Writes a group as maintenance, in one batch after another, and stops at the first failure. `size` returns the
+    /// bytes of a write's key and value, and `add` adds the write to a batch as exactly one operation.
+    pub async fn write_all<T>(
+        &self,
+        keyspace: &Keyspace,
+        writes: &[T],
+        size: impl Fn(&T) -> usize,
+        add: impl Fn(Batch, &T) -> Batch,
+    ) -> GroupReport {
+        let sender = self.sender();
+        let mut total = GroupReport::default();
+        let mut waiting: VecDeque<(usize, &T)> = writes.iter().enumerate().collect();
+        while let Some(&(first, _)) = waiting.front() {
+            let (count, bytes) = first_batch(waiting.iter().map(|(_, write)| size(write)), sender.batch_bytes());
+            let permit = match sender.admit(bytes).await {
+                Ok(permit) => permit,
+                Err(error) => return GroupReport { failure: Some(GroupFailure { index: first, error }), ..total },
+            };
+            let sent: Vec<_> = waiting.drain(..count).collect();
+            let batch = sent.iter().fold(keyspace.batch(), |batch, (_, write)| add(batch, write));
+            let parts = as_maintenance(send_parts(batch.spread().timeout(permit.timeout))).await;
+            // The batch fits into one request, so the writes of one key are in one part and stay in order.
+            for position in failed_positions(&parts).into_iter().rev() {
+                sent.get(position).into_iter().for_each(|write| waiting.push_front(*write));
+            }
+            let report = parts.into_iter().fold(GroupReport::default(), GroupReport::with_part);
+            total.applied += report.applied;
+            total.deleted += report.deleted;
+            let Some(failure) = report.failure else {
+                permit.succeed();
+                continue;
+            };
+            if let Err(error) = permit.fail(failure.error).await {
+                let index = waiting.front().map_or(first, |(index, _)| *index);
+                return GroupReport { failure: Some(GroupFailure { index, error }), ..total };
+            }
+        }
+        total
+    }
+
+    /// Like [`DeleteRange::with_progress`], but as maintenance and with this limiter's timeouts and repeats. The node
+    /// chooses the size of each step.
+    ///
+    /// # Errors
+    /// If the range is invalid, or a step fails.
+    pub async fn delete_range(
+        &self,
+        delete: &DeleteRange,
+        progress: impl FnMut(u64),
+    ) -> Result<RangeDeleted, DeleteRangeError> {
+        let step = |cursor: Bytes| self.run(0, move |timeout| delete.step(cursor.clone(), Some(timeout)));
+        as_maintenance(delete.run_steps(step, progress)).await
+    }
+
+    /// Reads the page of a scan at `cursor`, with at most `entries_max` entries. Returns them and the next cursor.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn read_page(
+        &self,
+        scan: &Scan,
+        entries_max: usize,
+        cursor: Option<Cursor>,
+    ) -> Result<(Vec<KeyValue>, Option<Cursor>)> {
+        self.read(|bytes, timeout| {
+            let scan = scan.clone().page_size(entries_max.min(bytes / ENTRY_COST_BYTES)).page_bytes(bytes);
+            let request = scan.timeout(timeout).page(cursor.clone());
+            async move {
+                let (entries, next) = request.in_full().await?;
+                let bytes = entries.iter().map(cost).sum();
+                Ok(((entries, next), bytes))
+            }
+        })
+        .await
+    }
+}
+
+/// Returns the positions in the batch of the writes that failed, in ascending order.
+fn failed_positions(parts: &[SpreadPart]) -> Vec<usize> {
+    let failed = parts.iter().filter(|part| part.result.is_err());
+    let mut positions: Vec<usize> = failed.flat_map(|part| part.operations.iter().copied()).collect();
+    positions.sort_unstable();
+    positions
+}
+
+fn cost(entry: &KeyValue) -> usize {
+    entry.key.len() + entry.value.len() + ENTRY_COST_BYTES
+}
+
+/// Reads a long list of keys in requests whose size it predicts from the previous response.
+#[derive(Clone, Debug)]
+pub struct KeyReader {
+    limiter: Limiter,
+    keys_max: usize,
+    previous_keys: usize,
+    previous_bytes: usize,
+}
+
+impl KeyReader {
+    /// Creates a reader whose requests have at most `keys_max` keys.
+    #[must_use]
+    pub fn new(limiter: Limiter, keys_max: usize) -> Self {
+        // The first value may be large, so the first request has a single key.
+        Self { limiter, keys_max, previous_keys: 0, previous_bytes: 0 }
+    }
+
+    /// Reads the first of the keys, at least one, with the request that `get` builds. Returns their entries in order.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn read_some(
+        &mut self,
+        keys: &[Bytes],
+        get: impl Fn(Vec<Bytes>) -> BatchGet,
+    ) -> Result<Vec<Option<KeyValue>>> {
+        let read = self.limiter.read(|bytes, timeout| {
+            let request = get(keys.iter().take(self.keys_within(bytes)).cloned().collect()).timeout(timeout);
+            async move {
+                let entries = request.in_full().await?;
+                let bytes = entries.iter().map(|entry| entry.as_ref().map_or(ENTRY_COST_BYTES, cost)).sum();
+                Ok(((entries, bytes), bytes))
+            }
+        });
+        let (entries, bytes) = read.await?;
+        self.previous_keys = entries.len();
+        self.previous_bytes = bytes;
+        Ok(entries)
+    }
+
+    fn keys_within(&self, bytes: usize) -> usize {
+        let fitting = bytes.saturating_mul(self.previous_keys) / self.previous_bytes.max(1);
+        fitting.min(self.previous_keys * GROWTH_MAX).min(self.keys_max).max(1)
     }
 }
 
@@ -149,6 +311,18 @@ mod tests {
         assert_eq!(split(vec![1; 5000], 5000).iter().map(Vec::len).collect::<Vec<_>>(), [2048, 2048, 904]);
         assert_eq!(split(vec![GROUP_FULL_BYTES, 1], usize::MAX).len(), 2);
         assert!(split(vec![], 10).is_empty());
+    }
+
+    #[test]
+    fn the_number_of_keys_per_read_follows_the_size_of_their_values() {
+        let keys = |previous_keys, previous_bytes| {
+            let reader = KeyReader::new(Limiter::new(Duration::ZERO), 500);
+            KeyReader { previous_keys, previous_bytes, ..reader }.keys_within(100_000)
+        };
+        assert_eq!(
+            [keys(0, 0), keys(1, 100), keys(400, 40_000), keys(50, 500_000), keys(1, 1 << 20)],
+            [1, 4, 500, 10, 1]
+        );
     }
 
     #[test]

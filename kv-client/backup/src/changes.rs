@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::WatchPosition;
+use kv_client::latest::bulk::KeyReader;
 use kv_client::latest::changefeed::ChangeFeed;
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
@@ -40,10 +41,14 @@ impl KeyspaceCopier<'_> {
         let mut copied = Vec::new();
         let mut writer = self.writer(&self.changes_name(0));
         let keys: Vec<Bytes> = keys.into_iter().collect();
-        for keys in keys.chunks(PAGE_ENTRIES) {
+        let mut reader = KeyReader::new(self.limiter.clone(), PAGE_ENTRIES);
+        let mut unread = keys.as_slice();
+        while !unread.is_empty() {
             let begun = Instant::now();
-            let read = self.snapshot().batch_get(keys.iter().cloned()).in_full().await;
+            let read = reader.read_some(unread, |keys| self.snapshot().batch_get(keys)).await;
             let entries = read.map_err(|error| self.failed(error))?;
+            let (keys, rest) = unread.split_at(entries.len());
+            unread = rest;
             let now_ms = now_ms();
             let mut bytes = 0;
             for (key, entry) in keys.iter().zip(&entries) {

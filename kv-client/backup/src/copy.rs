@@ -8,6 +8,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, Snapshot};
 use kv_proto::key_range::KeyRange;
@@ -37,6 +38,7 @@ pub(crate) struct KeyspaceCopier<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) planned: &'a PlannedKeyspace,
     pub(crate) keyspace: Keyspace,
+    pub(crate) limiter: Limiter,
     pub(crate) keys: &'a WriteKeys,
     pub(crate) progress: &'a Progress,
     /// The users' keys that were copied. None after a resume, because files record only their number of rows.
@@ -117,10 +119,10 @@ impl KeyspaceCopier<'_> {
     async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, Footer)> {
         let mut writer = self.writer(name);
         let mut cursor = cursor.map(|stored| self.keys.key_names.decrypt(&stored)).transpose()?.map(Cursor::from_bytes);
+        let scan = self.snapshot().scan().within(range.clone());
         loop {
             let begun = Instant::now();
-            let page =
-                self.snapshot().scan().within(range.clone()).page_size(PAGE_ENTRIES).page(cursor).in_full().await;
+            let page = self.limiter.read_page(&scan, PAGE_ENTRIES, cursor).await;
             let (entries, next) = page.map_err(|error| self.failed(error))?;
             let now_ms = now_ms();
             let mut bytes = 0;

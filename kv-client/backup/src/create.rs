@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
+use kv_client::latest::bulk::Limiter;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -133,7 +134,9 @@ async fn copy(
             Some(tenant) => &WriteKeys::create(&client.admin().latest(), Some(tenant)).await?,
             None => cluster_keys,
         };
-        let copier = KeyspaceCopier { target, plan, planned, keyspace, keys, progress, user_keys: Cell::new(Some(0)) };
+        let limiter = Limiter::for_keyspace(&keyspace);
+        let user_keys = Cell::new(Some(0));
+        let copier = KeyspaceCopier { target, plan, planned, keyspace, limiter, keys, progress, user_keys };
         let since = position(planned.since.as_deref(), &keys.key_names)?;
         let changes = match since {
             Some(since) => copier.changes(since).await?,

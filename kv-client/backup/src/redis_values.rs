@@ -11,8 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::latest::bulk;
-use kv_client::{Batch, BatchResult, Consistency, Cursor, Entry, Keyspace, Page, Result, Scan};
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
+use kv_client::latest::data::KeyValue;
+use kv_client::{Batch, BatchResult, Consistency, Cursor, Entry, Keyspace, Result, Scan};
 use kv_proto::redis_copy::{Assembler, Incomplete, Publication, Row, Writes, garbage_row};
 use kv_proto::redis_rows::{Coverage, HEADS_END, PagedHead, Sort, database, head_key, page_number, user_key};
 
@@ -21,6 +22,9 @@ const PUBLICATIONS_MAX: usize = 128;
 
 /// Values that are read at the same time. Each may hold a full page of a scan in memory.
 pub const READERS_MAX: usize = 16;
+
+/// The most rows in one page of a scan.
+const PAGE_ENTRIES: usize = 1000;
 
 /// For a write, including any elections.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,6 +68,7 @@ enum Outcome {
 #[derive(Debug)]
 pub struct ValueWriter {
     keyspace: Keyspace,
+    limiter: Limiter,
     mode: Mode,
     assembler: Assembler,
     swept: Vec<Incomplete>,
@@ -73,7 +78,8 @@ impl ValueWriter {
     /// `prefix` is put before each Redis key.
     #[must_use]
     pub fn new(keyspace: Keyspace, mode: Mode, prefix: Bytes) -> Self {
-        Self { keyspace, mode, assembler: Assembler::new(rand::random(), prefix), swept: Vec::new() }
+        let limiter = Limiter::new(WRITE_TIMEOUT);
+        Self { keyspace, limiter, mode, assembler: Assembler::new(rand::random(), prefix), swept: Vec::new() }
     }
 
     /// Stages rows, each with its position in the source, and publishes the values that they complete.
@@ -88,10 +94,11 @@ impl ValueWriter {
         if self.mode == Mode::DryRun {
             return Ok(Completed { written: writes.complete.len() as u64, existed: 0 });
         }
-        put_all(&self.keyspace, writes.staged).await?;
+        put_all(&self.limiter, &self.keyspace, &writes.staged).await?;
         let keyspace = &self.keyspace;
+        let limiter = &self.limiter;
         let mode = self.mode;
-        let outcomes = stream::iter(writes.complete).map(|value| publish(keyspace, mode, value));
+        let outcomes = stream::iter(writes.complete).map(|value| publish(limiter, keyspace, mode, value));
         let outcomes: Vec<Outcome> = outcomes.buffer_unordered(PUBLICATIONS_MAX).try_collect().await?;
         let mut completed = Completed::default();
         for outcome in outcomes {
@@ -117,29 +124,33 @@ impl ValueWriter {
     pub async fn finish(&mut self) -> Result<Vec<Incomplete>> {
         let mut remainder = self.assembler.finish();
         if self.mode != Mode::DryRun {
-            put_all(&self.keyspace, remainder.garbage).await?;
+            put_all(&self.limiter, &self.keyspace, &remainder.garbage).await?;
         }
         remainder.incomplete.append(&mut self.swept);
         Ok(remainder.incomplete)
     }
 }
 
-fn put(batch: Batch, row: Row) -> Batch {
+fn put(batch: Batch, row: &Row) -> Batch {
     match row.expires_ms {
-        None => batch.put(row.key, row.value),
-        Some(ms) => batch.put_expiring(row.key, row.value, UNIX_EPOCH + Duration::from_millis(ms)),
+        None => batch.put(&row.key, &row.value),
+        Some(ms) => batch.put_expiring(&row.key, &row.value, UNIX_EPOCH + Duration::from_millis(ms)),
     }
 }
 
-async fn put_all(keyspace: &Keyspace, rows: Vec<Row>) -> Result<()> {
-    let batch = rows.into_iter().fold(keyspace.batch(), put).spread().timeout(WRITE_TIMEOUT);
-    bulk::send(batch).await.failure.map_or(Ok(()), |failure| Err(failure.error))
+fn row_bytes(row: &Row) -> usize {
+    row.key.len() + row.value.len()
 }
 
-async fn publish(keyspace: &Keyspace, mode: Mode, value: Publication) -> Result<Outcome> {
+async fn put_all(limiter: &Limiter, keyspace: &Keyspace, rows: &[Row]) -> Result<()> {
+    limiter.write_all(keyspace, rows, row_bytes, put).await.failure.map_or(Ok(()), |failure| Err(failure.error))
+}
+
+async fn publish(limiter: &Limiter, keyspace: &Keyspace, mode: Mode, value: Publication) -> Result<Outcome> {
     let Publication { key, id, position, conditions, rows } = value;
     let staging_conditions = conditions.len();
-    let mut batch = rows.into_iter().fold(keyspace.batch(), put);
+    let bytes = rows.iter().map(|row| row_bytes(row) + ENTRY_COST_BYTES).sum();
+    let mut batch = rows.iter().fold(keyspace.batch(), put);
     for (row, exists) in conditions {
         batch = if exists { batch.require_exists(row) } else { batch.require_absent(row) };
     }
@@ -149,13 +160,14 @@ async fn publish(keyspace: &Keyspace, mode: Mode, value: Publication) -> Result<
     } else {
         replaced = keyspace.get(head_key(&key)).timeout(WRITE_TIMEOUT).await?;
     }
-    let BatchResult::Refused { condition, .. } = batch.timeout(WRITE_TIMEOUT).await? else {
+    let result = limiter.run(bytes, |timeout| batch.clone().timeout(timeout)).await?;
+    let BatchResult::Refused { condition, .. } = result else {
         if let Some(head) = replaced {
             release_pages(keyspace, &head).await?;
         }
         return Ok(Outcome::Written);
     };
-    put_all(keyspace, vec![garbage_row(id)]).await?;
+    put_all(limiter, keyspace, &[garbage_row(id)]).await?;
     Ok(if condition < staging_conditions { Outcome::Swept(Incomplete { position, key }) } else { Outcome::Existed })
 }
 
@@ -171,7 +183,7 @@ pub async fn release_pages(keyspace: &Keyspace, former: &Entry) -> Result<()> {
     let current = keyspace.get(former.key.clone()).await?.and_then(|head| PagedHead::parse(&head.value));
     if current.is_none_or(|head| head.id != id) {
         // Only RENAME can bring the value back to this key, and it rewrites the owner row.
-        put(keyspace.batch().require_version(owner.key, owner.version), garbage_row(id)).await?;
+        put(keyspace.batch().require_version(owner.key, owner.version), &garbage_row(id)).await?;
     }
     Ok(())
 }
@@ -179,6 +191,7 @@ pub async fn release_pages(keyspace: &Keyspace, former: &Entry) -> Result<()> {
 /// Reads the owner row and the pages of one value.
 #[derive(Debug)]
 pub struct PageReader {
+    limiter: Limiter,
     scan: Scan,
     /// Rows that were read and not returned yet.
     rows: Vec<Entry>,
@@ -191,12 +204,19 @@ impl PageReader {
     ///
     /// # Errors
     /// If the cluster fails, or the caller may not read the internal rows.
-    pub async fn open(keyspace: &Keyspace, at: Consistency, row: &Bytes, head: &PagedHead) -> Result<Option<Self>> {
+    pub async fn open(
+        limiter: &Limiter,
+        keyspace: &Keyspace,
+        at: Consistency,
+        row: &Bytes,
+        head: &PagedHead,
+    ) -> Result<Option<Self>> {
         let scan = keyspace.scan().prefix(head.id.key(Sort::Page, None)).consistency(at);
         let owner = keyspace.get(head.id.key(Sort::Owner, None)).consistency(at);
-        let (owner, first) = try_join(owner.into_future(), scan.clone().page(None).into_future()).await?;
+        let (owner, first) = try_join(owner.into_future(), limiter.read_page(&scan, PAGE_ENTRIES, None)).await?;
         let Some(owner) = owner.filter(|owner| head_key(&owner.value) == *row) else { return Ok(None) };
-        let mut reader = Self { scan, rows: vec![owner], cursor: None, coverage: Coverage::default() };
+        let mut reader =
+            Self { limiter: limiter.clone(), scan, rows: vec![owner], cursor: None, coverage: Coverage::default() };
         reader.coverage.require(&head.links);
         reader.accept(first);
         Ok(Some(reader))
@@ -209,7 +229,7 @@ impl PageReader {
     pub async fn next_rows(&mut self) -> Result<Option<Vec<Entry>>> {
         while self.rows.is_empty() {
             let Some(cursor) = self.cursor.take() else { return Ok(None) };
-            let page = self.scan.clone().page(cursor).await?;
+            let page = self.limiter.read_page(&self.scan, PAGE_ENTRIES, Some(cursor)).await?;
             self.accept(page);
         }
         Ok(Some(std::mem::take(&mut self.rows)))
@@ -221,9 +241,9 @@ impl PageReader {
         self.coverage.is_complete()
     }
 
-    fn accept(&mut self, page: Page) {
-        self.cursor = page.next;
-        for entry in page.entries {
+    fn accept(&mut self, (entries, next): (Vec<KeyValue>, Option<Cursor>)) {
+        self.cursor = next;
+        for entry in entries.into_iter().map(Entry::from) {
             if page_number(&entry.key).is_some_and(|number| self.coverage.add(number, &entry.value)) {
                 self.rows.push(entry);
             }
@@ -236,25 +256,31 @@ impl PageReader {
 /// # Errors
 /// If the cluster fails, or the caller may not read the whole keyspace.
 pub async fn find_damaged(keyspace: &Keyspace, mut report: impl FnMut(Bytes)) -> Result<()> {
+    let limiter = &Limiter::for_keyspace(keyspace);
+    let scan = user_keys(keyspace);
     let mut cursor = None;
     loop {
-        let page = user_keys(keyspace).page(cursor).await?;
-        let checks = stream::iter(page.entries).map(|head| async move {
-            Ok::<_, kv_client::Error>(if is_damaged(keyspace, &head).await? { user_key(&head.key) } else { None })
+        let (heads, next) = limiter.read_page(&scan, PAGE_ENTRIES, cursor).await?;
+        let checks = stream::iter(heads).map(Entry::from).map(|head| async move {
+            Ok::<_, kv_client::Error>(if is_damaged(limiter, keyspace, &head).await? {
+                user_key(&head.key)
+            } else {
+                None
+            })
         });
         let mut checks = checks.buffered(READERS_MAX);
         while let Some(damaged) = checks.try_next().await? {
             damaged.into_iter().for_each(&mut report);
         }
-        cursor = page.next;
+        cursor = next;
         if cursor.is_none() {
             return Ok(());
         }
     }
 }
 
-async fn is_damaged(keyspace: &Keyspace, head: &Entry) -> Result<bool> {
-    if is_whole(keyspace, Consistency::Linearizable, head).await? {
+async fn is_damaged(limiter: &Limiter, keyspace: &Keyspace, head: &Entry) -> Result<bool> {
+    if is_whole(limiter, keyspace, Consistency::Linearizable, head).await? {
         return Ok(false);
     }
     let Some(current) = keyspace.get(head.key.clone()).await? else { return Ok(false) };
@@ -264,12 +290,12 @@ async fn is_damaged(keyspace: &Keyspace, head: &Entry) -> Result<bool> {
     // A client changed the value while it was read, so it is checked again in a snapshot.
     let at = Consistency::Snapshot { at: keyspace.snapshot().keep(RECHECK_SNAPSHOT).await?.timestamp() };
     let Some(head) = keyspace.get(head.key.clone()).consistency(at).await? else { return Ok(false) };
-    Ok(!is_whole(keyspace, at, &head).await?)
+    Ok(!is_whole(limiter, keyspace, at, &head).await?)
 }
 
-async fn is_whole(keyspace: &Keyspace, at: Consistency, head: &Entry) -> Result<bool> {
+async fn is_whole(limiter: &Limiter, keyspace: &Keyspace, at: Consistency, head: &Entry) -> Result<bool> {
     let Some(paged) = PagedHead::parse(&head.value) else { return Ok(true) };
-    let Some(mut reader) = PageReader::open(keyspace, at, &head.key, &paged).await? else { return Ok(false) };
+    let Some(mut reader) = PageReader::open(limiter, keyspace, at, &head.key, &paged).await? else { return Ok(false) };
     while reader.next_rows().await?.is_some() {}
     Ok(reader.is_complete())
 }

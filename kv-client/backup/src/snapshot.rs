@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::{Client, Error, Timestamp};
 use kv_proto::levels::SCHEDULES;
@@ -59,13 +59,17 @@ pub(crate) async fn pin_snapshot(
     let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
     let keep_ms = keep_ms(bytes, bytes_per_second, can_prolong(client).await?);
     let until_ms = now_ms() + keep_ms;
-    let mut at = Timestamp(0);
-    for planned in keyspaces {
-        let snapshot = client.keyspace(&planned.name).snapshot().keep(Duration::from_millis(keep_ms)).await;
-        // A keyspace that is pinned at one timestamp can also be read at every later one.
-        at = at.max(snapshot.doing(|| format!("take a snapshot of keyspace {}", planned.name))?.timestamp());
-    }
+    // In sequence, the first pin could expire before the last one is taken on slow disks.
+    let pins = keyspaces.iter().map(|planned| pin_keyspace(client, &planned.name, Duration::from_millis(keep_ms)));
+    let pins: Vec<_> = pins.collect();
+    // A keyspace that is pinned at one timestamp can also be read at every later one.
+    let at = try_join_all(pins).await?.into_iter().max().unwrap_or_default();
     Ok((at, until_ms))
+}
+
+async fn pin_keyspace(client: &Client, name: &str, keep: Duration) -> Result<Timestamp> {
+    let snapshot = client.keyspace(name).snapshot().keep(keep).await;
+    Ok(snapshot.doing(|| format!("take a snapshot of keyspace {name}"))?.timestamp())
 }
 
 /// Keeps renewing a plan's snapshot, where that is possible. `target` is where the plan's file is updated, once it

@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::Keyspace;
-use kv_client::latest::bulk::{self, WriteGroup};
+use kv_client::latest::bulk::{Limiter, WriteGroup};
+use kv_client::{Batch, Keyspace};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
@@ -30,13 +30,13 @@ use crate::part::Entry;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
 
-/// The number of groups in flight.
+/// The number of groups in progress. The limiter decides how much of them is in flight.
 const CONCURRENT_GROUPS: usize = 8;
 
 /// The size limit of a group, which is also the unit of rate limiting.
 const GROUP_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
-/// The timeout of one group, including any leader elections.
+/// The timeout of one request, including any leader elections.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of restored and skipped keys. Only users' keys are counted.
@@ -62,6 +62,8 @@ impl Written {
 pub(crate) struct Writer<'a> {
     keyspace: &'a Keyspace,
     progress: &'a Progress,
+    writes: Limiter,
+    lookups: Limiter,
     /// Keys that newer files have decided, or that stay as they are.
     known: Mutex<HashSet<Bytes>>,
     only_counts: bool,
@@ -78,6 +80,8 @@ impl<'a> Writer<'a> {
         Self {
             keyspace,
             progress,
+            writes: Limiter::new(WRITE_TIMEOUT),
+            lookups: Limiter::new(WRITE_TIMEOUT),
             known: Mutex::default(),
             only_counts: false,
             keeps_existing: false,
@@ -174,9 +178,17 @@ impl<'a> Writer<'a> {
     }
 
     async fn missing_in(&self, group: WriteGroup<Entry>) -> Result<Vec<Entry>> {
-        let keys: Vec<Bytes> = group.writes().iter().map(|entry| entry.key.clone()).collect();
-        let found = self.keyspace.batch_get(keys).timeout(WRITE_TIMEOUT).await;
-        let found = found.doing(|| format!("find the restored keys of keyspace {}", self.keyspace.name()))?;
+        let mut found = Vec::new();
+        let mut unread = group.writes();
+        while !unread.is_empty() {
+            // A key that exists usually has the value that is in the backup.
+            let (count, bytes) = self.lookups.next_batch(unread.iter().map(Entry::bytes));
+            let (entries, rest) = unread.split_at(count);
+            unread = rest;
+            let get = |timeout| self.keyspace.batch_get(entries.iter().map(|entry| entry.key.clone())).timeout(timeout);
+            let read = self.lookups.run(bytes, get).await;
+            found.extend(read.doing(|| format!("find the restored keys of keyspace {}", self.keyspace.name()))?);
+        }
         let mut missing = Vec::new();
         for (entry, found) in group.into_writes().into_iter().zip(found) {
             if found.is_some() {
@@ -242,19 +254,21 @@ impl<'a> Writer<'a> {
         let bytes = group.bytes() as u64;
         self.progress.paced(bytes).await;
         self.progress.write();
-        let batch =
-            group.into_writes().into_iter().fold(self.keyspace.batch(), |batch, entry| match Lifetime::of(&entry, 0) {
-                Lifetime::Expires(time) => batch.put_expiring(entry.key, entry.value, time),
-                Lifetime::Permanent | Lifetime::Expired | Lifetime::Leased | Lifetime::Deleted => {
-                    batch.put(entry.key, entry.value)
-                }
-            });
-        let report = bulk::send(batch.spread().timeout(WRITE_TIMEOUT)).await;
+        let report = self.writes.write_all(self.keyspace, group.writes(), Entry::bytes, put).await;
         if let Some(failure) = report.failure {
             return Err(failure.error).doing(|| self.writing());
         }
         self.progress.add(report.applied, bytes);
         Ok(())
+    }
+}
+
+fn put(batch: Batch, entry: &Entry) -> Batch {
+    match Lifetime::of(entry, 0) {
+        Lifetime::Expires(time) => batch.put_expiring(&entry.key, &entry.value, time),
+        Lifetime::Permanent | Lifetime::Expired | Lifetime::Leased | Lifetime::Deleted => {
+            batch.put(&entry.key, &entry.value)
+        }
     }
 }
 

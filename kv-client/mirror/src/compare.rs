@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join;
+use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, Routes, ShardId, Timestamp};
 use kv_proto::ids::KeyspaceId;
@@ -57,12 +58,14 @@ fn range_after(keyspace: KeyspaceId, layout: Layout, key: &Bytes) -> Option<KeyR
 pub(crate) struct RoutedKeyspace {
     pub(crate) keyspace: Keyspace,
     pub(crate) routes: Arc<Routes>,
+    /// Sizes the pages of all comparisons, so that each round begins with the size that the last one reached.
+    reads: Limiter,
 }
 
 impl RoutedKeyspace {
     pub(crate) async fn of(keyspace: &Keyspace) -> Result<Self> {
         let routes = keyspace.routes().await.doing(|| format!("find keyspace {}", keyspace.name()))?;
-        Ok(Self { keyspace: keyspace.clone(), routes })
+        Ok(Self { keyspace: keyspace.clone(), routes, reads: Limiter::for_keyspace(keyspace) })
     }
 
     /// Returns the value by which a key sorts in a scan. It is the same in both clusters.
@@ -102,7 +105,7 @@ impl<'a> Reader<'a> {
             && let Some((range, cursor)) = self.rest.take()
         {
             let scan = self.at.map_or_else(|| keyspace.scan(), |at| keyspace.as_of(at).scan());
-            let page = scan.within(range.clone()).page_size(PAGE_ENTRIES).page(cursor).in_full().await;
+            let page = self.side.reads.read_page(&scan.within(range.clone()), PAGE_ENTRIES, cursor).await;
             let (entries, next) = page.doing(|| format!("read keyspace {}", keyspace.name()))?;
             self.entries = entries;
             self.rest = next.map(|next| (range, Some(next)));

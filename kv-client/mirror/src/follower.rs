@@ -9,6 +9,7 @@
 //!
 //! Not here: choosing the keyspaces (`pair`); switchover (`switch`).
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use crate::compare::{Comparison, RangeDiff, RoutedKeyspace};
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::feed::{Checkpoint, Feed, Window};
-use crate::pieces::{Write, pieces, unaligned_pieces};
+use crate::pieces::{Write, pieces, take_leading, unaligned_pieces};
 use crate::state::{Phase, State};
 use crate::writer::FencedWriter;
 
@@ -252,22 +253,26 @@ impl Replication<'_> {
         let is_here = |write: &Write| end.as_ref().is_none_or(|end| self.target.sort_key(&write.key) <= *end);
         let now = Instant::now();
         let written = changes.into_iter().filter_map(|change| Write::of(change, now));
-        let written: Vec<_> = written.filter(|(_, write)| is_here(write)).collect();
+        let mut written: VecDeque<_> = written.filter(|(_, write)| is_here(write)).collect();
         let shard_of = |key: &[u8]| self.target.shard_of(key);
         let state = &self.writer.state;
         let was_torn = state.is_torn;
         let batch_capacity =
             state.batch_capacity().min(State { place: place.clone(), ..state.clone() }.batch_capacity());
-        let mut pieces = if is_whole {
-            pieces(written, batch_capacity, shard_of)
-        } else {
-            unaligned_pieces(written.into_iter().map(|(_, write)| write), batch_capacity, shard_of)
-        };
-        let last = pieces.pop().unwrap_or_default();
-        self.writer.write_all(pieces, |state, piece| state.after_piece(piece.reached, was_torn)).await?;
+        let mut last = None;
+        while !written.is_empty() {
+            let leading = take_leading(&mut written, self.writer.batch_bytes(), is_whole);
+            let mut pieces = if is_whole {
+                pieces(leading, batch_capacity, shard_of)
+            } else {
+                unaligned_pieces(leading.into_iter().map(|(_, write)| write), batch_capacity, shard_of)
+            };
+            last = pieces.pop_if(|_| written.is_empty());
+            self.writer.write_all(pieces, |state, piece| state.after_piece(piece.reached, was_torn)).await?;
+        }
         let state = &self.writer.state;
         let state = if is_whole { state.at(place) } else { State { place, is_torn: true, ..state.clone() } };
-        self.writer.write(last.writes, state).await
+        self.writer.write(last.unwrap_or_default().writes, state).await
     }
 }
 
@@ -277,10 +282,15 @@ async fn write_range(
     target: &RoutedKeyspace,
     (writes, up_to): (Vec<Write>, Option<Bytes>),
 ) -> Result<()> {
-    let mut pieces = unaligned_pieces(writes, writer.state.batch_capacity(), |key| target.shard_of(key));
-    let last = pieces.pop().unwrap_or_default();
-    writer.write_all(pieces, |state, _| state.clone()).await?;
+    let mut writes: VecDeque<_> = writes.into_iter().map(|write| (Timestamp(0), write)).collect();
+    let mut last = None;
+    while !writes.is_empty() {
+        let leading = take_leading(&mut writes, writer.batch_bytes(), false).into_iter().map(|(_, write)| write);
+        let mut pieces = unaligned_pieces(leading, writer.state.batch_capacity(), |key| target.shard_of(key));
+        last = pieces.pop_if(|_| writes.is_empty());
+        writer.write_all(pieces, |state, _| state.clone()).await?;
+    }
     let state = State { compared: up_to, ..writer.state.clone() };
     let state = state.at(state.place.clone());
-    writer.write(last.writes, state).await
+    writer.write(last.unwrap_or_default().writes, state).await
 }

@@ -4,10 +4,11 @@
 //! Invariants: a piece ends between two commits, so that the standby is consistent after it. Only a commit that is too
 //! large for one batch is split, and its pieces are marked.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use kv_client::latest::bulk::ENTRY_COST_BYTES;
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{ShardId, Timestamp};
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, ENTRY_OVERHEAD_BYTES, TRANSACTION_SHARDS_MAX};
@@ -72,6 +73,11 @@ impl Write {
         Some((at, Self { key, put: is_there.then(|| Put::of(entry, now)) }))
     }
 
+    /// Returns the write's size for a limiter.
+    pub(crate) fn cost(&self) -> usize {
+        self.bytes() - ENTRY_OVERHEAD_BYTES + ENTRY_COST_BYTES
+    }
+
     fn bytes(&self) -> usize {
         self.key.len() + self.put.as_ref().map_or(0, |put| put.value.len()) + ENTRY_OVERHEAD_BYTES
     }
@@ -123,6 +129,27 @@ impl PieceBuilder {
     fn done(self) -> Piece {
         Piece { writes: self.writes.into_values().collect(), reached: self.reached }
     }
+}
+
+/// Removes and returns the first writes, until they cost `bytes` or more. Only the last write of a key counts, as in a
+/// piece. With `is_aligned`, the writes end between two commits.
+pub(crate) fn take_leading(
+    writes: &mut VecDeque<(Timestamp, Write)>,
+    bytes: usize,
+    is_aligned: bool,
+) -> Vec<(Timestamp, Write)> {
+    let mut costs = HashMap::new();
+    let mut total = 0;
+    let mut previous = None;
+    let end = writes.iter().position(|(at, write)| {
+        let is_in_commit = previous.replace(*at) == Some(*at) && is_aligned;
+        let is_end = total >= bytes && !is_in_commit;
+        total += write.cost();
+        total -= costs.insert(&write.key, write.cost()).unwrap_or(0);
+        is_end
+    });
+    let end = end.unwrap_or(writes.len());
+    writes.drain(..end).collect()
 }
 
 /// Splits writes, sorted by commit timestamp, into pieces of at most `bytes_max` bytes.
@@ -194,6 +221,18 @@ mod tests {
         let uneven = vec![write(1, "a", 3 * mebibyte), write(2, "b", 1), write(2, "c", mebibyte)];
         assert_eq!(cut(uneven), [(1, Some(1)), (2, Some(2))], "only part of the second commit fits the first batch");
         assert_eq!(cut(Vec::new()), []);
+    }
+
+    #[test]
+    fn a_small_batch_size_divides_no_commit_and_counts_a_key_once() {
+        let taken = |writes: &[(u64, &'static str)], is_aligned| {
+            let mut writes: VecDeque<_> = writes.iter().map(|(at, key)| write(*at, *key, 1000)).collect();
+            take_leading(&mut writes, 2000, is_aligned).len()
+        };
+        let commits = [(1, "a"), (2, "b"), (2, "c"), (3, "d")];
+        assert_eq!((taken(&commits, true), taken(&commits, false)), (3, 2));
+        assert_eq!(taken(&[(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")], true), 4);
+        assert_eq!(taken(&[], true), 0);
     }
 
     #[test]

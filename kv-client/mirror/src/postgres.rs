@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _, stream};
+use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{Keyspace, Timestamp};
 use kv_proto::redis_rows::database;
@@ -225,10 +226,11 @@ impl Mirror {
     }
 
     fn pages(&self) -> impl Stream<Item = kv_client::Result<Vec<KeyValue>>> + '_ {
-        stream::try_unfold(Some(None), |cursor| async {
+        let first = (Limiter::for_keyspace(&self.keyspace), Some(None));
+        stream::try_unfold(first, move |(limiter, cursor): (Limiter, _)| async move {
             let Some(cursor) = cursor else { return Ok(None) };
-            let (entries, next) = self.keyspace.scan().page_size(PAGE_ENTRIES).page(cursor).in_full().await?;
-            Ok(Some((entries, next.map(Some))))
+            let (entries, next) = limiter.read_page(&self.keyspace.scan(), PAGE_ENTRIES, cursor).await?;
+            Ok(Some((entries, (limiter, next.map(Some)))))
         })
     }
 

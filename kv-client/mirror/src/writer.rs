@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_client::latest::bulk::{KeyReader, Limiter};
 use kv_client::{Batch, BatchResult, Keyspace, Timestamp};
 use kv_proto::bookmark::ROLLBACK_SUFFIX;
 use kv_proto::timestamp::now_ms;
@@ -35,7 +36,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a waiting process checks whether the owner is still writing.
 const OWNER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many previous values are read at once. Each may have a megabyte.
+/// The most previous values that are read at once. Each may have a megabyte.
 const READ_KEYS_MAX: usize = 256;
 
 /// How many segments of the undo log one batch deletes.
@@ -45,6 +46,8 @@ const DELETED_SEGMENTS_MAX: u32 = 256;
 #[derive(Debug)]
 pub(crate) struct FencedWriter {
     keyspace: Keyspace,
+    limiter: Limiter,
+    previous_values: KeyReader,
     pub(crate) state: State,
     pub(crate) undo: UndoLog,
     version: Timestamp,
@@ -118,6 +121,8 @@ impl FencedWriter {
     ) -> Result<Self> {
         let mut writer = Self {
             keyspace: keyspace.clone(),
+            limiter: Limiter::new(WRITE_TIMEOUT),
+            previous_values: KeyReader::new(Limiter::new(WRITE_TIMEOUT), READ_KEYS_MAX),
             state: State { owner, ..state },
             undo,
             version,
@@ -132,6 +137,8 @@ impl FencedWriter {
     pub(crate) async fn begin(keyspace: &Keyspace, state: State) -> Result<Self> {
         let mut writer = Self {
             keyspace: keyspace.clone(),
+            limiter: Limiter::new(WRITE_TIMEOUT),
+            previous_values: KeyReader::new(Limiter::new(WRITE_TIMEOUT), READ_KEYS_MAX),
             state,
             undo: UndoLog::default(),
             version: Timestamp(0),
@@ -156,6 +163,11 @@ impl FencedWriter {
                 Err(_) => self.heartbeat().await?,
             }
         }
+    }
+
+    /// Returns the size that the next batch should have.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.limiter.batch_bytes()
     }
 
     /// Writes the pieces in order, each with the state that `state_after` returns for it.
@@ -187,14 +199,19 @@ impl FencedWriter {
     /// Appends the current values of the written keys to the undo log. Returns false if the log is full.
     async fn log_previous_values(&mut self, writes: &[Write]) -> Result<bool> {
         let mut segment = Segment::default();
-        let mut remaining = writes.len();
-        for writes in writes.chunks(READ_KEYS_MAX) {
-            let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
-            let read = self.keyspace.batch_get(keys).timeout(WRITE_TIMEOUT).in_full();
-            let entries =
-                self.with_heartbeats(read).await?.doing(|| format!("read keyspace {}", self.keyspace.name()))?;
-            for (write, previous) in writes.iter().zip(entries) {
-                segment.push(&write.key, previous, now_ms());
+        let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
+        let mut unread = keys.as_slice();
+        let mut remaining = keys.len();
+        let keyspace = self.keyspace.clone();
+        while !unread.is_empty() {
+            let mut reader = self.previous_values.clone();
+            let read = reader.read_some(unread, |keys| keyspace.batch_get(keys));
+            let entries = self.with_heartbeats(read).await?.doing(|| format!("read keyspace {}", keyspace.name()))?;
+            self.previous_values = reader;
+            let (keys, rest) = unread.split_at(entries.len());
+            unread = rest;
+            for (key, previous) in keys.iter().zip(entries) {
+                segment.push(key, previous, now_ms());
                 remaining -= 1;
                 if segment.is_full() || remaining == 0 {
                     let mut undo = self.undo;
@@ -260,11 +277,17 @@ impl FencedWriter {
         if self.is_rolling_back {
             stored.extend_from_slice(ROLLBACK_SUFFIX);
         }
+        let bytes: usize = writes.iter().map(Write::cost).sum();
         let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, stored);
         let is_first = self.version == Timestamp(0);
         let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };
-        let written =
-            batch.timeout(WRITE_TIMEOUT).await.doing(|| format!("write to keyspace {}", self.keyspace.name()));
+        // A heartbeat involves one shard, so its latency says nothing about a batch across shards.
+        let written = if bytes == 0 {
+            batch.timeout(WRITE_TIMEOUT).await
+        } else {
+            self.limiter.run(bytes, |timeout| batch.clone().timeout(timeout)).await
+        };
+        let written = written.doing(|| format!("write to keyspace {}", self.keyspace.name()));
         if let Err(error) = &written
             && error.is_refused()
         {

@@ -273,6 +273,10 @@ impl SpreadBatch {
         self
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.batch.len()
+    }
+
     async fn run(self) -> Result<Vec<SpreadPart>> {
         let Batch { scope, conditions, operations, timeout } = self.batch;
         if !conditions.is_empty() {

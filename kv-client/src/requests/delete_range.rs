@@ -121,7 +121,16 @@ impl DeleteRange {
     ///
     /// # Errors
     /// Fails in the same cases as awaiting the request.
-    pub async fn with_progress(self, mut progress: impl FnMut(u64)) -> Result<RangeDeleted, DeleteRangeError> {
+    pub async fn with_progress(self, progress: impl FnMut(u64)) -> Result<RangeDeleted, DeleteRangeError> {
+        self.run_steps(|cursor| self.step(cursor, self.timeout), progress).await
+    }
+
+    /// Runs the deletion. `send` sends the step at a cursor.
+    pub(crate) async fn run_steps<F: Future<Output = Result<pb::DeleteRangeResponse>>>(
+        &self,
+        send: impl Fn(Bytes) -> F,
+        mut progress: impl FnMut(u64),
+    ) -> Result<RangeDeleted, DeleteRangeError> {
         if !self.all && self.bounds == Bounds::default() {
             let invalid = ServiceError::invalid("prefix", "or a bound must not be empty: delete_all deletes every key");
             return Err(self.failure(Error::foreseen(invalid), 0));
@@ -129,7 +138,7 @@ impl DeleteRange {
         let mut total = RangeDeleted::default();
         let mut cursor = Bytes::new();
         loop {
-            let step = self.step(&cursor).await.map_err(|error| self.failure(error, total.deleted))?;
+            let step = send(cursor).await.map_err(|error| self.failure(error, total.deleted))?;
             total.deleted += step.deleted;
             total.version = total.version.max(Timestamp(step.commit_timestamp));
             if step.cursor.is_empty() {
@@ -140,7 +149,7 @@ impl DeleteRange {
         }
     }
 
-    async fn step(&self, cursor: &Bytes) -> Result<pb::DeleteRangeResponse> {
+    pub(crate) async fn step(&self, cursor: Bytes, timeout: Option<Duration>) -> Result<pb::DeleteRangeResponse> {
         let message = |header| {
             Request::DeleteRange(pb::DeleteRangeRequest {
                 header: Some(header),
@@ -156,7 +165,7 @@ impl DeleteRange {
         let operation = Operation {
             target: Target::Near(&start),
             kind: if self.dry_run { Kind::Read } else { Kind::Write },
-            deadline: self.scope.deadline(self.timeout),
+            deadline: self.scope.deadline(timeout),
             message: &message,
         };
         let answer = self.scope.execute(operation).await?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_proto::limits::SNAPSHOT_MS_MAX;
+use kv_proto::limits::{SNAPSHOT_MS_MAX, TIMEOUT_MS_MAX};
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
@@ -16,10 +16,15 @@ use super::watch::Watch;
 use crate::data::{Consistency, Data};
 use crate::error::Result;
 use crate::execute::{Kind, Operation, Target};
+use crate::maintenance::is_maintenance;
 use crate::scope::Scope;
 
 /// The default lifetime of a snapshot.
 const KEEP: Duration = Duration::from_secs(60);
+
+/// The multiple of the client's timeout that a bulk tool gives a snapshot. A snapshot is three commits in sequence,
+/// and each may wait for a running disk sync before its own.
+const MAINTENANCE_TIMEOUTS: u32 = 6;
 
 /// Takes a [`Snapshot`] of a keyspace, which delays concurrent writes by about two commits. The keyspace needs no
 /// retention: overwritten versions are kept for the snapshot's lifetime.
@@ -57,6 +62,11 @@ impl TakeSnapshot {
         self
     }
 
+    fn maintenance_timeout(&self) -> Option<Duration> {
+        let timeout = self.scope.core.timeouts.request * MAINTENANCE_TIMEOUTS;
+        is_maintenance().then(|| timeout.min(Duration::from_millis(TIMEOUT_MS_MAX.into())))
+    }
+
     async fn run(self) -> Result<Snapshot> {
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).clamp(1, SNAPSHOT_MS_MAX);
         let since = self.since.map_or(0, |since| since.0);
@@ -66,7 +76,7 @@ impl TakeSnapshot {
         let operation = Operation {
             target: Target::Key(&anywhere),
             kind: Kind::Write,
-            deadline: self.scope.deadline(self.timeout),
+            deadline: self.scope.deadline(self.timeout.or_else(|| self.maintenance_timeout())),
             message: &message,
         };
         let answer = self.scope.execute(operation).await?;

@@ -17,14 +17,15 @@ impl Context {
         if self.output.format == Format::Value && !matches!(command, Command::Get(_)) {
             return Err(Failure::usage("-o value applies only to get: use table or json"));
         }
-        // `kvctl advise` must not blame an application for the requests of these tools.
+        // These tools get only the spare write rate, and `kvctl advise` must not blame an application for their
+        // requests. A promotion or switchover is urgent, so it is not among them.
         let is_maintenance = matches!(
             command,
             Command::Backup(_)
                 | Command::Export(_)
                 | Command::Import(_)
                 | Command::Mirror(_)
-                | Command::Replicate(_)
+                | Command::Replicate(ReplicateCommand::Run(_) | ReplicateCommand::Status(_))
                 | Command::Doctor(_)
                 | Command::Debug(_)
         );

@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 
-use kv_client::latest::bulk::{self, GroupFailure, WriteGroup};
+use kv_client::latest::bulk::{GroupFailure, Limiter, WriteGroup};
 use kv_client::{Batch, BatchResult};
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_view::human;
@@ -51,15 +51,15 @@ with # are skipped. Each entry of scan -o json is a valid line.";
 /// Consecutive writes, each with its line number.
 type Group = WriteGroup<(u64, Operation)>;
 
-fn add_writes(batch: Batch, group: &Group) -> Batch {
-    group.writes().iter().fold(batch, |batch, (_, operation)| match operation {
+fn add_write(batch: Batch, (_, operation): &(u64, Operation)) -> Batch {
+    match operation {
         Operation::Put { key, value, expiry } => match *expiry {
             None => batch.put(key.clone(), value.clone()),
             Some(Expiry::After(ttl)) => batch.put_for(key.clone(), value.clone(), ttl),
             Some(Expiry::At(time)) => batch.put_expiring(key.clone(), value.clone(), time),
         },
         Operation::Delete { key } => batch.delete(key.clone()),
-    })
+    }
 }
 
 /// Counts of the writes applied so far.
@@ -80,6 +80,7 @@ impl Context {
         };
         let mut group = Group::default();
         let mut counts = BatchCounts::default();
+        let limiter = Limiter::new(self.global.timeout);
         let mut ignored = IgnoredNames::default();
         let mut warnings = Vec::new();
         lines.skip_to(args.from_line).await?;
@@ -99,14 +100,14 @@ impl Context {
             if args.atomic {
                 within_one_batch(&group)?;
             } else if group.is_full() {
-                self.apply_group(&std::mem::take(&mut group), &mut counts).await?;
+                self.apply_group(&limiter, &std::mem::take(&mut group), &mut counts).await?;
                 progress.set(lines.read, format!("{} writes", human::grouped(counts.applied)));
             }
         }
         if args.atomic {
             self.apply_atomically(&group, &mut counts).await?;
         } else {
-            self.apply_group(&group, &mut counts).await?;
+            self.apply_group(&limiter, &group, &mut counts).await?;
         }
         drop(progress);
         let json = json!({
@@ -130,18 +131,18 @@ impl Context {
         if group.writes().is_empty() {
             return Ok(());
         }
-        let result = self.write("atomic batch", add_writes(self.here().batch(), group)).await?;
+        let result = self.write("atomic batch", group.writes().iter().fold(self.here().batch(), add_write)).await?;
         add(counts, &result, group.writes().len());
         Ok(())
     }
 
-    async fn apply_group(&self, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
+    async fn apply_group(&self, limiter: &Limiter, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
         if group.writes().is_empty() {
             return Ok(());
         }
         let first = group.writes().first().map_or(0, |(line, _)| *line);
         self.if_stopped(with_resume_hint(Failure::interrupted_write("batch"), counts, first));
-        let report = bulk::send(add_writes(self.here().batch(), group).spread()).await;
+        let report = limiter.write_all(&self.here(), group.writes(), |(_, operation)| operation.len(), add_write).await;
         counts.applied += report.applied;
         counts.deletes_that_found_a_key += report.deleted;
         if let Some(GroupFailure { index, error }) = report.failure {

@@ -6,8 +6,12 @@
 //! Not here: deleting single keys (`put_get_del`).
 
 use std::io::IsTerminal as _;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use kv_client::latest::as_maintenance;
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
 use kv_client::{DeleteRangeError, Error, Outcome, RangeDeleted, Redis, RedisError, Reply, Scan, ServiceError};
 use kv_proto::redis_rows::database;
 use kv_proto::reserved_keys::is_reserved_prefix;
@@ -132,7 +136,8 @@ impl Context {
             let mut total = RangeDeleted::default();
             let Some(range) = redis_key_range(prefix, start, end) else { return Ok(total) };
             let scan = keyspace.scan().start(range.start()).end(range.end());
-            let done = delete_redis_keys(&self.client.redis(database), scan, dry_run, &mut total, progress).await;
+            let redis = self.client.redis(database);
+            let done = delete_redis_keys(&redis, scan, self.global.timeout, dry_run, &mut total, progress).await;
             return done.map(|()| total).map_err(|error| DeleteRangeError::new(total.deleted, error));
         }
         let delete = if !prefix.is_empty() {
@@ -142,7 +147,11 @@ impl Context {
         } else {
             keyspace.delete_range(start, end)
         };
-        if dry_run { delete.dry_run().await } else { delete.with_progress(progress).await }
+        if dry_run {
+            delete.dry_run().await
+        } else {
+            Limiter::new(self.global.timeout).delete_range(&delete, progress).await
+        }
     }
 }
 
@@ -150,6 +159,7 @@ impl Context {
 async fn delete_redis_keys(
     redis: &Redis,
     scan: Scan,
+    timeout: Duration,
     dry_run: bool,
     total: &mut RangeDeleted,
     progress: impl Fn(u64),
@@ -158,16 +168,23 @@ async fn delete_redis_keys(
         total.deleted = scan.count().await?;
         return Ok(());
     }
-    let scan = scan.keys_only().page_size(DELETE_KEYS_MAX.into());
+    let scan = scan.keys_only();
+    let reads = Limiter::new(timeout);
+    let writes = Limiter::new(timeout);
     let mut cursor = None;
     loop {
-        let page = scan.clone().page(cursor).await?;
-        if !page.entries.is_empty() {
-            let command = redis_commands::delete(page.entries.iter().map(|head| &head.key));
-            total.deleted += deleted_count(redis.execute(command).await)?;
+        let keys_max = usize::from(DELETE_KEYS_MAX).min(writes.batch_bytes() / ENTRY_COST_BYTES);
+        let (heads, next) = reads.read_page(&scan, keys_max, cursor).await?;
+        if !heads.is_empty() {
+            let bytes = heads.iter().map(|head| head.key.len() + ENTRY_COST_BYTES).sum();
+            let delete = |timeout| {
+                let command = redis_commands::delete(heads.iter().map(|head| &head.key));
+                redis.clone().timeout(timeout).execute(command).map(deleted_count)
+            };
+            total.deleted += as_maintenance(writes.run(bytes, delete)).await?;
             progress(total.deleted);
         }
-        cursor = page.next;
+        cursor = next;
         if cursor.is_none() {
             return Ok(());
         }

@@ -6,7 +6,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kv_client::{Consistency, Cursor, Entry, Scan, TimeToLive};
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
+use kv_client::{Consistency, Cursor, Entry, Page, Scan, TimeToLive};
 use kv_proto::redis_rows::database;
 use kv_view::entries::redis_key_range;
 use serde_json::{Value, json};
@@ -79,6 +80,23 @@ struct RowBuffer {
     has_stray_collections: bool,
 }
 
+/// Reads a page of the size that the limiter allows, with each entry's remaining TTL.
+async fn read_page(
+    limiter: &Limiter,
+    scan: &Scan,
+    cursor: Option<Cursor>,
+) -> kv_client::Result<(Page, Vec<TimeToLive>)> {
+    let read = |bytes, timeout| {
+        let request = scan.clone().page_bytes(bytes).timeout(timeout).page(cursor.clone());
+        async move {
+            let (page, ttls) = request.with_ttl().await?;
+            let bytes = page.entries.iter().map(|entry| entry.key.len() + entry.value.len() + ENTRY_COST_BYTES).sum();
+            Ok(((page, ttls), bytes))
+        }
+    };
+    limiter.read(read).await
+}
+
 impl Context {
     /// Runs `scan`.
     pub(crate) async fn scan(&self, args: &ScanArgs) -> Result<Exit, Failure> {
@@ -99,9 +117,10 @@ impl Context {
         if self.output.is_json() {
             self.output.raw(format!("{{\"format\":{JSON_FORMAT},\"entries\":[").as_bytes())?;
         }
+        let limiter = Limiter::new(self.global.timeout);
         loop {
-            let page = scan.clone().page_size(left.min(PAGE_ENTRIES)).page(cursor.take());
-            let (page, ttls) = match page.with_ttl().await {
+            let scan = scan.clone().page_size(left.min(PAGE_ENTRIES));
+            let (page, ttls) = match read_page(&limiter, &scan, cursor.take()).await {
                 Ok(read) => read,
                 Err(error) => {
                     self.show_entries(args, &mut buffer)?;

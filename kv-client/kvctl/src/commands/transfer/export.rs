@@ -10,13 +10,12 @@ use std::fs::{OpenOptions, Permissions};
 use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_backup::bookmark::is_bookmark;
+use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Scan};
-use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
-use kv_proto::pb::admin::v1::ShardListing;
+use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
 use kv_view::doctor::redis_values::key_list;
@@ -26,6 +25,7 @@ use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::{Collections, Selection};
+use self::pin::Pin;
 use self::writer::{ExportEntry, Formulas, Target, Writer};
 use crate::context::Context;
 use crate::context::options::ConsistencyArg;
@@ -34,16 +34,8 @@ use crate::io::file_format::{self, FileFormat};
 use crate::io::progress::Progress;
 
 mod collections;
+mod pin;
 mod writer;
-
-/// The lowest expected read rate, which determines how long the snapshot is pinned. Pinning it for longer would waste
-/// disk space on overwritten versions.
-const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-
-/// The minimum time to pin the snapshot, because shard sizes exclude data that is only in memory.
-const PIN_DURATION_MIN: Duration = Duration::from_secs(300);
-
-const PIN_DURATION_MAX: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
 
 const READING_PAGES: &str = "export of a Redis collection (its pages lie outside every key prefix)";
 
@@ -118,9 +110,17 @@ impl Context {
         let (scan, selection) = self.exported(args)?;
         let write_failure = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
         let (writer, destination) = open(args, format)?;
-        let at = if args.no_snapshot { None } else { Some(self.export_timestamp().await?) };
+        let mut pin = None;
+        let at = match self.global.consistency {
+            _ if args.no_snapshot => None,
+            ConsistencyArg::Snapshot(at) => Some(Timestamp(at)),
+            ConsistencyArg::Linearizable | ConsistencyArg::Lease | ConsistencyArg::Stale(_) | ConsistencyArg::Now => {
+                Some(pin.insert(Pin::take(self).await?).timestamp())
+            }
+        };
         let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
-        let scan = scan.consistency(consistency).page_size(PAGE_ENTRIES_MAX);
+        let scan = scan.consistency(consistency);
+        let limiter = Limiter::new(self.global.timeout);
         let mut collections = Collections::new(self.here(), consistency, selection);
         let is_shown = is_stream && io::stdout().is_terminal();
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
@@ -129,7 +129,7 @@ impl Context {
         // A page is written while the next one is read.
         let mut writing = spawn_blocking(move || Ok(writer));
         loop {
-            let page = scan.clone().page(cursor.take()).in_full().await;
+            let page = limiter.read_page(&scan, PAGE_ENTRIES_MAX, cursor.take()).await;
             let (entries, next_page) = page.map_err(|error| error.read("export"))?;
             let now = timestamp::now_ms();
             // The copy of a lease or a lock claim would block other clients, and no client would renew or release it.
@@ -146,6 +146,9 @@ impl Context {
                 let mut writer = join(writing).await.map_err(write_failure)?;
                 writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
                 progress.set(counts.entries, counts.text());
+                if let Some(pin) = &mut pin {
+                    pin.renew_if_due().await;
+                }
                 next = collections.next_rows().await.map_err(|error| advise_on_pages(error.read(READING_PAGES)))?;
             }
             cursor = next_page;
@@ -185,22 +188,6 @@ impl Context {
         let selection = Selection { prefix: key(&args.prefix)?, start: key(&args.start)?, end: key(&args.end)? };
         let scan = self.here().scan().prefix(&selection.prefix).start(&selection.start).end(&selection.end);
         Ok((scan, selection))
-    }
-
-    /// Returns the timestamp to export: the one in `--consistency`, or that of a newly pinned snapshot.
-    async fn export_timestamp(&self) -> Result<Timestamp, Failure> {
-        if let ConsistencyArg::Snapshot(at) = self.global.consistency {
-            return Ok(Timestamp(at));
-        }
-        // A user who may read keys may lack the permission to list shards.
-        let shards = self.shards(&self.global.keyspace, 0).await.ok();
-        let size = |shard: &ShardListing| shard.replicas.iter().map(|replica| replica.data_bytes).max();
-        let seconds = shards.map(|shards| shards.iter().filter_map(size).sum::<u64>() / BYTES_PER_SECOND_MIN);
-        let keep = seconds.map_or(PIN_DURATION_MAX, |seconds| {
-            (PIN_DURATION_MIN + Duration::from_secs(seconds)).min(PIN_DURATION_MAX)
-        });
-        let snapshot = self.here().snapshot().keep(keep).await;
-        Ok(snapshot.map_err(|error| error.read("take a snapshot"))?.timestamp())
     }
 }
 

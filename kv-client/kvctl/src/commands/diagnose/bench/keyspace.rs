@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::Keyspace;
+use kv_client::latest::bulk::Limiter;
 use kv_load::key;
 use kv_proto::pb::admin::v1::{
     self as pb, CreateKeyspaceRequest, DeleteKeyspaceRequest, KeyspaceListing, KeyspaceState,
@@ -151,14 +153,14 @@ impl Context {
             return deleted.map(drop).map_err(|error| error.write("delete the run's keyspace"));
         }
         let progress = Progress::share(&self.output, keys);
+        let limiter = Limiter::new(self.global.timeout);
         let mut first = 0;
         while first < keys {
             let end = (first + CLEAR_BATCH).min(keys);
-            let numbers = first..end;
-            let batch = numbers
-                .fold(target.keyspace.batch(), |batch, number| batch.delete(key(number, as_usize(args.key_bytes))));
-            for part in batch.spread().await.map_err(|error| error.write("delete the keys"))? {
-                part.result.map_err(|error| error.write("delete the keys"))?;
+            let chunk: Vec<_> = (first..end).map(|number| key(number, as_usize(args.key_bytes))).collect();
+            let delete = limiter.write_all(&target.keyspace, &chunk, Bytes::len, |batch, key| batch.delete(key));
+            if let Some(failure) = delete.await.failure {
+                return Err(failure.error.write("delete the keys"));
             }
             first = end;
             progress.set(first, "deleting keys");

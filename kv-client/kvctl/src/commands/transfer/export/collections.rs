@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kv_backup::redis_values::{PageReader, READERS_MAX};
+use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Keyspace};
 use kv_proto::redis_rows::{PagedHead, database, is_internal, user_key};
 
@@ -35,6 +36,7 @@ impl Selection {
 /// Reads the pages of the heads that an export's scan finds.
 pub(super) struct Collections {
     keyspace: Keyspace,
+    limiter: Limiter,
     at: Consistency,
     selection: Selection,
     is_database: bool,
@@ -51,7 +53,8 @@ impl Collections {
         let is_database = database(keyspace.name()).is_some();
         let heads = VecDeque::new();
         let readers = VecDeque::new();
-        Self { keyspace, at, selection, is_database, heads, readers, damaged: Vec::new() }
+        let limiter = Limiter::for_keyspace(&keyspace);
+        Self { keyspace, limiter, at, selection, is_database, heads, readers, damaged: Vec::new() }
     }
 
     /// Removes a database's internal rows from a page of the scan, and queues the heads for [`Collections::next_rows`].
@@ -88,7 +91,8 @@ impl Collections {
 
     async fn open_readers(&mut self) -> kv_client::Result<()> {
         let heads: Vec<_> = self.heads.drain(..self.heads.len().min(READERS_MAX)).collect();
-        let opening = heads.iter().map(|(row, head)| PageReader::open(&self.keyspace, self.at, row, head));
+        let opening =
+            heads.iter().map(|(row, head)| PageReader::open(&self.limiter, &self.keyspace, self.at, row, head));
         let readers = try_join_all(opening).await?;
         for ((row, _), reader) in heads.into_iter().zip(readers) {
             match reader {

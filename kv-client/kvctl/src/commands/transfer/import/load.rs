@@ -6,7 +6,8 @@
 //!   acknowledged changes, or be compacted;
 //! - a failure names the first position that is not known to be applied, from which the import can be resumed.
 //!
-//! Not here: reading the source (the readers), selecting entries (`import`), sending one group (kv-client's `bulk`).
+//! Not here: reading the source (the readers), selecting entries (`import`), dividing a group into requests
+//! (kv-client's `bulk`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, FuturesUnordered};
-use kv_client::latest::bulk::{self, GroupFailure, WriteGroup};
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, GroupFailure, Limiter, WriteGroup};
 use kv_client::{Batch, BatchResult};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
@@ -31,7 +32,8 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 /// check whether the keyspace is encrypted.
 const GROUPED_VALUE_BYTES_MAX: usize = VALUE_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 
-/// Maximum groups in flight: one being sent, one being written, and one whose response is returning.
+/// Maximum groups in flight: one being sent, one being written, and one whose response is returning. The limiter
+/// decides how much of each is sent at once.
 const GROUPS_MAX: usize = 3;
 
 /// Maximum conditional writes in flight per group, well below the limit per client.
@@ -55,8 +57,7 @@ struct Group {
 
 impl Group {
     fn push(&mut self, record: Record) {
-        // A conditional write names its key twice.
-        let bytes = 2 * record.key.len() + record.value.len();
+        let bytes = conditional_bytes(&record);
         self.keys.insert(record.key.clone());
         self.records.push(record, bytes);
     }
@@ -64,6 +65,11 @@ impl Group {
     fn first(&self) -> Option<u64> {
         self.records.writes().first().map(|record| record.position)
     }
+}
+
+/// A conditional write names its key twice.
+fn conditional_bytes(record: &Record) -> usize {
+    2 * record.key.len() + record.value.len()
 }
 
 /// A failure, with the first position that is not known to be applied.
@@ -88,6 +94,7 @@ fn worse(known: Option<PositionedFailure>, new: PositionedFailure) -> Positioned
 /// A pipelined writer of imported entries.
 pub(super) struct Loader<'a> {
     context: &'a Context,
+    limiter: Limiter,
     if_absent: bool,
     pending: Group,
     sent: FuturesUnordered<LocalBoxFuture<'a, GroupResult>>,
@@ -115,6 +122,7 @@ impl<'a> Loader<'a> {
         let sent = FuturesUnordered::new();
         Self {
             context,
+            limiter: Limiter::new(context.global.timeout),
             if_absent,
             pending,
             sent,
@@ -218,10 +226,14 @@ impl<'a> Loader<'a> {
         self.groups_sent += 1;
         self.in_flight.insert(number, (position(&records), keys));
         let context = self.context;
+        let limiter = self.limiter.clone();
         let if_absent = self.if_absent;
         self.sent.push(Box::pin(async move {
-            let (done, failed) =
-                if if_absent { write_absent(context, records).await } else { replace(context, records).await };
+            let (done, failed) = if if_absent {
+                write_absent(context, &limiter, &records).await
+            } else {
+                replace(context, &limiter, records).await
+            };
             GroupResult { number, done, failed }
         }));
         self.update_stop_message();
@@ -284,23 +296,26 @@ fn position(records: &[Record]) -> u64 {
     records.first().map_or(0, |record| record.position)
 }
 
-fn put_all(batch: Batch, records: &[Record]) -> Batch {
-    records.iter().fold(batch, |batch, record| match record.expires_ms {
+fn put(batch: Batch, record: &Record) -> Batch {
+    match record.expires_ms {
         None => batch.put(&record.key, &record.value),
         Some(ms) => batch.put_expiring(&record.key, &record.value, UNIX_EPOCH + Duration::from_millis(ms)),
-    })
+    }
 }
 
 /// Replaces all keys except those of consumers, which are written only if they do not exist.
-async fn replace(context: &Context, mut records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
+async fn replace(
+    context: &Context,
+    limiter: &Limiter,
+    mut records: Vec<Record>,
+) -> (WriteCounts, Option<PositionedFailure>) {
     // In a Redis database, such a key is an application's key with a hash tag.
     let has_consumers = database(&context.global.keyspace).is_none();
     let is_consumer = |record: &mut Record| has_consumers && record.key.starts_with(CONSUMER_PREFIX.as_bytes());
     let consumers: Vec<Record> = records.extract_if(.., is_consumer).collect();
-    let (mut done, mut failed) =
-        if records.is_empty() { (WriteCounts::default(), None) } else { write(context, &records).await };
+    let (mut done, mut failed) = write(context, limiter, &records).await;
     if !consumers.is_empty() {
-        let (more, failure) = write_consumers(context, consumers).await;
+        let (more, failure) = write_consumers(context, limiter, &consumers).await;
         done.written += more.written;
         done.existed += more.existed;
         if let Some(failure) = failure {
@@ -311,12 +326,16 @@ async fn replace(context: &Context, mut records: Vec<Record>) -> (WriteCounts, O
 }
 
 /// Writes the consumer keys that do not exist. That needs read permission; without it, replaces the keys and warns.
-async fn write_consumers(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
-    match write_absent(context, records.clone()).await {
+async fn write_consumers(
+    context: &Context,
+    limiter: &Limiter,
+    records: &[Record],
+) -> (WriteCounts, Option<PositionedFailure>) {
+    match write_absent(context, limiter, records).await {
         (WriteCounts { written: 0, existed: 0 }, Some((_, failure)))
             if failure.is_access_denied() && !failure.is_unauthenticated() =>
         {
-            let (done, failed) = write(context, &records).await;
+            let (done, failed) = write(context, limiter, records).await;
             if done.written > 0 {
                 context.output.note("the user may not read consumers, so the file's positions replace existing ones");
             }
@@ -326,36 +345,70 @@ async fn write_consumers(context: &Context, records: Vec<Record>) -> (WriteCount
     }
 }
 
-async fn write(context: &Context, records: &[Record]) -> (WriteCounts, Option<PositionedFailure>) {
-    let report = bulk::send(put_all(context.here().batch(), records).spread()).await;
+async fn write(context: &Context, limiter: &Limiter, records: &[Record]) -> (WriteCounts, Option<PositionedFailure>) {
+    let size = |record: &Record| record.key.len() + record.value.len();
+    let report = limiter.write_all(&context.here(), records, size, put).await;
     let failed = report.failure.map(|GroupFailure { index, error }| {
         (position(records.get(index..).unwrap_or(records)), error.write("import"))
     });
     (WriteCounts { written: report.applied, existed: 0 }, failed)
 }
 
+/// Writes the records whose keys do not exist, in one batch after another.
+async fn write_absent(
+    context: &Context,
+    limiter: &Limiter,
+    mut records: &[Record],
+) -> (WriteCounts, Option<PositionedFailure>) {
+    let mut total = WriteCounts::default();
+    while !records.is_empty() {
+        let (count, bytes) = limiter.next_batch(records.iter().map(conditional_bytes));
+        let (batch, rest) = records.split_at(count);
+        records = rest;
+        let (done, failed) = write_absent_batch(context, limiter, batch, bytes).await;
+        total.written += done.written;
+        total.existed += done.existed;
+        if failed.is_some() {
+            return (total, failed);
+        }
+    }
+    (total, None)
+}
+
 /// Writes the records as one atomic batch if none of their keys exists, and otherwise one by one.
-async fn write_absent(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
+async fn write_absent_batch(
+    context: &Context,
+    limiter: &Limiter,
+    records: &[Record],
+    bytes: usize,
+) -> (WriteCounts, Option<PositionedFailure>) {
     let batch = records.iter().fold(context.here().batch(), |batch, record| batch.require_absent(&record.key));
-    match put_all(batch, &records).await {
+    let batch = records.iter().fold(batch, put);
+    match limiter.run(bytes, |timeout| batch.clone().timeout(timeout)).await {
         Ok(BatchResult::Applied { .. }) => (WriteCounts { written: records.len() as u64, existed: 0 }, None),
-        Ok(BatchResult::Refused { .. }) => write_each(context, records).await,
+        Ok(BatchResult::Refused { .. }) => write_each(context, limiter, records).await,
         Err(error) => match error.write("import") {
-            failure if failure.exit == Exit::Unknown => (WriteCounts::default(), Some((position(&records), failure))),
+            failure if failure.exit == Exit::Unknown => (WriteCounts::default(), Some((position(records), failure))),
             // The cross-shard transaction failed, but single-key writes need none.
-            _ => write_each(context, records).await,
+            _ => write_each(context, limiter, records).await,
         },
     }
 }
 
-async fn write_each(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
-    let writes = records.into_iter().map(|record| async move {
-        let write = context.here().compare_and_set(record.key).expect_absent().set(record.value);
-        let write = match record.expires_ms {
-            None => write,
-            Some(ms) => write.expires_at(UNIX_EPOCH + Duration::from_millis(ms)),
+async fn write_each(
+    context: &Context,
+    limiter: &Limiter,
+    records: &[Record],
+) -> (WriteCounts, Option<PositionedFailure>) {
+    let writes = records.iter().map(|record| async move {
+        let write = |timeout| {
+            let write = context.here().compare_and_set(&record.key).expect_absent().set(&record.value).timeout(timeout);
+            match record.expires_ms {
+                None => write,
+                Some(ms) => write.expires_at(UNIX_EPOCH + Duration::from_millis(ms)),
+            }
         };
-        (record.position, write.await)
+        (record.position, limiter.run(conditional_bytes(record) + ENTRY_COST_BYTES, write).await)
     });
     let mut writes = stream::iter(writes).buffer_unordered(CONDITIONAL_MAX);
     let mut done = WriteCounts::default();

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_client::latest::access::GetCallerRequest;
+use kv_client::latest::as_maintenance;
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
 use kv_client::{Outcome, Redis, RedisError, Reply, ServiceError};
 use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_view::access::may_read_all;
@@ -41,9 +43,18 @@ struct Batch {
     bytes: usize,
 }
 
+impl Batch {
+    fn has_room_for(&self, more: &[Words]) -> bool {
+        self.commands.len() + more.len() <= COMMANDS_MAX
+            && self.words + more.iter().map(Vec::len).sum::<usize>() <= WORDS_MAX
+            && self.bytes + more.iter().map(|words| bytes_of(words)).sum::<usize>() <= BYTES_MAX
+    }
+}
+
 /// Buffers and sends commands for all target databases.
 pub(super) struct Writer<'a> {
     context: &'a Context,
+    limiter: Limiter,
     only: Option<u64>,
     pub(super) existing: ExistingKeys,
     /// The pending batch of each claimed database.
@@ -57,6 +68,7 @@ impl<'a> Writer<'a> {
     pub(super) fn new(context: &'a Context, only: Option<u64>, existing: ExistingKeys) -> Self {
         Self {
             context,
+            limiter: Limiter::new(WRITE_TIMEOUT),
             only,
             existing,
             batches: BTreeMap::new(),
@@ -170,12 +182,16 @@ impl<'a> Writer<'a> {
         }
         let parts: Vec<Words> = commands.into_iter().flat_map(split_command).collect();
         self.flush_if_full(database, &parts).await?;
+        // The limiter's size never divides commands that fit into one request.
+        let is_atomic = Batch::default().has_room_for(&parts);
         for part in parts {
             if part.iter().any(|word| word.len() > STRING_BYTES_MAX) {
                 self.miss(database, &part, "it has an argument above 64 MiB");
                 continue;
             }
-            self.flush_if_full(database, std::slice::from_ref(&part)).await?;
+            if !is_atomic {
+                self.flush_if_full(database, std::slice::from_ref(&part)).await?;
+            }
             let batch = self.batches.entry(database).or_default();
             batch.words += part.len();
             batch.bytes += bytes_of(&part);
@@ -186,9 +202,8 @@ impl<'a> Writer<'a> {
 
     async fn flush_if_full(&mut self, database: u64, more: &[Words]) -> Result<(), Failure> {
         let batch = self.batches.entry(database).or_default();
-        let fits = batch.commands.len() + more.len() <= COMMANDS_MAX
-            && batch.words + more.iter().map(Vec::len).sum::<usize>() <= WORDS_MAX
-            && batch.bytes + more.iter().map(|words| bytes_of(words)).sum::<usize>() <= BYTES_MAX;
+        let total = batch.bytes + batch.words * ENTRY_COST_BYTES + cost(more);
+        let fits = batch.has_room_for(more) && total <= self.limiter.batch_bytes();
         if fits { Ok(()) } else { self.flush_one(database).await }
     }
 
@@ -208,9 +223,9 @@ impl<'a> Writer<'a> {
     /// Sends a batch. If it is refused as a whole, bisects it until the parts are small enough or the invalid command
     /// is isolated.
     async fn send(&mut self, database: u64, commands: Vec<Words>) -> Result<(), Failure> {
-        let mut rest = vec![commands.as_slice()];
+        let mut rest = Vec::from_iter((!commands.is_empty()).then_some(commands.as_slice()));
         while let Some(commands) = rest.pop() {
-            match (self.redis(database).transaction(commands.iter().cloned()).await, commands) {
+            match (self.transaction(database, commands).await, commands) {
                 (Ok(replies), _) => {
                     for (command, reply) in commands.iter().zip(replies) {
                         if let Reply::Error(text) = reply {
@@ -231,6 +246,19 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(())
+    }
+
+    async fn transaction(&self, database: u64, commands: &[Words]) -> Result<Vec<Reply>, RedisError> {
+        let request = |timeout| {
+            let replies = self.redis(database).timeout(timeout).transaction(commands.iter().cloned());
+            async move {
+                match replies.await {
+                    Err(RedisError::Request(error)) => Err(error),
+                    answered => Ok(answered),
+                }
+            }
+        };
+        as_maintenance(self.limiter.run(cost(commands), request)).await?
     }
 
     /// Records a command that was not applied.
@@ -255,6 +283,11 @@ impl<'a> Writer<'a> {
             None => drop(self.report.miss_some(&why, 1)),
         }
     }
+}
+
+/// Returns the size of commands for the limiter. Each word may change a row.
+fn cost(commands: &[Words]) -> usize {
+    commands.iter().map(|words| bytes_of(words) + words.len() * ENTRY_COST_BYTES).sum()
 }
 
 /// Returns whether the batch was refused without effect, because a command is unknown or the batch changes too many

@@ -1,0 +1,168 @@
+//! The congestion window of a bulk job: how many bytes it keeps in flight, chosen from the latency of its requests.
+//! Does no I/O.
+//!
+//! The control is delay-based, as in TCP Vegas and LEDBAT. The lowest latency seen is the *base*, which smaller
+//! requests cannot reduce: round trips and disk syncs. The rest of a latency is the *delay*, which is taken to be
+//! proportional to the bytes in flight. The window is the number of bytes whose delay is the base plus half a second.
+//! For example, with a base of 100 ms, a response after 400 ms with 150 KiB in flight gives a window of 300 KiB.
+//!
+//! Invariants: the window is at least [`WINDOW_BYTES_MIN`], and at most quadruples per round trip.
+//!
+//! Not here: waiting for room in the window (`limiter`); the timeouts of attempts (`retry`).
+
+use std::time::Duration;
+
+/// The first and smallest window, which crosses a link of 256 kbit/s in a second.
+pub(super) const WINDOW_BYTES_MIN: usize = 32 << 10;
+
+/// Four round trips take the window from its minimum to 8 MiB.
+pub(super) const GROWTH_MAX: usize = 4;
+
+/// The delay that is accepted in addition to the base. A keepalive ping waits behind the data, and has one second. The
+/// base itself is accepted too, because a write may wait for a running sync before its own.
+const DELAY_TARGET: Duration = Duration::from_millis(500);
+
+/// The window shrinks after this many late responses in a row. A single one may be due to an election.
+const LATE_RESPONSES_MAX: u32 = 3;
+
+/// The number of requests that share the window, so that one is sent while others are written and answered.
+const SHARES_MAX: usize = 4;
+
+/// The congestion window and the latencies that it is derived from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Window {
+    bytes: usize,
+    base: Duration,
+    peak_latency: Duration,
+    late_responses: u32,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { bytes: WINDOW_BYTES_MIN, base: Duration::MAX, peak_latency: Duration::ZERO, late_responses: 0 }
+    }
+}
+
+impl Window {
+    /// Returns the size of the next request while `senders` tasks are sending.
+    pub(super) fn batch_bytes(&self, senders: usize) -> usize {
+        (self.bytes / senders.clamp(1, SHARES_MAX)).max(WINDOW_BYTES_MIN)
+    }
+
+    /// Returns whether a request may be sent now. A request that exceeds the window is sent alone.
+    pub(super) fn admits(&self, in_flight: usize, bytes: usize) -> bool {
+        in_flight == 0 || in_flight + bytes <= self.bytes
+    }
+
+    /// Returns the highest recent latency.
+    pub(super) fn peak_latency(&self) -> Duration {
+        self.peak_latency
+    }
+
+    /// Records a response. `in_flight` is the number of bytes in flight when the request was sent, including its own.
+    pub(super) fn on_response(&mut self, in_flight: usize, latency: Duration) {
+        self.peak_latency = latency.max(self.peak_latency * 7 / 8);
+        self.base = self.base.min(latency);
+        let delay = latency - self.base;
+        let accepted = self.base + DELAY_TARGET;
+        let fitting = in_flight as u128 * accepted.as_micros() / delay.as_micros().max(1);
+        let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
+        if delay <= accepted {
+            self.late_responses = 0;
+            self.bytes = self.bytes.max(fitting.min(in_flight.min(self.bytes) * GROWTH_MAX));
+            return;
+        }
+        self.late_responses += 1;
+        if self.late_responses < LATE_RESPONSES_MAX {
+            return;
+        }
+        self.late_responses = 0;
+        if self.bytes == WINDOW_BYTES_MIN {
+            // Even the smallest requests are late, so the base has risen.
+            self.base = latency;
+        }
+        self.bytes = fitting.min(self.bytes / 2).max(WINDOW_BYTES_MIN);
+    }
+
+    /// Records a request that timed out or that an overloaded node refused.
+    pub(super) fn on_overload(&mut self) {
+        self.bytes = WINDOW_BYTES_MIN;
+        self.late_responses = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// The most that the modelled job sends at once.
+    const JOB_BYTES_MAX: usize = 6 * MIB;
+
+    /// Fills the window `rounds` times on a path with a fixed latency and a rate. Returns the bytes and the latency of
+    /// each round.
+    fn run(window: &mut Window, rounds: usize, fixed_ms: u64, bytes_per_second: usize) -> Vec<(usize, Duration)> {
+        let round = |_| {
+            let bytes = window.batch_bytes(1).min(JOB_BYTES_MAX);
+            let latency = Duration::from_millis(fixed_ms + (bytes * 1000 / bytes_per_second) as u64);
+            window.on_response(bytes, latency);
+            (bytes, latency)
+        };
+        (0..rounds).map(round).collect()
+    }
+
+    #[test]
+    fn a_fixed_latency_of_any_length_gives_full_batches_after_four_round_trips() {
+        for fixed_ms in [1, 150, 500, 2000] {
+            let rounds = run(&mut Window::default(), 50, fixed_ms, 100 * MIB);
+            assert!(rounds[4..].iter().all(|(bytes, _)| *bytes == JOB_BYTES_MAX), "{fixed_ms} ms: {rounds:?}");
+        }
+    }
+
+    #[test]
+    fn a_slow_link_stays_busy_and_no_request_takes_a_second() {
+        let rounds = run(&mut Window::default(), 50, 20, 500_000);
+        assert!(rounds.iter().all(|(_, latency)| *latency < Duration::from_secs(1)), "{rounds:?}");
+        assert!(rounds[3..].iter().all(|(_, latency)| *latency > Duration::from_millis(300)), "{rounds:?}");
+    }
+
+    #[test]
+    fn the_window_follows_a_link_that_slows_down_and_recovers() {
+        let mut window = Window::default();
+        run(&mut window, 10, 5, 100 * MIB);
+        let slow = run(&mut window, 20, 5, 2 * MIB);
+        assert!(slow[3..].iter().all(|(bytes, _)| (MIB / 2..=MIB * 5 / 4).contains(bytes)), "{slow:?}");
+        assert_eq!(run(&mut window, 4, 5, 100 * MIB)[3].0, JOB_BYTES_MAX);
+    }
+
+    #[test]
+    fn batches_return_to_full_size_after_the_disks_become_slow() {
+        for fixed_ms in [520, 2000] {
+            let mut window = Window::default();
+            run(&mut window, 10, 5, 100 * MIB);
+            let rounds = run(&mut window, 60, fixed_ms, 100 * MIB);
+            assert!(rounds[35..].iter().all(|(bytes, _)| *bytes == JOB_BYTES_MAX), "{fixed_ms} ms: {rounds:?}");
+        }
+    }
+
+    #[test]
+    fn occasional_late_responses_do_not_shrink_the_window() {
+        let mut window = Window::default();
+        for fixed_ms in [2000, 8000, 8000].repeat(5) {
+            run(&mut window, 1, fixed_ms, 100 * MIB);
+        }
+        assert!(window.batch_bytes(1) >= JOB_BYTES_MAX);
+    }
+
+    #[test]
+    fn after_an_overload_requests_are_small_and_sent_one_at_a_time() {
+        let mut window = Window::default();
+        run(&mut window, 10, 5, 100 * MIB);
+        assert!(window.admits(4 * MIB, 2 * MIB));
+        window.on_overload();
+        assert_eq!(window.batch_bytes(3), WINDOW_BYTES_MIN);
+        assert!(!window.admits(WINDOW_BYTES_MIN, WINDOW_BYTES_MIN));
+        assert!(window.admits(0, MIB));
+    }
+}
