@@ -89,6 +89,7 @@ export class Core {
             seenTimestamp: 0n,
             link: 0n,
             maintenance: false,
+            usesDiskReserve: false,
             trace: undefined,
         };
     }

@@ -1936,24 +1936,25 @@ func (*PipelineReply_DeleteRange) isPipelineReply_Response() {}
 func (*PipelineReply_Increment) isPipelineReply_Response() {}
 
 type RequestHeader struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Keyspace      string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	ShardId       uint64                 `protobuf:"varint,3,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	TimeoutMs     uint32                 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	WrongNode     WrongNode              `protobuf:"varint,6,opt,name=wrong_node,json=wrongNode,proto3,enum=example.kv.internal.WrongNode" json:"wrong_node,omitempty"`
-	Session       *Session               `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	Hops          uint32                 `protobuf:"varint,8,opt,name=hops,proto3" json:"hops,omitempty"`
-	Began         uint64                 `protobuf:"varint,9,opt,name=began,proto3" json:"began,omitempty"`
-	Reserve       uint64                 `protobuf:"varint,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
-	SeenTimestamp uint64                 `protobuf:"varint,11,opt,name=seen_timestamp,json=seenTimestamp,proto3" json:"seen_timestamp,omitempty"`
-	Link          uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
-	Trace         *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
-	LeaseCaller   *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
-	Maintenance   bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Keyspace        string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	ShardId         uint64                 `protobuf:"varint,3,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
+	Epoch           uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	TimeoutMs       uint32                 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	WrongNode       WrongNode              `protobuf:"varint,6,opt,name=wrong_node,json=wrongNode,proto3,enum=example.kv.internal.WrongNode" json:"wrong_node,omitempty"`
+	Session         *Session               `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
+	Hops            uint32                 `protobuf:"varint,8,opt,name=hops,proto3" json:"hops,omitempty"`
+	Began           uint64                 `protobuf:"varint,9,opt,name=began,proto3" json:"began,omitempty"`
+	Reserve         uint64                 `protobuf:"varint,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
+	SeenTimestamp   uint64                 `protobuf:"varint,11,opt,name=seen_timestamp,json=seenTimestamp,proto3" json:"seen_timestamp,omitempty"`
+	Link            uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
+	Trace           *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
+	LeaseCaller     *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
+	Maintenance     bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	UsesDiskReserve bool                   `protobuf:"varint,16,opt,name=uses_disk_reserve,json=usesDiskReserve,proto3" json:"uses_disk_reserve,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RequestHeader) Reset() {
@@ -2087,6 +2088,13 @@ func (x *RequestHeader) GetLeaseCaller() *LeaseCaller {
 func (x *RequestHeader) GetMaintenance() bool {
 	if x != nil {
 		return x.Maintenance
+	}
+	return false
+}
+
+func (x *RequestHeader) GetUsesDiskReserve() bool {
+	if x != nil {
+		return x.UsesDiskReserve
 	}
 	return false
 }
@@ -3158,6 +3166,7 @@ type ScanRequest struct {
 	Pattern       []byte                 `protobuf:"bytes,9,opt,name=pattern,proto3" json:"pattern,omitempty"`
 	Reverse       bool                   `protobuf:"varint,10,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	CountOnly     bool                   `protobuf:"varint,11,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
+	PageBytes     *uint32                `protobuf:"varint,12,opt,name=page_bytes,json=pageBytes,proto3,oneof" json:"page_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3267,6 +3276,13 @@ func (x *ScanRequest) GetCountOnly() bool {
 		return x.CountOnly
 	}
 	return false
+}
+
+func (x *ScanRequest) GetPageBytes() uint32 {
+	if x != nil && x.PageBytes != nil {
+		return *x.PageBytes
+	}
+	return 0
 }
 
 type ParticipateRequest struct {
@@ -6102,7 +6118,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
 	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrementB\n" +
 	"\n" +
-	"\bresponse\"\xb0\x04\n" +
+	"\bresponse\"\xdc\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -6122,7 +6138,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04link\x18\f \x01(\x04R\x04link\x127\n" +
 	"\x05trace\x18\r \x01(\v2!.example.kv.internal.TraceContextR\x05trace\x12C\n" +
 	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\x12 \n" +
-	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\"\xeb\x01\n" +
+	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\x12*\n" +
+	"\x11uses_disk_reserve\x18\x10 \x01(\bR\x0fusesDiskReserve\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
@@ -6217,7 +6234,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"conditions\x12C\n" +
 	"\n" +
 	"operations\x18\x03 \x03(\v2#.example.kv.internal.WriteOperationR\n" +
-	"operations\"\xe4\x02\n" +
+	"operations\"\x97\x03\n" +
 	"\vScanRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -6231,7 +6248,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\areverse\x18\n" +
 	" \x01(\bR\areverse\x12\x1d\n" +
 	"\n" +
-	"count_only\x18\v \x01(\bR\tcountOnly\"\xfa\x04\n" +
+	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
+	"\n" +
+	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01B\r\n" +
+	"\v_page_bytes\"\xfa\x04\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -6772,6 +6792,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[24].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[45].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[63].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),

@@ -124,7 +124,7 @@ class Session(_message.Message):
     def __init__(self, client_id: _Optional[bytes] = ..., sequence: _Optional[int] = ..., lowest_unfinished: _Optional[int] = ...) -> None: ...
 
 class RequestHeader(_message.Message):
-    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance")
+    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance", "uses_disk_reserve")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +140,7 @@ class RequestHeader(_message.Message):
     TRACE_FIELD_NUMBER: _ClassVar[int]
     LEASE_CALLER_FIELD_NUMBER: _ClassVar[int]
     MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
+    USES_DISK_RESERVE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     keyspace: str
     shard_id: int
@@ -155,7 +156,8 @@ class RequestHeader(_message.Message):
     trace: TraceContext
     lease_caller: LeaseCaller
     maintenance: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ...) -> None: ...
+    uses_disk_reserve: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ..., uses_disk_reserve: _Optional[bool] = ...) -> None: ...
 
 class LeaseCaller(_message.Message):
     __slots__ = ("user", "name", "own", "own_or_unowned")
@@ -578,7 +580,7 @@ class TransactResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only")
+    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only", "page_bytes")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -590,6 +592,7 @@ class ScanRequest(_message.Message):
     PATTERN_FIELD_NUMBER: _ClassVar[int]
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    PAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     start: bytes
     end: bytes
@@ -601,7 +604,8 @@ class ScanRequest(_message.Message):
     pattern: bytes
     reverse: bool
     count_only: bool
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ...) -> None: ...
+    page_bytes: int
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ..., page_bytes: _Optional[int] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined")

@@ -54,6 +54,7 @@ export interface RequestHeader {
   link: bigint;
   trace: TraceContext | undefined;
   maintenance: boolean;
+  usesDiskReserve: boolean;
 }
 
 export interface TraceContext {
@@ -263,6 +264,7 @@ export interface ScanRequest {
   pattern: Buffer;
   reverse: boolean;
   countOnly: boolean;
+  pageBytes?: number | undefined;
 }
 
 export interface ScanResponse {
@@ -514,6 +516,7 @@ function createBaseRequestHeader(): RequestHeader {
     link: 0n,
     trace: undefined,
     maintenance: false,
+    usesDiskReserve: false,
   };
 }
 
@@ -578,6 +581,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
     }
     if (message.maintenance !== false) {
       writer.uint32(120).bool(message.maintenance);
+    }
+    if (message.usesDiskReserve !== false) {
+      writer.uint32(128).bool(message.usesDiskReserve);
     }
     return writer;
   },
@@ -705,6 +711,14 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             }
 
             message.maintenance = reader.bool();
+            continue;
+          }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.usesDiskReserve = reader.bool();
             continue;
           }
         }
@@ -3027,6 +3041,7 @@ function createBaseScanRequest(): ScanRequest {
     pattern: Buffer.alloc(0),
     reverse: false,
     countOnly: false,
+    pageBytes: undefined,
   };
 }
 
@@ -3064,6 +3079,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.countOnly !== false) {
       writer.uint32(88).bool(message.countOnly);
+    }
+    if (message.pageBytes !== undefined) {
+      writer.uint32(96).uint32(message.pageBytes);
     }
     return writer;
   },
@@ -3167,6 +3185,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             }
 
             message.countOnly = reader.bool();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.pageBytes = reader.uint32();
             continue;
           }
         }
