@@ -1,5 +1,8 @@
 //! Doctor's findings for a cluster with several faults at once, and for keyspaces with one replica.
 
+mod resources;
+mod webhook;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;

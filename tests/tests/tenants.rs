@@ -1,5 +1,7 @@
 //! Tenants: values that no file holds in the clear, limits over all nodes, and the end of all of it.
 
+mod rate_limits;
+
 use std::fs;
 use std::time::{Duration, Instant};
 

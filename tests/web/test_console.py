@@ -224,6 +224,30 @@ class Console(WithUsers):
         self.press("Preview")
         self.shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
 
+    def test_an_api_key_is_limited_and_a_webhook_is_tested(self) -> None:
+        key_id = self.rest("POST /v1/api-keys", {"user": "app", "note": "nightly report"})["id"]
+        self.addCleanup(self.rest, f"DELETE /v1/api-keys/{key_id}")
+        # Nothing listens on this port.
+        self.rest("PUT /v1/webhook", {"url": "http://127.0.0.1:1/hidden-path"})
+        self.addCleanup(self.rest, "DELETE /v1/webhook")
+        await_catalog(self.nodes)
+        self.log_in("ann", "users")
+        row = self.page.locator("tr", has_text=key_id)
+        self.press("Edit", row)
+        self.page.locator("dialog fieldset").get_by_label("Operations per second").fill("1500")
+        self.press("Preview")
+        self.apply()
+        expect(row).to_contain_text("1,500")
+        self.look("api-keys")
+        self.open("alerts")
+        self.shows("main", "Sending node")
+        self.assertNotIn("hidden-path", self.page.content())
+        self.look("webhook")
+        self.press("Send a test")
+        self.press("Preview")
+        self.press("Apply")
+        self.shows("dialog .notice", "cannot connect to the receiver")
+
     def test_a_collection_of_redis_is_shown_with_its_size_and_elements(self) -> None:
         kvctl(self.nodes, "keyspace", "create", "redis7")
         self.addCleanup(self.rest, "DELETE /v1/keyspaces/redis7?confirm=redis7")

@@ -1,0 +1,30 @@
+//! What a node reports about its resources and its disk, for doctor and the console's charts.
+
+use anyhow::{Context as _, Result, ensure};
+use kv_proto::pb::admin::v1::{GetActivityRequest, ListNodesRequest};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{http, wait};
+use kv_tier::HANG_TIMEOUT;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_has_the_sync_time_and_the_console_charts_resources() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().latest();
+    wait::until("a sample of the resources", HANG_TIMEOUT, || async {
+        client.put("key", "value").await?;
+        let nodes = admin.get_activity(GetActivityRequest::default()).await?.nodes;
+        let mut points = nodes.iter().flat_map(|node| &node.points);
+        ensure!(points.any(|point| point.cpu_millicores > 0 && point.resident_bytes > 0 && point.disk_used_bytes > 0));
+        Ok(())
+    })
+    .await?;
+    let listing = admin.list_nodes(ListNodesRequest {}).await?.nodes.pop().context("a node")?;
+    let storage = listing.status.and_then(|status| status.storage).context("the storage status")?;
+    ensure!(storage.log_sync_us > 0 && !storage.is_stalled, "{storage:?}");
+    let (_, page) = http::get(&cluster.node(1).http_address(), "/console/nodes").await?;
+    let chart = page.split("<figure").find(|chart| chart.contains("Resident memory")).context("the chart of memory")?;
+    ensure!(chart.contains("node 1") && chart.contains("h0"), "the chart has no line: {chart}");
+    cluster.finish().await
+}
