@@ -73,6 +73,8 @@ pub(super) struct Database {
     /// The id under which keys are reserved.
     pub(super) owner: u64,
     pub(super) large_round: Arc<LargeRoundClaim>,
+    /// Whether the round has only commands that need no storage, so that a nearly full disk accepts its writes.
+    pub(super) uses_disk_reserve: bool,
 }
 
 impl Redis {
@@ -114,6 +116,7 @@ impl Redis {
             cipher: self.shared().cipher(space.id.0)?,
             until,
             conflicts: 0,
+            uses_disk_reserve: false,
             owner,
             large_round: Arc::new(self.large_rounds.claim()),
         })
@@ -214,6 +217,7 @@ impl Database {
         let time_left = until.saturating_duration_since(Instant::now());
         RequestHeader {
             keyspace: self.name.clone(),
+            uses_disk_reserve: self.uses_disk_reserve,
             timeout_ms: time_left.clamp(RETRY_POLICY.backoff, ATTEMPT_TIMEOUT).as_millis() as u32,
             reserve: if self.conflicts > 0 { self.owner } else { 0 },
             ..RequestHeader::default()
@@ -253,6 +257,12 @@ impl Database {
             if matches!(error, ServiceError::Locked { shard, .. } if self.server.is_staging(shard)) {
                 // Wait for a large job, as a client of Redis would.
                 until = (Instant::now() + 2 * ATTEMPT_TIMEOUT).clamp(until, self.until + LARGE_JOB_TIMEOUT);
+            }
+            if let ServiceError::Overloaded { retry_after, .. } = error {
+                // Wait for flow control. The other half of the time lets the refusal reach the jobs' node, which queues
+                // them again.
+                let next_attempt = Instant::now() + retry_after + ATTEMPT_TIMEOUT;
+                until = until.max(next_attempt.min(self.until + LARGE_JOB_TIMEOUT / 2));
             }
             let time_left = until.saturating_duration_since(Instant::now());
             let Some(pause) = retry.after_failure(&error, time_left, renew_sequence) else {

@@ -227,7 +227,7 @@ impl Node for NodeAdapter {
                 .unwrap_or(1),
             memory: crate::node::status::resident_bytes(),
             memory_budget: shared.config.memory_budget(),
-            connections_max: shared.config.connection_limit(),
+            connections_max: shared.connection_limit(),
             slow: config.slow_request,
             notifications: config.redis_notifications,
         }

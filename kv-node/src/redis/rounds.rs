@@ -35,7 +35,7 @@ use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
 use super::threads::guard;
 use super::validation::validate_locally;
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
-use crate::errors::{deadline, internal, locked, no_time};
+use crate::errors::{deadline, internal, locked, no_time, overloaded};
 use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
@@ -60,7 +60,7 @@ enum RoundFailure {
     Conflict,
     /// A row could not be read.
     Unread,
-    /// The round is large, and must wait for other large rounds.
+    /// The round needs more memory than it has reserved.
     NotAdmitted,
     /// The keyspace does not accept writes.
     Closed(ServiceError),
@@ -118,14 +118,18 @@ impl Redis {
 
     async fn lead(self: Arc<Self>, queue_id: ShardQueueId) {
         let mut left = Vec::new();
+        // The time that a batch waited behind successful rounds does not count against it.
+        let mut until_min = None;
         loop {
             let mut capacity = 0..ROUND_JOB_BATCHES_MAX;
             let Some(mut taken) = self.job_batches.next(queue_id, left, |_| capacity.next().is_some()) else { return };
             taken.retain(|waiting| !waiting.answers.is_closed());
             left = Vec::new();
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
+            let until = until_min.map_or(until, |until_min| until.max(until_min));
             let answered =
                 self.round(queue_id, taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect(), until).await;
+            until_min = answered.is_ok().then(|| Instant::now() + COMMAND_TIMEOUT);
             let mut taken = taken.into_iter();
             match answered {
                 Ok(all) => all.into_iter().zip(&mut taken).for_each(|(own, one)| drop(one.answers.send(Ok(own)))),
@@ -145,6 +149,8 @@ impl Redis {
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
         let mut database = self.open(queue_id.database, until).await?;
         let mut context = self.context(queue_id, &database);
+        // The other half of the time is for the round itself.
+        let memory_until = began + LARGE_JOB_TIMEOUT / 2;
         let mut misses = 0;
         loop {
             let local = self.local(queue_id)?;
@@ -157,16 +163,19 @@ impl Redis {
                 Err(RoundFailure::Conflict) => database.conflicts += 1,
                 Err(RoundFailure::Unread) => {}
                 Err(RoundFailure::NotAdmitted) => {
-                    // The other half of the time is for the round itself.
-                    database.large_round.acquire(LARGE_JOB_TIMEOUT / 2).await;
+                    if !database.large_round.acquire(memory_until).await {
+                        return Err(overloaded("the node's memory for large Redis commands and scripts"));
+                    }
                     until += began.elapsed();
                     database.until = until;
                     began = Instant::now();
                     continue;
                 }
                 // Retry with writes refused, so that reads still succeed. A repeated batch fails anyway, because it
-                // must write its deduplication row.
-                Err(RoundFailure::Closed(why)) if context.refusal.is_none() => {
+                // must write its deduplication row. A nearly full disk is first tried with the writes that shrink values.
+                Err(RoundFailure::Closed(why)) if context.refusal.is_none() || context.allows_removal => {
+                    context.allows_removal = context.refusal.is_none() && matches!(why, ServiceError::ReadOnly { .. });
+                    database.uses_disk_reserve = context.allows_removal;
                     context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
                 }
                 // For example, the batch spans too many shards. Running one job at a time isolates the job that caused
