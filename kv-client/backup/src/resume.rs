@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use kv_client::latest::pause_for_disk_space;
 use kv_client::{CasResult, Client, Timestamp};
 use kv_proto::bookmark::{MAGIC, RESTORE_MARKER_KEY};
 use serde::{Deserialize, Serialize};
@@ -182,7 +183,14 @@ impl<'a> Markers<'a> {
                 (Some(version), Some(marker)) => row.expect_version(version).set(marker.encode()),
                 (Some(version), None) => row.expect_version(version).delete(),
             };
-            match write.timeout(MARKER_TIMEOUT).await.doing(|| format!("record the restore in keyspace {name}"))? {
+            let written = write.timeout(MARKER_TIMEOUT).await;
+            if let Err(error) = &written
+                && pause_for_disk_space(error).await
+            {
+                self.versions.extend(known.map(|version| (name.to_owned(), version)));
+                continue;
+            }
+            match written.doing(|| format!("record the restore in keyspace {name}"))? {
                 CasResult::Applied { version } => {
                     self.versions.extend(marker.map(|_| (name.to_owned(), version)));
                     return Ok(());

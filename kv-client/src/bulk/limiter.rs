@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::window::{WINDOW_BYTES_MIN, Window};
 use crate::connection::{CallError, ConnectionError};
 use crate::error::{Error, Result};
+use crate::maintenance::pause_for_disk_space;
 use crate::service_error::ServiceError;
 
 /// What each entry counts in addition to its key and value, so that batches of tiny entries adapt to a slow CPU too.
@@ -245,6 +246,9 @@ impl Permit<'_> {
 
     /// Records a failure. Returns after a pause if the request should be repeated, and otherwise returns the error.
     pub(super) async fn fail(self, error: Error) -> Result<()> {
+        if pause_for_disk_space(&error).await {
+            return Ok(());
+        }
         let Some(backoff) = self.backoff(&error) else { return Err(error) };
         tracing::debug!(%error, "repeating a bulk request");
         sleep(backoff).await;

@@ -1,7 +1,7 @@
 //! Calls the implementation of a parsed command, and stops it when a signal arrives.
 
 use clap::CommandFactory as _;
-use kv_client::latest::as_maintenance;
+use kv_client::latest::{as_maintenance, waiting_for_disk_space};
 
 use crate::cli::args::{Cli, Command};
 use crate::commands::backup::BackupCommand;
@@ -29,7 +29,11 @@ impl Context {
                 | Command::Doctor(_)
                 | Command::Debug(_)
         );
+        let waits_for_disks = matches!(command, Command::Import(_) | Command::Backup(BackupCommand::Restore(_)));
+        let output = self.output;
+        let report = move |error: &kv_client::Error| output.warn(&format!("waiting for disk space: {error}"));
         let work = Box::pin(self.command(command));
+        let work = async { if waits_for_disks { waiting_for_disk_space(report, work).await } else { work.await } };
         let work = self.traced(async { if is_maintenance { as_maintenance(work).await } else { work.await } });
         // These commands handle signals themselves: bench cleans up, watch prints its position, and locks and consumer
         // parts are released.
