@@ -36,8 +36,12 @@ use crate::write::{Writer, Written};
 /// The number of files that are restored concurrently.
 const CONCURRENT_PARTS: usize = 2;
 
-/// How long the shards of a new keyspace may take to elect leaders.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request to create a keyspace is repeated while its outcome is unknown.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the shards of a new keyspace may take to elect leaders. A node creates its replicas one after another, and
+/// each needs several disk syncs.
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -464,7 +468,7 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
     let admin = client.admin().latest().copying();
     let request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) };
-    let until = Instant::now() + READY_TIMEOUT;
+    let until = Instant::now() + CREATE_TIMEOUT;
     let mut may_exist = false;
     // If a node fails before it responds, the next attempt shows whether it created the keyspace.
     while let Err(error) = admin.create_keyspace(request.clone()).await {

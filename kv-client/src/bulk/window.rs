@@ -3,8 +3,10 @@
 //!
 //! The control is delay-based, as in TCP Vegas and LEDBAT. The lowest latency seen is the *base*, which smaller
 //! requests cannot reduce: round trips and disk syncs. The rest of a latency is the *delay*, which is taken to be
-//! proportional to the bytes in flight. The window is the number of bytes whose delay is the base plus half a second.
-//! For example, with a base of 100 ms, a response after 400 ms with 150 KiB in flight gives a window of 300 KiB.
+//! proportional to the bytes in flight. The window is the number of bytes whose delay is half a second plus the
+//! *jitter*: a write may wait for running syncs before its own, so a delay of a few bases says nothing about size. For
+//! example, with a base of 40 ms and a jitter of 100 ms, a response after 340 ms with 150 KiB in flight gives a window
+//! of 300 KiB.
 //!
 //! Invariants: the window is at least [`WINDOW_BYTES_MIN`], and at most quadruples per round trip.
 //!
@@ -18,8 +20,13 @@ pub(super) const WINDOW_BYTES_MIN: usize = 32 << 10;
 /// Four round trips take the window from its minimum to 8 MiB.
 pub(super) const GROWTH_MAX: usize = 4;
 
-/// The delay that is accepted in addition to the base. A keepalive ping waits behind the data, and has one second. The
-/// base itself is accepted too, because a write may wait for a running sync before its own.
+/// The window still grows this much while the delay is within the jitter.
+const GROWTH_WITHIN_JITTER: usize = 2;
+
+/// The jitter as a multiple of the base. On a slow disk, a write to several shards takes one to three syncs.
+const JITTER_PER_BASE: f64 = 2.5;
+
+/// The delay that is accepted in addition to the jitter. A keepalive ping waits behind the data, and has one second.
 const DELAY_TARGET: Duration = Duration::from_millis(500);
 
 /// The window shrinks after this many late responses in a row. A single one may be due to an election.
@@ -64,12 +71,15 @@ impl Window {
         self.peak_latency = latency.max(self.peak_latency * 7 / 8);
         self.base = self.base.min(latency);
         let delay = latency - self.base;
-        let accepted = self.base + DELAY_TARGET;
+        let jitter = self.base.mul_f64(JITTER_PER_BASE);
+        let accepted = jitter + DELAY_TARGET;
         let fitting = in_flight as u128 * accepted.as_micros() / delay.as_micros().max(1);
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
         if delay <= accepted {
             self.late_responses = 0;
-            self.bytes = self.bytes.max(fitting.min(in_flight.min(self.bytes) * GROWTH_MAX));
+            let used = in_flight.min(self.bytes);
+            let least = if delay <= jitter { used * GROWTH_WITHIN_JITTER } else { 0 };
+            self.bytes = self.bytes.max(fitting.clamp(least, used * GROWTH_MAX));
             return;
         }
         self.late_responses += 1;
@@ -121,6 +131,16 @@ mod tests {
     }
 
     #[test]
+    fn the_window_grows_when_writes_wait_for_more_syncs_than_the_first_did() {
+        for later_ms in [4100, 6100] {
+            let mut window = Window::default();
+            run(&mut window, 1, 2000, 100 * MIB);
+            let rounds = run(&mut window, 7, later_ms, 100 * MIB);
+            assert_eq!(rounds[6].0, JOB_BYTES_MAX, "{rounds:?}");
+        }
+    }
+
+    #[test]
     fn a_slow_link_stays_busy_and_no_request_takes_a_second() {
         let rounds = run(&mut Window::default(), 50, 20, 500_000);
         assert!(rounds.iter().all(|(_, latency)| *latency < Duration::from_secs(1)), "{rounds:?}");
@@ -149,7 +169,7 @@ mod tests {
     #[test]
     fn occasional_late_responses_do_not_shrink_the_window() {
         let mut window = Window::default();
-        for fixed_ms in [2000, 8000, 8000].repeat(5) {
+        for fixed_ms in [2000, 12_000, 12_000].repeat(5) {
             run(&mut window, 1, fixed_ms, 100 * MIB);
         }
         assert!(window.batch_bytes(1) >= JOB_BYTES_MAX);
