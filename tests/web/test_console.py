@@ -244,7 +244,6 @@ class Console(WithUsers):
         self.assertNotIn("hidden-path", self.page.content())
         self.look("webhook")
         self.press("Send a test")
-        self.press("Preview")
         self.press("Apply")
         self.shows("dialog .notice", "cannot connect to the receiver")
 
