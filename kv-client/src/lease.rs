@@ -81,7 +81,7 @@ impl KeepAlive {
         let error = Arc::new(Mutex::new(None));
         let last_error = Arc::clone(&error);
         scope.core.pool.spawn(async move {
-            stopped.run_until_cancelled(keep(&own, &key, ttl, &lasts, &last_error)).await;
+            stopped.run_until_cancelled(keep(&own, &key, ttl, sent, &lasts, &last_error)).await;
         });
         Self { until, error, _renewing: stop.drop_guard() }
     }
@@ -125,10 +125,11 @@ async fn keep(
     scope: &Arc<Scope>,
     key: &Bytes,
     ttl: Duration,
+    created: Instant,
     lasts: &watch::Sender<Option<Instant>>,
     error: &Mutex<Option<Error>>,
 ) {
-    let mut next = Instant::now() + ttl / RENEWALS;
+    let mut next = created + ttl / RENEWALS;
     loop {
         sleep_until(next).await;
         let sent = Instant::now();
