@@ -12,7 +12,7 @@ import os
 import subprocess
 import threading
 import unittest
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -153,13 +153,14 @@ def driver(language: str) -> Driver:
 
 
 @contextmanager
-def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
+def cluster(*arguments: str, closed: bool = False, variables: Mapping[str, str] | None = None) -> Iterator[list[Node]]:
     """Three nodes. A secure cluster can run beside one without authentication."""
 
     def make(folder: Path) -> list[Node]:
         hosts = [f"{NET}.{2 if closed else 1}{number}" for number in range(3)]
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
+        env |= variables or {}
         common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
         return [plain(host, folder, [*common, *arguments], env) for host in hosts]
 

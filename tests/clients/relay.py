@@ -1,15 +1,26 @@
-"""A TCP relay in front of a node, which can lose the node's replies."""
+"""A TCP relay in front of a node, which can lose the node's replies or act as a slow link."""
 
 import socket
 import threading
+import time
 from contextlib import suppress
+
+# Small, so that a limited rate is even.
+PIECE_BYTES = 16 << 10
 
 
 class Relay:
     """Forwards connections until it is closed."""
 
-    def __init__(self, host: str, target_port: int) -> None:
-        """Listens on a free port of the node's host."""
+    def __init__(self, host: str, target_port: int, bytes_per_second: int = 0, setup_seconds: float = 0) -> None:
+        """Listens on a free port of the node's host.
+
+        Each connection gets the rate in each direction, and is silent for the setup time at first.
+        """
+        self.bytes_per_second = bytes_per_second
+        self._setup_seconds = setup_seconds
+        self._frozen: set[socket.socket] = set()
+        self._forwarded: dict[socket.socket, int] = {}
         self._target = (host, target_port)
         self._listener = socket.create_server((host, 0))
         self._sockets: list[socket.socket] = []
@@ -25,6 +36,18 @@ class Relay:
     def drop_replies_from(self, trigger: bytes) -> None:
         """Calls `drop_replies` once, before forwarding the first plaintext request that contains these bytes."""
         self._trigger = trigger
+
+    def freeze(self) -> None:
+        """The open connections stop forwarding, but stay open. New connections work."""
+        self._frozen = set(self._sockets)
+
+    def connections(self) -> int:
+        """The number of connections that were accepted since the last `reset`."""
+        return len(self._sockets) // 2
+
+    def forwarded_bytes(self) -> int:
+        """The bytes of all connections, in both directions."""
+        return sum(self._forwarded.copy().values())
 
     def reset(self) -> None:
         """Breaks the open connections, and forwards new ones in both directions."""
@@ -55,7 +78,13 @@ class Relay:
     def _forward(self, source: socket.socket, sink: socket.socket, is_reply: bool) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := source.recv(1 << 16):
+            time.sleep(self._setup_seconds)
+            while data := source.recv(PIECE_BYTES):
+                if source in self._frozen:
+                    return
+                self._forwarded[source] = self._forwarded.get(source, 0) + len(data)
+                if self.bytes_per_second:
+                    time.sleep(len(data) / self.bytes_per_second)
                 if not is_reply and (trigger := self._trigger) is not None and trigger in data:
                     self._trigger = None
                     self.drop_replies()

@@ -5,12 +5,13 @@ import threading
 import time
 import unittest
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 from containers import WITHIN_SECONDS
 from drivers import Handle, each, fresh, nodes
 from ports import GRPC_PORT
+from relay import Relay
 from tiers import long_tier
 
 # More than two attempts to connect get by default.
@@ -55,6 +56,18 @@ def refusing_endpoint() -> Iterator[str]:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{deaf.getsockname()[1]}"
+
+
+class SlowSetup(unittest.TestCase):
+    """Every connection takes longer to open than the first attempt allows."""
+
+    @each
+    def test_the_connect_timeout_grows_until_a_connection_opens(self, kv: Handle) -> None:
+        with closing(Relay(nodes()[0].host, GRPC_PORT, setup_seconds=0.4)) as relay:
+            limits = {"timeout_ms": TIMEOUT_SECONDS * 1000, "connect_timeout_ms": 200}
+            client = Handle(kv.language).make("connect", endpoints=[relay.address], **limits)
+            self.assertEqual(client.made, kv.made)
+            client.ask("close")
 
 
 @long_tier("clients keep their default timeouts, and a refusal must come in time")
