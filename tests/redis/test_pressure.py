@@ -50,6 +50,7 @@ class Pressure(unittest.TestCase):
             slow.read()
             self.assertEqual(ask_together(clients, "SET", "k", bytes(800_000)), [OK] * len(clients))
 
+    @long_tier("transfers most of a gigabyte")
     def test_unread_replies_stay_within_the_budget(self) -> None:
         with cluster() as nodes, ExitStack() as stack:
             server, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(61))
@@ -66,6 +67,7 @@ class Pressure(unittest.TestCase):
                 self.assertTrue(all(pool.map(lambda client: client.read().text == value, clients)))
             self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)
 
+    @long_tier("creates eight databases, and allocates a gigabyte")
     def test_concurrent_scripts_stay_within_the_budget(self) -> None:
         with cluster() as nodes, ExitStack() as stack:
             clients = [stack.enter_context(connect(nodes[0])) for _ in range(8)]

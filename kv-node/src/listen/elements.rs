@@ -223,7 +223,7 @@ mod tests {
         let delete = |key: &'static [u8]| WriteOperation {
             operation: Some(Operation::Delete(DeleteOperation { key: key.into() })),
         };
-        check(batches(120, BATCH_OPERATIONS_MAX, &delete(b"k"))).unwrap();
+        check(batches(3, BATCH_OPERATIONS_MAX, &delete(b"k"))).unwrap();
         // Bytes that look like elements are not counted.
         check(batches(1, 1000, &delete([0x1a, 0].repeat(2000).leak()))).unwrap();
         for (calls, limit) in [

@@ -1,5 +1,5 @@
-//! Limits the memory held by large HTTP bodies: requests that are still arriving, their parsed form, and responses that
-//! the client has not read yet.
+//! Limits the memory held by large HTTP bodies: requests that are still arriving, and responses that the client has not
+//! read yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
 
 use crate::problem::Problem;
 
@@ -45,12 +44,6 @@ impl Budget {
             }
             .into()
         })
-    }
-
-    /// Like [`Self::take`], but waits until `deadline`. The caller must hold no other part of this budget.
-    pub(crate) async fn wait_for(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Problem> {
-        let permit = Arc::clone(&self.0).acquire_many_owned(bytes.min(BYTES_MIN) as u32);
-        if let Ok(Ok(permit)) = timeout_at(deadline, permit).await { Ok(permit) } else { self.take(bytes) }
     }
 
     /// Charges a response body to the budget until it has been sent.

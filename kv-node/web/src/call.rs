@@ -78,8 +78,6 @@ pub struct ActionAttempt;
 pub(crate) struct Shared {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) bodies: Budget,
-    /// For the parsed form of large JSON bodies.
-    pub(crate) documents: Budget,
     pub(crate) answers: Budget,
     pub(crate) barriers: Barriers,
     /// Counts the administrative changes made through this node. Each one invalidates cached cluster state.
@@ -92,7 +90,6 @@ impl Shared {
         Self {
             node,
             bodies: Budget::new(budget),
-            documents: Budget::new(budget),
             answers: Budget::new(budget),
             barriers: Barriers::default(),
             changes: AtomicU64::new(0),

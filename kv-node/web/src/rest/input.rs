@@ -24,29 +24,21 @@ use crate::url;
 const BODY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Limits the number of JSON values, which take more memory parsed than as text. The largest transaction has fewer.
 const ITEMS_MAX: usize = 24 * BATCH_OPERATIONS_MAX;
-/// The memory of a parsed JSON value. An object with one field takes this much.
-const ITEM_BYTES: usize = 640;
 /// Headers that make a write safe. A route that does not support one must refuse the request.
 const SAFEGUARDS: [&str; 3] = ["If-Match", "If-None-Match", "Idempotency-Key"];
 
-/// Returns the request's fields, and the reservations for the body and its parsed form.
+/// Returns the request's fields, and the body's reservation in the memory budget.
 pub(super) async fn gather(
     call: &mut Call,
     route: &Route,
     named: Vec<(String, Vec<u8>)>,
     body: Body,
-) -> RestResult<(Value, [Option<OwnedSemaphorePermit>; 2])> {
+) -> RestResult<(Value, Option<OwnedSemaphorePermit>)> {
     let began = Instant::now();
     let late = |_| Reason::BodyLate.with(format!("the request body was not received within {BODY_TIMEOUT:?}"));
     let (body, held) = timeout(BODY_TIMEOUT, read(call, body)).await.map_err(late)??;
     call.deadline += began.elapsed();
     check_safeguards(call, route)?;
-    let is_large_json = held.is_some() && media_type(call).as_deref() == Some("application/json");
-    let parsed = if is_large_json {
-        Some(call.shared.documents.wait_for(items(&body).saturating_mul(ITEM_BYTES), call.deadline).await?)
-    } else {
-        None
-    };
     let mut fields = of_body(call, route, body)?;
     for (name, bytes) in named.into_iter().chain(url::query(&call.head.uri)) {
         add(&mut fields, route, name, &bytes)?;
@@ -65,7 +57,7 @@ pub(super) async fn gather(
     if call.is_dry && route.kind != Kind::Previewed {
         return Err(invalid("dry_run", "is not supported by this route, so nothing was done: retry without it"));
     }
-    Ok((fields.into(), [held, parsed]))
+    Ok((fields.into(), held))
 }
 
 fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
@@ -112,10 +104,6 @@ async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedS
     Ok((bytes, held))
 }
 
-fn media_type(call: &Call) -> Option<String> {
-    call.header("content-type").and_then(|text| text.split(';').next()).map(|kind| kind.trim().to_lowercase())
-}
-
 /// Parses the body. Form and plain-text bodies are refused, because any web page can make a browser send them without a
 /// CORS preflight.
 fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> RestResult<Map<String, Value>> {
@@ -124,7 +112,8 @@ fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> RestResult<Map<Stri
             Reason::MediaType.with("compressed bodies are not supported: send the request without Content-Encoding")
         );
     }
-    let kind = media_type(call);
+    let kind =
+        call.header("content-type").and_then(|text| text.split(';').next()).map(|kind| kind.trim().to_lowercase());
     match kind.as_deref() {
         Some("application/json") if !body.is_empty() => return object(&body),
         Some("application/octet-stream") | None if route.accepts_raw_body && (kind.is_some() || !body.is_empty()) => {
