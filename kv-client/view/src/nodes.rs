@@ -1,6 +1,8 @@
 //! JSON documents for nodes: their records in the cluster's metadata (the catalog) and the status that they report.
 
-use kv_proto::pb::admin::v1::{DiskForecast, Node, NodeListing, NodeState, NodeStatus, PeerStatus, ReplicaStatus};
+use kv_proto::pb::admin::v1::{
+    DiskForecast, Node, NodeListing, NodeState, NodeStatus, PeerStatus, ReplicaStatus, StorageStatus,
+};
 
 use crate::document::document;
 use crate::human;
@@ -32,6 +34,19 @@ pub fn forecast(status: &NodeStatus) -> String {
         Some((Some(least), Some(most))) if least == most => format!("full in {}", human::count(most as usize, "day")),
         Some((Some(least), Some(most))) => format!("full in {least} to {most} days"),
     }
+}
+
+/// Describes the backlog of compactions, and its effect on writes.
+pub fn compactions(storage: &StorageStatus) -> String {
+    let paced = |writes: &str, rate: u64| format!("; {writes} are paced to {}/s", human::size(rate));
+    let effect = match (storage.paced_bytes_per_second, storage.bulk_bytes_per_second) {
+        _ if storage.is_stalled => "; RocksDB delays or stops all writes".to_owned(),
+        (0, 0) => String::new(),
+        (0, bulk) => paced("only bulk writes", bulk),
+        (regular, _) => paced("writes", regular),
+    };
+    let files = human::count(usize::try_from(storage.level0_files).unwrap_or(usize::MAX), "file");
+    format!("{} to rewrite, {files} in level 0{effect}", human::size(storage.compaction_debt_bytes))
 }
 
 /// Describes how much of its space for data a memory node uses.
@@ -94,6 +109,21 @@ document! {
         peers: Vec<PeerView> = status.peers.iter().map(PeerView::of).collect(),
     }.optional {
         disk_forecast: ForecastView = status.disk_forecast.map(ForecastView::of),
+        storage: StorageView = status.storage.as_ref().map(StorageView::of),
+    }
+
+    /// How well a node's disk keeps up with its writes.
+    StorageView(storage: &StorageStatus) {
+        /// The median duration of the log's last syncs, or the duration of a sync that hangs.
+        log_sync_us: u64 = storage.log_sync_us,
+        level0_files: u64 = storage.level0_files,
+        compaction_debt_bytes: u64 = storage.compaction_debt_bytes,
+        /// The rate to which flow control paces regular writes; 0 if it does not.
+        paced_bytes_per_second: u64 = storage.paced_bytes_per_second,
+        /// The same for imports, restores and range deletions.
+        bulk_bytes_per_second: u64 = storage.bulk_bytes_per_second,
+        /// Whether RocksDB itself delays or stops writes.
+        stalled: bool = storage.is_stalled,
     }
 
     /// The days until a disk refuses writes at its recent growth rate; null means never.

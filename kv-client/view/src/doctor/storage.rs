@@ -33,21 +33,16 @@ fn slow_disk(id: u64, name: &str, storage: &StorageStatus) -> Option<Finding> {
 }
 
 fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
-    let paced = |writes: &str, rate: u64| format!("{writes} are paced to {}/s", human::size(rate));
-    let (severity, problem, effect) = if storage.is_stalled {
-        (Severity::Critical, "writes-stalled", "RocksDB delays or stops all its writes".to_owned())
+    let (severity, problem) = if storage.is_stalled {
+        (Severity::Critical, "writes-stalled")
     } else if storage.paced_bytes_per_second > 0 {
-        (Severity::Warning, "writes-paced", paced("writes", storage.paced_bytes_per_second))
+        (Severity::Warning, "writes-paced")
     } else if storage.bulk_bytes_per_second > 0 {
-        (Severity::Note, "writes-paced", paced("only bulk writes", storage.bulk_bytes_per_second))
+        (Severity::Note, "writes-paced")
     } else {
         return None;
     };
-    let what = format!(
-        "the flushes or compactions of {name} are behind, with {} to rewrite and {} in level 0: {effect}",
-        human::size(storage.compaction_debt_bytes),
-        human::count(usize::try_from(storage.level0_files).unwrap_or(usize::MAX), "file"),
-    );
+    let what = format!("the flushes or compactions of {name} are behind: {}", crate::nodes::compactions(storage));
     let found = finding(severity, problem, "", what)
         .help("this ends by itself after a bulk load; otherwise find the busiest shards", "kvctl shard top")
         .help("limit a client that writes too much", "kvctl user update NAME --ops N")
@@ -91,8 +86,8 @@ mod tests {
         let stalled = StorageStatus { is_stalled: true, ..paced };
         for (storage, start, part) in [
             (slow, "warning disk-slow node 2", "takes 500ms to sync"),
-            (bulk, "note writes-paced node 2", "14 files in level 0: only bulk writes are paced to 1"),
-            (paced, "warning writes-paced node 2", ": writes are paced to 2"),
+            (bulk, "note writes-paced node 2", "14 files in level 0; only bulk writes are paced to 1"),
+            (paced, "warning writes-paced node 2", "; writes are paced to 2"),
             (stalled, "critical writes-stalled node 2", "RocksDB delays or stops"),
         ] {
             let found = found(Some(storage));

@@ -85,6 +85,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form> {
     let name = context.text("id");
     let path = format!("/v1/{noun}s/{}", url::encode(name));
+    let title = if noun == "api-key" { "API key" } else { noun };
     let new = || {
         Form::new(
             format!("New {noun}"),
@@ -95,13 +96,13 @@ pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form
     };
     let edit = || {
         Form::new(
-            format!("Edit {noun} {name}"),
+            format!("Edit {title} {name}"),
             format!("PATCH {path}"),
             "The change applies immediately, including to open connections.",
         )
     };
     let delete =
-        |description| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), description).irreversible();
+        |description| Form::new(format!("Delete {title} {name}"), format!("DELETE {path}"), description).irreversible();
     let password =
         |hint| html! { input type="password" name="password" autocomplete="new-password" placeholder=(hint); };
     let rate = |form: Form, hint| form.number("Operations per second", "operations_per_second", hint);

@@ -96,7 +96,13 @@ pub(crate) fn describe(listing: &NodeListing, style: Style) -> String {
     ];
     match &listing.status {
         None => facts.push(("Unreachable", listing.unreachable_reason.clone(), Tone::Bad)),
-        Some(status) => facts.extend(status_facts(status)),
+        Some(status) => {
+            facts.extend(status_facts(status));
+            if let Some(storage) = &status.storage {
+                facts.push(("Log sync", human::micros(storage.log_sync_us), Tone::Plain));
+                facts.push(("Compaction", kv_view::nodes::compactions(storage), Tone::Plain));
+            }
+        }
     }
     let mut text = output::facts(&facts, style);
     if let Some(status) = listing.status.as_ref().filter(|status| !status.replicas.is_empty()) {
