@@ -36,7 +36,8 @@ class Pressure(unittest.TestCase):
             create_database(bulk)
             lead(nodes, nodes[1])
             script = "while os.clock() < 0.2 do end return redis.call('INCR', KEYS[1])"
-            bulk.send(["PING"], *[["EVAL", script, 1, "n"]] * 60)
+            command: list[Word] = ["EVAL", script, 1, "n"]
+            bulk.send(["PING"], *[command] * 60)
             bulk.read()
             self.assertEqual(bulk.read(), number(1))
             self.assertEqual(other.ask_all([["MULTI"], ["INCR", "n"], ["EXEC"]])[-1].items, (number(61),))
