@@ -417,6 +417,12 @@ impl ServiceError {
         Self::Overloaded { queue: format!("{QUOTA_PREFIX}{message})"), retry_after }
     }
 
+    /// Returns whether the node itself is overloaded, as opposed to a client that has exceeded its own limit.
+    #[must_use]
+    pub fn is_node_overload(&self) -> bool {
+        matches!(self, Self::Overloaded { queue, .. } if !queue.starts_with(QUOTA_PREFIX))
+    }
+
     /// Attaches a cause to this error.
     #[must_use]
     pub fn because(self, cause: impl Into<String>) -> Explained {

@@ -40,7 +40,7 @@ fn header() -> Option<pb::ResponseHeader> {
 /// In a message of its own on a pipelined stream.
 fn alone(response: pb::pipeline_reply::Response) -> usize {
     let replies = vec![pb::PipelineReply { id: u64::MAX, response: Some(response) }];
-    pb::PipelineResponse { replies }.encoded_len()
+    pb::PipelineResponse { replies, calls_max: u32::MAX }.encoded_len()
 }
 
 #[test]

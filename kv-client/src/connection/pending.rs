@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kv_proto::errors::{Explained, ServiceError};
-use kv_proto::pb::v1::{PipelineCall, PipelineReply, pipeline_reply};
+use kv_proto::pb::v1::{PipelineCall, PipelineResponse, pipeline_reply};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -20,6 +20,12 @@ use tonic::Code;
 use super::error::{CallFailure, ConnectionError};
 
 pub(super) type CallResult = Result<pipeline_reply::Response, CallFailure>;
+
+/// How long the window of an overloaded node applies, unless another response renews it.
+const WINDOW_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The delay before a write that did not fit into the window is tried again.
+const WINDOW_RETRY: Duration = Duration::from_millis(50);
 
 /// Why a stream ended.
 #[derive(Clone, Debug)]
@@ -72,6 +78,8 @@ struct State {
     /// When the reader next checks for timeouts: no later than the earliest deadline.
     next_timeout: Option<Instant>,
     closed: Option<Closed>,
+    /// The number of unanswered calls from which writes are held back, and until when.
+    window: Option<(usize, Instant)>,
 }
 
 /// The unanswered calls of one stream.
@@ -100,13 +108,19 @@ impl Calls {
     pub(super) fn enter(
         &self,
         id: u64,
+        is_write: bool,
         deadline: CallDeadline,
         answer: oneshot::Sender<CallResult>,
-    ) -> Result<(), ConnectionError> {
+    ) -> Result<(), CallFailure> {
         let is_first = {
             let mut state = self.state.lock();
             if let Some(closed) = &state.closed {
-                return Err(self.lost(closed, false));
+                return Err(self.lost(closed, false).into());
+            }
+            let is_full = |(calls_max, until)| state.waiting.len() >= calls_max && Instant::now() < until;
+            if is_write && state.window.is_some_and(is_full) {
+                let queue = format!("the window of requests that the node at {} allows", self.address);
+                return Err(ServiceError::Overloaded { queue, retry_after: WINDOW_RETRY }.into());
             }
             let progress = self.progress.load(Ordering::Relaxed);
             state.waiting.insert(id, PendingCall { sent: false, deadline, progress, answer });
@@ -142,7 +156,7 @@ impl Calls {
         });
     }
 
-    pub(super) fn complete(&self, replies: Vec<PipelineReply>) {
+    pub(super) fn complete(&self, PipelineResponse { replies, calls_max }: PipelineResponse) {
         if replies.is_empty() {
             // A receipt: the node is receiving this client's requests.
             self.progress.fetch_add(1, Ordering::Relaxed);
@@ -150,6 +164,9 @@ impl Calls {
         let mut answers = Vec::with_capacity(replies.len());
         {
             let mut state = self.state.lock();
+            if !replies.is_empty() {
+                state.window = (calls_max > 0).then(|| (calls_max as usize, Instant::now() + WINDOW_LIFETIME));
+            }
             for reply in replies {
                 if let Some(waiting) = state.waiting.remove(&reply.id) {
                     answers.push((waiting.answer, reply.response));
@@ -227,7 +244,28 @@ fn to_answer(response: Option<pipeline_reply::Response>) -> CallResult {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::v1::PipelineReply;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_window_holds_back_writes_until_it_is_lifted_or_expires() {
+        let calls = Calls::new(Arc::from("nowhere"), Arc::default());
+        let enter = |id, is_write| calls.enter(id, is_write, Instant::now().into(), oneshot::channel().0).is_ok();
+        let reply = |id, calls_max| {
+            calls.complete(PipelineResponse { replies: vec![PipelineReply { id, response: None }], calls_max });
+        };
+        assert!((1..=3).all(|id| enter(id, true)));
+        reply(1, 3);
+        assert!(enter(4, true) && !enter(5, true) && enter(5, false));
+        calls.complete(PipelineResponse::default());
+        assert!(!enter(6, true), "a receipt carries no window");
+        reply(2, 0);
+        assert!(enter(6, true));
+        reply(3, 2);
+        tokio::time::advance(WINDOW_LIFETIME).await;
+        assert!(enter(7, true));
+    }
 
     #[tokio::test]
     async fn progress_extends_a_call_up_to_its_limit_and_silence_ends_it() {
@@ -237,11 +275,11 @@ mod tests {
         let [mut short, mut long] = [(1, 5), (2, 60)].map(|(id, limit)| {
             let (sender, answer) = oneshot::channel();
             let deadline = CallDeadline { at: at(2), extension: Duration::from_secs(2), limit: at(limit) };
-            calls.enter(id, deadline, sender).unwrap();
+            calls.enter(id, false, deadline, sender).unwrap();
             answer
         });
         for (now, next) in [(2, 4), (4, 5), (5, 6), (6, 8)] {
-            calls.complete(Vec::new());
+            calls.complete(PipelineResponse::default());
             assert_eq!(calls.expire(at(now)), Some(at(next)));
         }
         assert!(short.try_recv().unwrap().is_err() && long.try_recv().is_err());

@@ -285,7 +285,11 @@ impl Link {
             }
         }
         let (sender, answer) = oneshot::channel();
-        self.calls.enter(id, deadline, sender)?;
+        // The steps of a transaction that another node coordinates release locks.
+        let request =
+            queued.call.request.as_mut().filter(|request| !matches!(request, pipeline_call::Request::Participate(_)));
+        let is_write = request.and_then(header_mut).is_some_and(|header| header.session.is_some());
+        self.calls.enter(id, is_write, deadline, sender)?;
         let give_up = CancelGuard { calls: &self.calls, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
@@ -370,7 +374,7 @@ impl Reader {
         loop {
             match self.replies.message().await {
                 Ok(Some(response)) => {
-                    self.calls.complete(response.replies);
+                    self.calls.complete(response);
                     // Yield, so that deadlines are enforced while messages arrive continuously.
                     tokio::task::consume_budget().await;
                 }
@@ -471,7 +475,7 @@ mod tests {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
         let now = Instant::now();
         let (sender, mut answer) = oneshot::channel();
-        calls.enter(1, now.into(), sender).unwrap();
+        calls.enter(1, false, now.into(), sender).unwrap();
         let mut message = vec![PipelineCall { id: 1, request: None }];
         calls.send(&mut message, now);
         assert!(message.is_empty());

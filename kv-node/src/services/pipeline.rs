@@ -11,6 +11,8 @@
 //!
 //! Not here: executing a call (`serve`); connected clients that stop reading (`listen::unsent`).
 
+mod write_window;
+
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
@@ -30,9 +32,11 @@ use kv_raft::replica::ProposeResult;
 use prost::Message as _;
 use slab::Slab;
 use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::write_window::WriteWindow;
 use crate::observe::metrics::EdgeMetrics;
 use crate::serve::{PendingCall, Served};
 use crate::{panics, requests};
@@ -69,12 +73,16 @@ type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 struct ReplyQueue<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
     bytes: usize,
+    window: WriteWindow,
 }
 
 impl<H> ReplyQueue<H> {
     fn push(&mut self, (reply, held): (PipelineReply, Option<H>)) {
         let bytes = reply.encoded_len();
         self.bytes += bytes;
+        if held.is_some() {
+            self.window.succeeded();
+        }
         self.replies.push_back((reply, bytes, held));
     }
 
@@ -94,7 +102,7 @@ impl<H> ReplyQueue<H> {
         self.bytes -= bytes;
         metrics.stream_messages.inc();
         metrics.stream_replies.inc_by(u64::try_from(replies.len()).unwrap_or(0));
-        (Ok(PipelineResponse { replies }), holds)
+        (Ok(PipelineResponse { replies, calls_max: self.window.calls_max(Instant::now) }), holds)
     }
 }
 
@@ -167,7 +175,7 @@ pub async fn run<S: Serve>(
     let mut answers = VecDeque::new();
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0_u64;
-    let mut ready = ReplyQueue { replies: VecDeque::new(), bytes: 0 };
+    let mut ready = ReplyQueue { replies: VecDeque::new(), bytes: 0, window: WriteWindow::default() };
     let mut open = true;
     loop {
         // Batch all completed calls into one message. At the limit, stop advancing calls, so that they do not all load
@@ -243,6 +251,9 @@ pub async fn run<S: Serve>(
                                     }
                                     ControlFlow::Break(served) => {
                                         running_bytes -= bytes;
+                                        if served.as_ref().is_err_and(|refusal| refusal.error.is_node_overload()) {
+                                            ready.window.refused(running.len() + proposed.len(), Instant::now());
+                                        }
                                         ready.push(reply(id, served));
                                     }
                                 }

@@ -333,7 +333,7 @@ impl KvService for Fake {
                 let response = answer.unwrap_or_else(|error| Reply::Failure(error.to_failure()));
                 pb::PipelineReply { id: call.id, response: Some(response) }
             });
-            Ok(pb::PipelineResponse { replies: replies.collect() })
+            Ok(pb::PipelineResponse { replies: replies.collect(), calls_max: 0 })
         });
         Ok(Response::new(Box::pin(replies)))
     }

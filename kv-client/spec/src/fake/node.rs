@@ -210,7 +210,7 @@ impl KvService for Node {
                     if breaks {
                         Err(Status::unavailable("stream dropped"))
                     } else {
-                        Ok(pb::PipelineResponse { replies })
+                        Ok(pb::PipelineResponse { replies, calls_max: 0 })
                     }
                 }
             });
