@@ -18,6 +18,7 @@ pub mod background;
 pub mod blocking;
 pub mod clock;
 pub mod disk_space;
+pub mod ticks;
 #[cfg(kv_sim)]
 pub mod simulated;
 pub mod metrics;
@@ -30,7 +31,6 @@ pub mod transaction;
 pub mod failpoint;
 pub mod panics;
 pub mod tasks;
-pub mod ticks;
 pub mod opaque;
 mod direct;
 mod failure;

@@ -98,6 +98,11 @@ impl BadDisk {
         self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: "", skip: 0, times: u32::MAX }, delay)
     }
 
+    /// Adds `delay` to every sync of an SST file, which slows flushes and compactions but not the Raft log.
+    pub fn delay_table_syncs(&self, delay: Duration) -> Result<()> {
+        self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: ".sst", skip: 0, times: u32::MAX }, delay)
+    }
+
     fn arm_with_delay(&self, rule: Rule, delay: Duration) -> Result<()> {
         self.disarm()?;
         let mut words = vec![0; PART_BYTES + SUFFIX_BYTES];

@@ -191,7 +191,19 @@ std::shared_ptr<Files> memory_files() {
   return files;
 }
 
-rocksdb_env_t* Files::new_env() const { return new rocksdb_env_t{rocksdb::NewCompositeEnv(system).release(), false}; }
+rocksdb_env_t* Files::new_env() const {
+  return new rocksdb_env_t{new SchedulingEnv(rocksdb::NewCompositeEnv(system), urgent), false};
+}
+
+void Files::set_urgent(uint16_t threads) const {
+  if (threads == 0) {
+    urgent->store(nullptr);
+    return;
+  }
+  // Like RocksDB's own pools, it lives as long as the process. Its threads inherit the priority of the first caller.
+  static rocksdb::ThreadPool* const pool = rocksdb::NewThreadPool(threads);
+  urgent->store(pool);
+}
 
 void Files::wait_for_new_files() const { const std::lock_guard lock(*creating); }
 

@@ -6,6 +6,7 @@
 #include <memory>
 #include <mutex>
 
+#include "kv-env/src/scheduler.h"
 #include "rocksdb/file_system.h"
 #include "rust/cxx.h"
 
@@ -38,6 +39,8 @@ struct Writer {
 
 struct Files {
   rocksdb_env_t* new_env() const;
+  // With 0 threads, new background jobs return to RocksDB's own pools.
+  void set_urgent(uint16_t threads) const;
   // Returns once every file whose creation has begun exists and has its header.
   void wait_for_new_files() const;
   std::unique_ptr<Writer> create(Bytes path) const;
@@ -52,6 +55,7 @@ struct Files {
   std::shared_ptr<rocksdb::FileSystem> system;
   // Held from choosing the key of a new file until its header is written.
   std::shared_ptr<std::mutex> creating = std::make_shared<std::mutex>();
+  std::shared_ptr<UrgentPool> urgent = std::make_shared<UrgentPool>();
 };
 
 std::shared_ptr<Files> disk_files(rust::Box<StorageKeys> keys);

@@ -66,7 +66,7 @@ const CHANGE_BUFFER_DIVISOR: usize = 4;
 const MEMTABLES: usize = 2;
 
 /// The backlogs at which RocksDB delays or stops the writes of all shards. Flow control acts long before.
-const MEMTABLES_STOP: i32 = 9;
+const MEMTABLES_STOP: i32 = 10;
 const LEVEL0_FILES_DELAY: i32 = 96;
 const LEVEL0_FILES_STOP: i32 = 128;
 const DEBT_BYTES_DELAY: usize = 128 << 30;

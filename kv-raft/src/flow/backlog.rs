@@ -97,8 +97,9 @@ pub(crate) struct Pressure {
     pub(crate) rates: WriteRates,
     /// Whether flushes and compactions need the priority of requests.
     pub(crate) is_urgent: bool,
-    /// Whether pacing has not sufficed, because a faster quorum sets the rate.
-    pub(crate) is_overwhelmed: bool,
+    /// The bytes that the node may still accept as a follower, whose leaders may follow a faster quorum. `None` is
+    /// unlimited.
+    pub(crate) append_bytes_max: Option<u64>,
 }
 
 /// One kind of backlog over time. It rises with writes, and falls at the end of each flush or compaction.
@@ -166,11 +167,12 @@ impl RateController {
         if bulk.is_some() {
             self.urgent_until = now + URGENT_FOR;
         }
+        let behind = backlogs.filter(|of| of.level >= of.limits.bulk_from);
         let at_least_min = |rate: Option<u64>| NonZeroU64::new(rate?.max(RATE_MIN));
         Pressure {
             rates: WriteRates { regular: at_least_min(regular), bulk: at_least_min(bulk) },
             is_urgent: now < self.urgent_until,
-            is_overwhelmed: backlogs.clone().any(|of| of.level >= of.limits.refuse_from),
+            append_bytes_max: behind.map(|of| of.limits.refuse_from.saturating_sub(of.level) * of.unit_bytes).min(),
         }
     }
 
@@ -249,7 +251,7 @@ mod tests {
         let debt = Backlog { debt_bytes: DEBT_GIBIBYTES.refuse_from << 30, ..Backlog::default() };
         for backlog in [files(LEVEL0_FILES.refuse_from), memtables, debt] {
             let pressure = pressure(backlog);
-            assert_eq!((pressure.rates.to_wire(), pressure.is_overwhelmed), ([RATE_MIN; 2], true), "{backlog:?}");
+            assert_eq!((pressure.rates.to_wire(), pressure.append_bytes_max), ([RATE_MIN; 2], Some(0)), "{backlog:?}");
         }
     }
 

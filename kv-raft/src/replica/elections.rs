@@ -19,6 +19,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_proto::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
@@ -31,6 +32,10 @@ use crate::types::Membership;
 /// An unfit replica campaigns after this many maximum election timeouts without a leader. A fit replica would have won
 /// long before.
 const LEADERLESS_TIMEOUTS: u32 = 5;
+
+/// How long a follower excuses missing heartbeats on a congested link: the largest message at about 2 Mbit/s. The leader's
+/// node may be sending the entries of other shards.
+const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// The value of [`Candidacy::delayed_until`] while a restarted replica waits for a majority.
 const UNTIL_MAJORITY: u64 = u64::MAX;
@@ -122,6 +127,17 @@ impl Replica {
             }
         };
         awaited.is_some_and(|sync| age < self.votes_within() + sync_allowance(sync))
+    }
+
+    /// Returns whether the leader's heartbeats to this replica or to the `candidate` wait behind bulk data.
+    pub(super) fn are_heartbeats_delayed(&self, candidate: NodeId) -> bool {
+        let transport = &self.context.transport;
+        if self.is_leader() {
+            return transport.is_congested_to(candidate);
+        }
+        let silence = self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed));
+        let leader = self.leader().filter(|leader| leader.node != candidate);
+        silence < millis(HEARTBEAT_DELAY_MAX) && leader.is_some_and(|leader| transport.is_congested_from(leader.node))
     }
 
     /// Records a message from a leader.

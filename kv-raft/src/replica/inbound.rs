@@ -37,7 +37,7 @@ impl Inbound for Replica {
         match kind {
             FrameKind::Append => async move { self.append(from.node, body).await }.boxed(),
             FrameKind::Vote => async move { self.vote(&body).await }.boxed(),
-            FrameKind::PreVote => async move { self.pre_vote(&body).await }.boxed(),
+            FrameKind::PreVote => async move { self.pre_vote(from.node, &body).await }.boxed(),
             FrameKind::TransferLeader => async move { self.transferred(&body).await }.boxed(),
             FrameKind::Hibernate => async move { self.handle_hibernate(from.node, &body) }.boxed(),
             FrameKind::Wake => async move {
@@ -85,7 +85,7 @@ impl Replica {
         if !request.entries.is_empty() {
             self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
             if self.shard != SYSTEM_SHARD {
-                self.context.pacer.check_append(bytes)?;
+                self.context.check_backlog(bytes)?;
             }
             self.context.count_log_bytes(bytes);
             self.count_followed(&request.entries, bytes);
@@ -116,12 +116,12 @@ impl Replica {
         Ok(transport::encode_vote_response(&response))
     }
 
-    async fn pre_vote(self: Arc<Self>, body: &[u8]) -> Result<Bytes, String> {
+    async fn pre_vote(self: Arc<Self>, candidate: NodeId, body: &[u8]) -> Result<Bytes, String> {
         let request: VoteRequest<ShardRaft> = transport::decode_vote_request(body).map_err(|e| e.to_string())?;
         // A hibernated leader sends no heartbeats, but needs no replacement while its node is alive. Neither does a
         // leader that has just woken and has not yet renewed its lease.
         let asks_again = self.is_leader() && self.asks_for() < self.context.timing.election_max;
-        let leader_lives = self.sleeps_under_living_leader() || asks_again;
+        let leader_lives = self.sleeps_under_living_leader() || asks_again || self.are_heartbeats_delayed(candidate);
         if self.wake() {
             Arc::clone(&self).wake_leader();
         }

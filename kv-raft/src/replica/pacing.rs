@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_proto::ids::{ClientId, NodeId, ShardId};
@@ -75,7 +75,8 @@ pub(super) struct Pacer {
     lanes: Mutex<BTreeMap<Lane, FairQueue<Writer, oneshot::Sender<()>>>>,
     /// Signals a write that has to wait.
     waiting: Notify,
-    is_overwhelmed: AtomicBool,
+    /// The count of log bytes from which large appends are refused, or 0 if they are not.
+    refuse_from: AtomicU64,
 }
 
 /// Removes a write from its queue when its request ends.
@@ -93,10 +94,12 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-impl Pacer {
+impl Shared {
     /// Fails if this node must not take an append of `bytes` for a data shard. It catches up once it has recovered.
-    pub(super) fn check_append(&self, bytes: usize) -> Result<(), String> {
-        if bytes >= REFUSED_APPEND_BYTES && self.is_overwhelmed.load(Ordering::Relaxed) {
+    pub(super) fn check_backlog(&self, bytes: usize) -> Result<(), String> {
+        if bytes >= REFUSED_APPEND_BYTES
+            && (1..=self.log_bytes()).contains(&self.pacer.refuse_from.load(Ordering::Relaxed))
+        {
             return Err("flushes or compactions are far behind: large entries are rejected until they catch up".into());
         }
         Ok(())
@@ -212,7 +215,8 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         (measured_bytes, measured_at) = (measured_bytes + written, Instant::now());
         pressure = controller.update(backlog, measured_at);
         shared.transport.set_write_rates(pressure.rates);
-        shared.pacer.is_overwhelmed.store(pressure.is_overwhelmed, Ordering::Relaxed);
+        let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (measured_bytes + bytes).max(1));
+        shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
         shared.data.set_urgent(pressure.is_urgent);
         if warning.update(pressure.rates.regular.is_some(), measured_at) {
             log_change(warning.is_active, backlog);

@@ -18,7 +18,7 @@ use kv_net::compression::Compressor;
 use kv_net::dial::{Pings, Settings, dial};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::transport_service_client::TransportServiceClient;
-use kv_proto::pb::raft::v1::{ExchangeRequest, ExchangeResponse, Frame, Hello, Refusal};
+use kv_proto::pb::raft::v1::{ExchangeRequest, ExchangeResponse, Frame, FrameKind, Hello, Refusal};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::sync::{mpsc, oneshot};
@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use super::congestion::Congestion;
 use super::peers::{PeerCell, PeerStreamGuard};
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX, compression};
 use crate::{failpoint, ticks};
@@ -53,6 +54,12 @@ const RECONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// The link's heartbeats detect a dead peer. Pings only close the connection that the link has then abandoned.
 const LINK_PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The longest wait of an append on a congested link: a full queue at 4 Mbit/s.
+const CONGESTED_APPEND_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// From this size on, an append is not sent if its call has ended.
+const ABANDONED_FRAME_BYTES: usize = 16 << 10;
 
 /// A failed call to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,6 +89,7 @@ pub(crate) struct Link {
     reachable: AtomicBool,
     next_request: AtomicU64,
     waiting: Mutex<HashMap<u64, ResponseSender>>,
+    pub(super) congestion: Congestion,
     cancel: CancellationToken,
 }
 
@@ -107,6 +115,7 @@ impl Link {
             reachable: AtomicBool::new(true),
             next_request: AtomicU64::new(1),
             waiting: Mutex::default(),
+            congestion: Congestion::default(),
             cancel,
         };
         (Arc::new(link), frames)
@@ -132,16 +141,21 @@ impl Link {
     ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
         let request = self.next_request.fetch_add(1, Ordering::Relaxed);
         frame.request_id = request;
-        let (answer, answered) = oneshot::channel();
+        let timeout_max = if frame.kind() == FrameKind::Append { CONGESTED_APPEND_TIMEOUT } else { within };
+        let (answer, mut answered) = oneshot::channel();
         let queued = self.enqueue(frame, answer);
         let waiting = WaitingCall { link: Arc::clone(self), request };
         async move {
             queued?;
             let link = &waiting.link;
-            match tokio::time::timeout(within, answered).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(_)) => Err(link.unreachable("the link was closed")),
-                Err(_) => Err(CallError::Timeout { node: link.node, after: within }),
+            let mut after = within;
+            loop {
+                match tokio::time::timeout(within, &mut answered).await {
+                    Ok(Ok(answer)) => return answer,
+                    Ok(Err(_)) => return Err(link.unreachable("the link was closed")),
+                    Err(_) if after < timeout_max && link.congestion.was_within(within) => after += within,
+                    Err(_) => return Err(CallError::Timeout { node: link.node, after }),
+                }
             }
         }
     }
@@ -368,6 +382,8 @@ async fn exchange(
     let mut hello_due = true;
     let mut hello_sent = Instant::now();
     let mut last_answer = Instant::now();
+    // The send time of the last heartbeat that the peer has received.
+    let mut delivered_us = inner.peers.now_us();
     loop {
         let something = hello_due || !gathered.is_empty();
         tokio::select! {
@@ -394,6 +410,7 @@ async fn exchange(
                     let own = inner.clock.read();
                     // If the peer does not echo the send time, assume that it responds to the last heartbeat, as a
                     // nearby peer does.
+                    delivered_us = if hello.echo_us > 0 { hello.echo_us } else { inner.peers.now_us() };
                     let round_trip = (hello.echo_us > 0)
                         .then(|| Duration::from_micros(inner.peers.now_us().saturating_sub(hello.echo_us)));
                     if let Some(round_trip) = round_trip {
@@ -435,6 +452,11 @@ async fn exchange(
             }
             _ = hellos.tick() => {
                 hello_due = true;
+                let delay = Duration::from_micros(inner.peers.now_us().saturating_sub(delivered_us));
+                let is_waiting = delay > timing.silence() || link.queued_bytes.load(Ordering::Relaxed) > MESSAGE_BYTES_TARGET;
+                if is_waiting && last_answer.elapsed() <= timing.silence() {
+                    link.congestion.mark();
+                }
                 if last_answer.elapsed() > timing.silence() * 2 {
                     return format!("the node has not responded for {:?}", last_answer.elapsed());
                 }
@@ -443,15 +465,18 @@ async fn exchange(
     }
 }
 
-/// Takes the frames for the next message, up to the target size but at least one.
+/// Takes the frames for the next message, up to the target size, which one frame may exceed.
 fn take_frames(link: &Link, gathered: &mut VecDeque<Frame>) -> Vec<Frame> {
     let mut frames = Vec::with_capacity(gathered.len());
     let mut bytes = 0;
     while bytes < MESSAGE_BYTES_TARGET {
         let Some(frame) = gathered.pop_front() else { break };
-        bytes += frame.body.len();
         link.queued_bytes.fetch_sub(frame.body.len(), Ordering::Relaxed);
-        frames.push(frame);
+        let is_large_append = frame.body.len() >= ABANDONED_FRAME_BYTES && frame.kind() == FrameKind::Append;
+        if !is_large_append || link.waiting.lock().contains_key(&frame.request_id) {
+            bytes += frame.body.len();
+            frames.push(frame);
+        }
     }
     frames
 }

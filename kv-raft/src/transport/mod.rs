@@ -35,6 +35,8 @@ mod peers;
 
 mod starts;
 
+mod congestion;
+
 #[doc(hidden)] // Public for tests/fuzz.
 pub mod messages;
 
@@ -54,6 +56,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::congestion::ArrivalProgress;
 pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
@@ -285,6 +288,17 @@ impl Transport {
             return Some(self.inner.own_sync_time());
         }
         self.inner.peers.sync_time(node).filter(|_| self.alive(node))
+    }
+
+    /// Returns whether a large message from a node is arriving, behind which its heartbeats wait.
+    pub(crate) fn is_congested_from(&self, node: NodeId) -> bool {
+        self.inner.peers.is_congested(node, self.inner.config.timing.silence())
+    }
+
+    /// Returns whether this node's messages to a node wait behind bulk data.
+    pub(crate) fn is_congested_to(&self, node: NodeId) -> bool {
+        let silence = self.inner.config.timing.silence();
+        self.inner.links.lock().get(&node).is_some_and(|link| link.congestion.was_within(silence))
     }
 
     /// Returns the rates at which leaders may write to a node, or `None` if the node is not alive.

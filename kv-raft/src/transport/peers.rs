@@ -17,6 +17,7 @@ use kv_proto::pb::raft::v1::Hello;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+use super::congestion::Congestion;
 use crate::clock::{ClockSample, Reading, millis, signed};
 use crate::flow::WriteRates;
 
@@ -64,6 +65,8 @@ pub(super) struct PeerCell {
     /// The sync time of its log, as it last reported it.
     sync_ms: AtomicU64,
     rates: Mutex<WriteRates>,
+    /// Of the stream from the peer.
+    pub(super) congestion: Congestion,
     /// The highest feature level that the peer supports, or 0 if unknown.
     known_level: AtomicU32,
 }
@@ -254,6 +257,7 @@ impl Peers {
             full: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
             rates: Mutex::default(),
+            congestion: Congestion::default(),
             known_level: AtomicU32::new(0),
         };
         Arc::clone(self.cells.write().entry(node).or_insert_with(|| Arc::new(new())))
@@ -297,6 +301,10 @@ impl Peers {
         let cells = self.cells.read();
         let alive = cells.values().filter(|cell| cell.is_alive(silence));
         Duration::from_millis(alive.map(|cell| cell.sync_ms.load(Ordering::Relaxed)).max().unwrap_or(0))
+    }
+
+    pub(super) fn is_congested(&self, node: NodeId, within: Duration) -> bool {
+        self.cells.read().get(&node).is_some_and(|cell| cell.congestion.was_within(within))
     }
 
     pub(super) fn own_rates(&self) -> WriteRates {

@@ -22,11 +22,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::congestion::{ArrivalProgress, Arrivals};
 use super::peers::PeerStreamGuard;
 use super::registry::Origin;
 use super::{Inner, MESSAGE_BYTES_TARGET, compression, snapshot};
-use crate::failpoint;
 use crate::tasks::SpawnBoxed as _;
+use crate::{failpoint, ticks};
 
 /// The maximum frames in flight per stream: a full append window for many shards. They wait for an fsync, so a lower
 /// limit would delay unrelated shards.
@@ -60,6 +61,7 @@ impl TransportService for Service {
         &self,
         request: Request<Streaming<ExchangeRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
+        let arrivals = Arrivals::new(request.extensions().get::<ArrivalProgress>().cloned().unwrap_or_default());
         let mut incoming = request.into_inner();
         failpoint!("transport.accept");
         let first = tokio::time::timeout(self.inner.config.timing.election_max * 2, incoming.message())
@@ -89,7 +91,7 @@ impl TransportService for Service {
         let stream = Stream { inner: Arc::clone(&self.inner), node, presence };
         let cancel = self.inner.cancel.child_token();
         self.inner.tasks.spawn_boxed(async move {
-            cancel.run_until_cancelled(stream.serve(incoming, answers)).await;
+            cancel.run_until_cancelled(stream.serve(incoming, arrivals, answers)).await;
         });
         Ok(Response::new(ReceiverStream::new(responses)))
     }
@@ -156,13 +158,16 @@ impl Stream {
     async fn serve(
         self,
         mut incoming: Streaming<ExchangeRequest>,
+        mut arrivals: Arrivals,
         answers: mpsc::Sender<Result<ExchangeResponse, Status>>,
     ) {
         let mut in_flight = InFlightFrames::default();
         // The send time of the last heartbeat, until it is echoed.
         let mut greeted = None;
+        let mut polls = ticks::interval(self.inner.config.timing.heartbeat);
+        let mut is_receipt_due = false;
         loop {
-            let something = greeted.is_some() || !in_flight.done.is_empty();
+            let something = is_receipt_due || greeted.is_some() || !in_flight.done.is_empty();
             tokio::select! {
                 message = incoming.message(), if in_flight.have_room() => {
                     let message = match message {
@@ -179,6 +184,7 @@ impl Stream {
                         return;
                     }
                     self.presence.cell().heard();
+                    arrivals.message_arrived();
                     if let Some(hello) = &message.hello {
                         if let Some(refusal) = &hello.refusal {
                             // This node's own link to the peer determines whether other rejections are temporary.
@@ -218,6 +224,14 @@ impl Stream {
                     failpoint!("transport.answer");
                     let hello = greeted.take().map(|sent_us| self.inner.hello(self.node, sent_us));
                     permit.send(Ok(ExchangeResponse { hello, frames: take_frames(&mut in_flight.done) }));
+                    is_receipt_due = false;
+                }
+                _ = polls.tick() => {
+                    if arrivals.is_message_arriving() && self.presence.is_current() {
+                        self.presence.cell().heard();
+                        self.presence.cell().congestion.mark();
+                        is_receipt_due = true;
+                    }
                 }
             }
         }

@@ -18,6 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kv_net::pacer::Pacer;
 use kv_net::tls::authority::Holder;
 use kv_net::watchdog::{Watchdog, ping_timeout};
+use kv_raft::transport::ArrivalProgress;
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -32,6 +33,9 @@ use crate::connections::Connection;
 use crate::connections::keepalive::Keepalive;
 use crate::listen::partial_messages::PartialMessages;
 use crate::services::receipts::{self, Receipts};
+
+/// The path of the stream on which another node sends Raft messages.
+const RAFT_EXCHANGE: &str = "/kv.raft.v1.TransportService/Exchange";
 
 /// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
 /// the others. Multiplied by [`Config::connection_limit`], it bounds the unread data that clients can make a node
@@ -120,12 +124,20 @@ impl Http2Server {
         let awaits_request = Arc::clone(&is_starting);
         let receipts = Arc::new(Receipts::default());
         let sender = Arc::clone(&receipts);
-        let connection = Watchdog::new(connection, ping_interval, self.keepalive.timeout, move || sender.send());
+        let progress = ArrivalProgress::default();
+        let counter = progress.clone();
+        let on_progress = move || {
+            counter.advance();
+            sender.send();
+        };
+        let connection = Watchdog::new(connection, ping_interval, self.keepalive.timeout, on_progress);
         let service = service_fn(move |mut request: Request<Incoming>| {
             awaits_request.store(false, Ordering::Relaxed);
             request.extensions_mut().insert(peer.clone());
             if request.headers().contains_key(receipts::METADATA) {
                 request.extensions_mut().insert(Arc::clone(&receipts));
+            } else if request.uri().path() == RAFT_EXCHANGE {
+                request.extensions_mut().insert(progress.clone());
             }
             let uri = request.uri().clone();
             routes.clone().call(request.map(|body| Body::new(partial_messages.meter(uri, body))))

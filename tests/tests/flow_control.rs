@@ -1,0 +1,164 @@
+//! Flow control: while flushes are slow, large writers wait before the Raft log, and RocksDB never stops the node. A large
+//! entry on slow links is sent once.
+//!
+//! Not here: whole bulk operations on starved nodes (`pressure`); slow syncs of the log (`slow_disks`).
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::latest::as_maintenance;
+use kv_client::{Client, Keyspace};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SetBalanceRequest};
+use kv_tests::admin::patient;
+use kv_tests::bad_disk::BadDisk;
+use kv_tests::cluster::Cluster;
+use kv_tests::network::rules::{Party, Rule};
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
+
+/// A flush of 2 MiB takes this long, while the writers offer many MiB per second.
+const FLUSH_DELAY: Duration = Duration::from_secs(6);
+const VALUE_BYTES: usize = 256 << 10;
+/// Far more than the memtables hold at which RocksDB stops writes.
+const VALUES_MAX: usize = 1024;
+const WRITERS: usize = 4;
+
+/// Three nodes with memtables of 2 MiB, and the keyspaces `default` and `other` with one shard each.
+struct Nodes {
+    cluster: Cluster,
+    disks: Vec<BadDisk>,
+    client: Client,
+}
+
+impl Nodes {
+    async fn start(directory: &Path) -> Result<Self> {
+        let settings = Settings::default().shards(1).rare_elections().line("data_write_buffer = \"4MiB\"");
+        let mut cluster = Cluster::start(settings.expect("cannot keep up")).await?;
+        let mut disks = Vec::new();
+        for number in 1..=3 {
+            let disk = BadDisk::new(&directory.join(number.to_string()))?;
+            cluster.node_mut(number).stop().await?;
+            cluster.node_mut(number).preload(Some(disk.library()));
+            cluster.restart(number).await?;
+            disks.push(disk);
+        }
+        let mut admin = cluster.admin().await?;
+        admin.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+        let (name, kind) = ("other".to_owned(), KeyspaceKind::Range.into());
+        admin.create_keyspace(CreateKeyspaceRequest { name, kind, ..CreateKeyspaceRequest::default() }).await?;
+        cluster.voters(3).await?;
+        let client = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).connect().await?;
+        client.keyspace("other").put("small", "value").await?;
+        Ok(Self { cluster, disks, client })
+    }
+
+    /// Returns a follower of the default keyspace.
+    async fn follower(&self) -> Result<usize> {
+        let shard = self.cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
+        let follower = shard.replicas.iter().find(|replica| replica.role == "follower").context("no follower")?;
+        Ok(usize::try_from(follower.node_id)?)
+    }
+
+    /// Waits until the sum of a metric is above zero.
+    async fn await_metric(&self, name: &str) -> Result<()> {
+        wait::until(name, HANG_TIMEOUT, || async {
+            ensure!(self.cluster.counted(name).await? > 0, "it is 0");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn finish(self) -> Result<()> {
+        for stalls in ["kv_data_write_delays_total", "kv_data_write_stops_total"] {
+            ensure!(self.cluster.counted(stalls).await? == 0, "{stalls} is not 0");
+        }
+        self.disks.iter().try_for_each(BadDisk::disarm)?;
+        self.cluster.finish().await
+    }
+}
+
+async fn write_values(keyspace: &Keyspace, count: usize) -> Result<()> {
+    let put = |number: usize| async move { keyspace.put(format!("large/{number}"), vec![7; VALUE_BYTES]).await };
+    Ok(stream::iter(0..count).map(put).buffer_unordered(WRITERS).try_for_each(|_| async { Ok(()) }).await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_flushes_pace_a_large_writer_and_let_a_small_one_through() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = Nodes::start(directory.path()).await?;
+    nodes.disks.iter().try_for_each(|disk| disk.delay_table_syncs(FLUSH_DELAY))?;
+
+    let small_writer = async {
+        nodes.await_metric("kv_flow_rejected_writes_total").await?;
+        for keyspace in ["other", "default"].map(|name| nodes.client.keyspace(name)) {
+            for number in 0..20 {
+                keyspace.put(format!("small/{number}"), "value").await?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let keyspace = nodes.client.keyspace("default");
+    tokio::select! {
+        written = write_values(&keyspace, VALUES_MAX) => anyhow::bail!("the large writer ended: {written:?}"),
+        written = small_writer => written?,
+    }
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_follower_paces_only_bulk_writes_and_catches_up() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let nodes = Nodes::start(directory.path()).await?;
+    let follower = nodes.follower().await?;
+    nodes.disks[follower - 1].delay_table_syncs(FLUSH_DELAY)?;
+    let keyspace = nodes.client.keyspace("default");
+
+    tokio::select! {
+        written = as_maintenance(write_values(&keyspace, VALUES_MAX)) => anyhow::bail!("the load ended: {written:?}"),
+        rejected = nodes.await_metric("kv_flow_rejected_writes_total") => rejected?,
+    }
+    // The follower would stall on these writes if it accepted them all.
+    write_values(&keyspace, 128).await?;
+
+    nodes.disks[follower - 1].disarm()?;
+    wait::until("the follower to catch up", HANG_TIMEOUT, || async {
+        let shard = nodes.cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
+        let applied: Vec<_> = shard.replicas.iter().map(|replica| replica.applied_index).collect();
+        ensure!(applied.len() == 3 && applied.iter().all(|index| *index == applied[0]), "{applied:?}");
+        Ok(())
+    })
+    .await?;
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_occupies_the_links_for_seconds_is_sent_once_and_keeps_its_leader() -> Result<()> {
+    const LINK_BYTES_PER_SECOND: u64 = 125_000;
+    const BYTES: usize = 1_000_000;
+    let cluster = Cluster::start(Settings::default().shards(1).breakable().production_timeouts()).await?;
+    cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).connect().await?;
+    client.put("key", "small").await?;
+    let leader = || async {
+        let shard = cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
+        shard.replicas.into_iter().find(|replica| replica.role == "leader").context("no leader")
+    };
+    let before = leader().await?;
+
+    let rules = cluster.network().context("the cluster has no proxies")?.rules();
+    let slow = Rule { link_bytes_per_second: LINK_BYTES_PER_SECOND, ..Rule::default() };
+    rules.begin((1..=3).flat_map(|from| (1..=3).map(move |to| (Party::Node(from), Party::Node(to), slow))).collect());
+    let sent = || cluster.counted("kv_raft_compression_input_bytes_total");
+    let sent_before = sent().await?;
+    client.put("key", std::iter::repeat_with(rand::random).take(BYTES).collect::<Vec<u8>>()).await?;
+    let sent = sent().await? - sent_before;
+    rules.heal();
+
+    let after = leader().await?;
+    ensure!((after.term, after.last_index) == (before.term, before.last_index + 1), "{before:?} became {after:?}");
+    ensure!(sent < 3 * BYTES as u64, "{sent} bytes were sent to two followers");
+    cluster.finish().await
+}
