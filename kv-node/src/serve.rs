@@ -18,6 +18,7 @@ mod lease_access;
 mod leases;
 mod pacing;
 mod policy;
+mod proposal;
 mod queries;
 mod record;
 mod routes;
@@ -31,17 +32,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
-use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{ParticipateRequest, RequestHeader, TransactionState};
+use kv_proto::pb::v1::RequestHeader;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
 use self::counters::CounterQueues;
 pub use self::policy::RequestUsage;
+use self::proposal::{check_write, propose, response};
 use self::queries::QueryOrigin;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
@@ -481,45 +482,6 @@ fn knows_more(header: &RequestHeader, view: &CatalogView) -> bool {
 fn moved(error: &ServiceError) -> bool {
     error.outcome() == Outcome::NotApplied
         && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
-}
-
-/// Makes the last checks before a write enters the Raft log.
-fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
-    if requests::needs_disk_space(request) {
-        requests::reserve::check_disk_space(call, request)?;
-    }
-    call.check_level(requests::level(request))?;
-    call.check_link(request)
-}
-
-fn propose(
-    call: &local::Call<'_>,
-    request: &Request,
-    keys: &Keys,
-    slot: (&ProposeResults, usize),
-) -> Result<(), ServiceError> {
-    check_write(call, request)?;
-    call.follow(requests::header(request));
-    call.propose(requests::command(request, keys, call.space.layout)?, slot, requests::batch_delay(request))
-}
-
-fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) -> Result<Response, ServiceError> {
-    let (header, reply) = call.reply(answer)?;
-    let mut response = requests::response(request, header, reply, &call.shared.clock)?;
-    // A snapshot must cover the whole range that it was routed for, or be taken again.
-    if matches!(request, Request::TakeSnapshot(_)) && !call.holds(&call.shard.range) {
-        return Err(errors::range_changed());
-    }
-    if let (Request::Participate(ParticipateRequest { kept: Some(kept), .. }), Response::Participate(answer)) =
-        (request, &mut response)
-        && answer.state() == TransactionState::Prepared
-    {
-        let range = KeyRange::new(kept.start.clone(), kept.end.clone());
-        if !range.is_some_and(|range| call.holds(&range)) {
-            answer.set_state(TransactionState::Aborted);
-        }
-    }
-    Ok(response)
 }
 
 /// Decrypts a response, and moves the permit's charge from the request to the response.

@@ -1,0 +1,58 @@
+//! Turns a write into a proposal to the local replica, and its result into a response.
+//!
+//! Not here: routing and waiting (`serve`); the commands of each request kind (`requests`).
+
+use kv_proto::errors::ServiceError;
+use kv_proto::key_range::KeyRange;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{ParticipateRequest, TransactionState};
+use kv_raft::replica::{ProposeResult, ProposeResults};
+
+use crate::errors;
+use crate::requests::{self, Keys, local};
+
+/// Makes the last checks before a write enters the Raft log.
+pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
+    if requests::needs_disk_space(request) {
+        requests::reserve::check_disk_space(call, request)?;
+    }
+    call.check_level(requests::level(request))?;
+    call.check_link(request)
+}
+
+/// Proposes a write, whose result arrives in `slot`.
+pub(super) fn propose(
+    call: &local::Call<'_>,
+    request: &Request,
+    keys: &Keys,
+    slot: (&ProposeResults, usize),
+) -> Result<(), ServiceError> {
+    check_write(call, request)?;
+    call.follow(requests::header(request));
+    call.propose(requests::command(request, keys, call.space.layout)?, slot, requests::batch_delay(request))
+}
+
+/// Converts the result of a proposal into the response to its write.
+pub(super) fn response(
+    call: &local::Call<'_>,
+    request: &Request,
+    answer: ProposeResult,
+) -> Result<Response, ServiceError> {
+    let (header, reply) = call.reply(answer)?;
+    let mut response = requests::response(request, header, reply, &call.shared.clock)?;
+    // A snapshot must cover the whole range that it was routed for, or be taken again.
+    if matches!(request, Request::TakeSnapshot(_)) && !call.holds(&call.shard.range) {
+        return Err(errors::range_changed());
+    }
+    if let (Request::Participate(ParticipateRequest { kept: Some(kept), .. }), Response::Participate(answer)) =
+        (request, &mut response)
+        && answer.state() == TransactionState::Prepared
+    {
+        let range = KeyRange::new(kept.start.clone(), kept.end.clone());
+        if !range.is_some_and(|range| call.holds(&range)) {
+            answer.set_state(TransactionState::Aborted);
+        }
+    }
+    Ok(response)
+}
