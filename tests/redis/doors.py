@@ -5,7 +5,7 @@ import select
 import socket
 import socketserver
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -21,13 +21,16 @@ Death = AbstractContextManager[None]
 
 
 @contextmanager
-def cluster(*arguments: str, closed: bool = False, program: str = "kv-node") -> Iterator[list[Node]]:
+def cluster(
+    *arguments: str, closed: bool = False, program: str = "kv-node", variables: Mapping[str, str] | None = None
+) -> Iterator[list[Node]]:
     """Three nodes, whose shards are led where a test has them led."""
 
     def make(folder: Path) -> list[Node]:
         hosts = [f"{NET}.5{number}" for number in range(3)]
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
+        env |= variables or {}
         common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
         ports = {
             host: [f"--redis-listen={host}:{REDIS_PORT}", f"--redis-cluster-listen={host}:{REDIS_CLUSTER_PORT}"]

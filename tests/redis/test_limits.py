@@ -36,7 +36,8 @@ class Limits(unittest.TestCase):
     """Each test has a new cluster with a memory budget of 512 MiB."""
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster())
+        # By default, jemalloc never unmaps the memory that it has released, so the limit would count that too.
+        self.nodes = self.enterContext(cluster(variables={"MALLOC_CONF": "retain:false"}))
         for node in self.nodes:
             assert node.process
             resource.prlimit(node.process.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
