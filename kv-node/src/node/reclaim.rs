@@ -14,7 +14,7 @@ use kv_raft::ticks;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::floor;
+use super::disk::{floor, node_space};
 use super::shared::NodeShared;
 use super::tenants::measure;
 use crate::security::tenants::reclaim::{Candidate, Schedule};
@@ -32,13 +32,21 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let passes = async {
         let mut schedule = Schedule::default();
         let mut was_full = false;
+        let mut should_flush = false;
         loop {
             ticks::sleep(POLL_INTERVAL).await;
             let is_full = shared.is_read_only() && !shared.config.is_in_memory() && !cfg!(kv_sim);
-            if is_full {
-                shrink_log(&shared, !was_full).await;
+            if is_full != std::mem::replace(&mut was_full, is_full) {
+                pause_automatic_compactions(&shared, is_full).await;
+                should_flush = is_full;
             }
-            was_full = is_full;
+            if is_full {
+                // A failed write would stop the node, which can still serve reads.
+                if is_exhausted(&shared).await {
+                    continue;
+                }
+                shrink_log(&shared, std::mem::take(&mut should_flush)).await;
+            }
             let has_orphans = is_full && schedule.may_start_urgent(Instant::now()) && has_orphans(&shared).await;
             let due = schedule.due(&candidates(&shared), Instant::now());
             if has_orphans || !due.is_empty() {
@@ -73,6 +81,18 @@ fn candidates(shared: &NodeShared) -> Vec<Candidate> {
         Some(Candidate { shard, churn: shared.host.context().data().churn(shard)?, is_full })
     };
     shared.host.replicas().into_iter().filter_map(|replica| candidate(replica.shard())).collect()
+}
+
+async fn is_exhausted(shared: &Arc<NodeShared>) -> bool {
+    shared.blocking(node_space).await.is_ok_and(|space| space.free < floor(shared.disk_free_min()))
+}
+
+/// On a full disk, the compactions of this job replace RocksDB's own.
+async fn pause_automatic_compactions(shared: &NodeShared, is_paused: bool) {
+    let data = shared.host.context().data().clone();
+    if let Err(error) = spawn_blocking(move || data.pause_automatic_compactions(is_paused)).await {
+        tracing::debug!(%error, is_paused, "the automatic compactions were not switched");
+    }
 }
 
 /// Only flushed entries can be purged. Further flushes come at their usual times, because each adds a file that RocksDB
@@ -113,8 +133,8 @@ async fn compact(shared: &NodeShared, schedule: &mut Schedule, due: Vec<ShardId>
         let data = shared.host.context().data().clone();
         match spawn_blocking(move || data.compact_while_free(shard, free_min)).await {
             Ok(Ok((churn, true))) => schedule.note_compacted(shard, churn, Instant::now()),
-            Ok(Ok((_, false))) => {
-                if schedule.note_aborted(shard, Instant::now()) {
+            Ok(Ok((churn, false))) => {
+                if schedule.note_aborted(shard, churn, Instant::now()) {
                     tracing::warn!(%shard, "too little disk space to compact a replica: delete more data, or grow the disk");
                 }
             }

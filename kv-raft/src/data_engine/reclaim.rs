@@ -63,6 +63,22 @@ impl DataEngine {
         self.replica_state(shard).is_ok_and(|replica| replica.keeps_history(&replica.progress().pins, now))
     }
 
+    /// Stops or resumes RocksDB's own compactions of the large tables. They cannot be aborted, so on a nearly full disk
+    /// they would use up the last space. One that is running continues. Blocking.
+    pub fn pause_automatic_compactions(&self, is_paused: bool) {
+        for part in COMPACTED {
+            self.set_option(part.table(), "disable_auto_compactions", &is_paused.to_string());
+        }
+    }
+
+    fn set_option(&self, table: Table, name: &str, value: &str) {
+        let store = self.store();
+        // RocksDB applies the option before it saves it in a file that is never read. A full disk may refuse that file.
+        if let Err(error) = store.db().set_options_cf(store.table(table), &[(name, value)]) {
+            tracing::debug!(%error, name, value, "a RocksDB option was not saved");
+        }
+    }
+
     /// Returns the size of the memtables, which the next flush writes to the disk.
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {
@@ -136,7 +152,7 @@ impl DataEngine {
             store.check_healthy()?;
             let compact = || store.db().compact_range_cf(store.table(*table), Some(start), Some(end));
             match free_min {
-                Some(free_min) => is_complete &= self.guard_space(*table, free_min, compact)?,
+                Some(free_min) => is_complete &= self.guard_space(*table, free_min, compact),
                 None => compact(),
             }
         }
@@ -144,19 +160,16 @@ impl DataEngine {
     }
 
     /// Runs a compaction of `table` in steps that fit the free space, and aborts it below `free_min`.
-    fn guard_space(&self, table: Table, free_min: u64, compact: impl FnOnce()) -> Result<bool, DataError> {
+    fn guard_space(&self, table: Table, free_min: u64, compact: impl FnOnce()) -> bool {
         let store = self.store();
         let room = || disk_space::space(self.dir()).map_or(u64::MAX, |space| space.free.saturating_sub(free_min));
-        let set_step = |bytes: u64| {
-            let bytes = bytes.to_string();
-            store.checked(store.db().set_options_cf(store.table(table), &[("max_compaction_bytes", &bytes)]))
-        };
+        let set_step = |bytes: u64| self.set_option(table, "max_compaction_bytes", &bytes.to_string());
         let step = match room() {
-            0 => return Ok(false),
+            0 => return false,
             room => (room / 2).max(STEP_BYTES_MIN),
         };
         if step < STEP_BYTES_MAX {
-            set_step(step)?;
+            set_step(step);
         }
         let was_aborted = &AtomicBool::new(false);
         let (running, ended) = channel::<()>();
@@ -173,9 +186,9 @@ impl DataEngine {
             drop(running);
         });
         if step < STEP_BYTES_MAX {
-            set_step(STEP_BYTES_MAX)?;
+            set_step(STEP_BYTES_MAX);
         }
-        Ok(!was_aborted.load(Ordering::Relaxed))
+        !was_aborted.load(Ordering::Relaxed)
     }
 
     fn orphaned_ranges(&self) -> Vec<(Table, Bounds)> {

@@ -22,6 +22,10 @@ const URGENT: Pace = Pace { pause_factor: 4, pause_min: Duration::from_secs(3) }
 /// For tenants that can still write: a hundredth of the time at most.
 const ROUTINE: Pace = Pace { pause_factor: 99, pause_min: Duration::from_secs(30) };
 
+/// An aborted compaction of an unchanged replica is repeated after this time, in case other space was freed. Each
+/// attempt nearly fills the disk.
+const ABORT_BACKOFF: Duration = Duration::from_secs(60);
+
 /// How long to pause after a pass.
 struct Pace {
     /// A multiple of the duration of the pass.
@@ -45,7 +49,7 @@ pub struct Candidate {
 pub struct Schedule {
     compacted: BTreeMap<ShardId, (Churn, Instant)>,
     /// The replicas whose last compaction ran out of disk space, and when.
-    aborted: BTreeMap<ShardId, Instant>,
+    aborted: BTreeMap<ShardId, (Churn, Instant)>,
     /// The start and the end of the last pass.
     last_pass: Option<(Instant, Instant)>,
 }
@@ -63,8 +67,10 @@ impl Schedule {
             let before = last.map(|(before, _)| *before).unwrap_or_default();
             let has_deletions = churn.deletions != before.deletions;
             let (has_changed, pace) = if is_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
-            if has_changed && self.has_paused(&pace, now) {
-                due.push((self.aborted.get(&shard).copied(), !is_full, !has_deletions, last.map(|(_, at)| *at), shard));
+            let aborted = self.aborted.get(&shard);
+            let backs_off = aborted.is_some_and(|(tried, at)| *tried == churn && now < *at + ABORT_BACKOFF);
+            if has_changed && !backs_off && self.has_paused(&pace, now) {
+                due.push((aborted.map(|(_, at)| *at), !is_full, !has_deletions, last.map(|(_, at)| *at), shard));
             }
         }
         due.sort_unstable();
@@ -78,8 +84,8 @@ impl Schedule {
     }
 
     /// Records that a compaction ran out of disk space. Returns false if the replica's previous one did too.
-    pub fn note_aborted(&mut self, shard: ShardId, now: Instant) -> bool {
-        self.aborted.insert(shard, now).is_none()
+    pub fn note_aborted(&mut self, shard: ShardId, churn: Churn, now: Instant) -> bool {
+        self.aborted.insert(shard, (churn, now)).is_none()
     }
 
     /// Returns whether the pause after the last pass is long enough for work that writers wait for.
@@ -129,8 +135,12 @@ mod tests {
     #[test]
     fn an_aborted_compaction_is_repeated_after_the_others() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
-        assert!(schedule.note_aborted(ShardId(1), now) && !schedule.note_aborted(ShardId(1), now));
-        assert_eq!(schedule.due(&[candidate(1, 5, 1, true), candidate(2, 5, 0, true)], now), [2, 1].map(ShardId));
+        let (large, other) = (candidate(1, 5, 1, true), candidate(2, 5, 0, true));
+        assert!(schedule.note_aborted(large.shard, large.churn, now));
+        assert!(!schedule.note_aborted(large.shard, large.churn, now));
+        assert_eq!(schedule.due(&[large, other], now), [other.shard]);
+        assert_eq!(schedule.due(&[large, other], now + ABORT_BACKOFF), [other.shard, large.shard]);
+        assert_eq!(schedule.due(&[candidate(1, 6, 2, true), other], now), [other.shard, large.shard]);
     }
 
     #[test]
