@@ -1,4 +1,4 @@
-//! A node keeps the files that it needs itself, and places for other nodes, whatever number of clients comes.
+//! A node keeps the files that it needs itself, and connections for other nodes and administrators, whatever number of clients comes.
 //!
 //! Not here: the memory that crowds take (crowds).
 
@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::PutRequest;
 use kv_tests::admin::Admin;
 use kv_tests::cluster::Cluster;
+use kv_tests::kvctl::{expect, kvctl};
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
-use kv_tests::{logs, wait};
+use kv_tests::{http, logs, wait};
 use kv_tier::{choose, limit};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -121,4 +122,43 @@ async fn clients_that_take_all_places_do_not_keep_nodes_apart() -> Result<()> {
     drop(crowd);
     cluster.ready().await?;
     cluster.finish().await
+}
+
+/// With and without a cluster secret, since kvctl has an operator's certificate only with one.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administrator_gets_in_at_the_connection_limit_and_raises_it() -> Result<()> {
+    for settings in [Settings::default(), Settings::default().closed()] {
+        let is_open = !settings.closed;
+        let settings = settings.nodes(1).shards(1).line("connections_max = 20").line("keepalive_interval = \"1h\"");
+        let cluster = Cluster::start(settings.line("handshake_timeout = \"1h\"")).await?;
+        let endpoints = cluster.endpoints();
+        let node = cluster.node(1);
+        // Connections that send nothing count too, and are not refused for lack of TLS.
+        let leaked = futures::future::try_join_all((0..150).map(|_| TcpStream::connect(node.address()))).await?;
+        wait::until("doctor to name the limit", limit(WITHIN), || async {
+            let report = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
+            ensure!(report.contains("connections_max=40"), "{report}");
+            Ok(())
+        })
+        .await?;
+        // These take the permits that the connections of the cluster's start have released since.
+        let more = futures::future::try_join_all((0..20).map(|_| TcpStream::connect(node.address()))).await?;
+        expect(&endpoints, &["status"], 0).await?;
+        expect(&endpoints, &["put", "key", "value"], 0).await?;
+        if is_open {
+            let (status, body) = http::get(&node.http_address(), "/v1/nodes").await?;
+            ensure!(status == 200, "{status}: {body}");
+            let (status, body) = http::get(&node.http_address(), "/v1/keyspaces/default/keys/key").await?;
+            ensure!(status == 429 && body.contains("connections_max"), "{status}: {body}");
+        }
+
+        expect(&endpoints, &["settings", "set", "connections_max=500"], 0).await?;
+        wait::until("a new client to be served", limit(WITHIN), || async {
+            cluster.client().await?.get("key").await?.context("the key is missing").map(drop)
+        })
+        .await?;
+        drop((leaked, more));
+        cluster.finish().await?;
+    }
+    Ok(())
 }

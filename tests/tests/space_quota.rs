@@ -5,13 +5,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::latest::access::{ListTenantsRequest, SaveTenantRequest};
 use kv_client::{Client, Keyspace};
+use kv_proto::bookmark::{KEY, MAGIC, UNDO_PREFIX};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
+use kv_proto::pb::v1::{KeyChange, KeyValue};
 use kv_tests::cluster::Cluster;
 use kv_tests::http;
-use kv_tests::kvctl::{expect, kvctl};
+use kv_tests::kvctl::{self, expect, kvctl};
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
+use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -112,4 +115,60 @@ async fn doctor_and_the_console_name_a_full_tenant_until_its_quota_is_raised() -
     let report = doctor().await?;
     ensure!(report.contains("findings") && !report.contains("tenant-full"), "{report}");
     cluster.finish().await
+}
+
+/// Protobuf fields that mark a standby's state as catching up, with a complete undo log of one segment.
+const CATCHING_UP: &[u8] = b"\x28\x01\x42\x04\x08\x01\x18\x01";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_log_does_not_count_toward_the_quota_and_a_full_standby_is_rolled_back() -> Result<()> {
+    let settings = || Settings::default().nodes(1).shards(1).line("flush_interval = \"200ms\"");
+    let (primary, mut standby) = tokio::try_join!(Cluster::start(settings()), Cluster::start(settings()))?;
+    let (client, endpoints) = (standby.client().await?, standby.endpoints());
+    expect(&primary.endpoints(), &["keyspace", "create", "data"], 0).await?;
+    expect(&endpoints, &["tenant", "create", "acme", "--bytes", &QUOTA_BYTES.to_string()], 0).await?;
+    expect(&endpoints, &["keyspace", "create", "data", "--tenant", "acme"], 0).await?;
+    let from = primary.endpoints().join(",");
+    let replicator = kvctl::start(&endpoints, &["replicate", "run", "--from", &from, "--only", "data"])?;
+    let link = wait::until("the standby to follow", HANG_TIMEOUT, || async {
+        let found = kv_mirror::standby::standbys(&client, &[]).await?.pop();
+        Ok(found.filter(kv_mirror::standby::Standby::is_whole).context("it does not")?.link.number)
+    })
+    .await?;
+    kvctl::stop(replicator).await?;
+
+    // What a replicator leaves behind if the primary fails while it replaces large values by smaller ones.
+    let mut random = SmallRng::seed_from_u64(kv_tier::seed());
+    let value: Vec<u8> = (0..VALUE_BYTES).map(|_| random.random()).collect();
+    let previous = |key: &'static str| {
+        let entry = KeyValue { key: key.into(), value: value.clone().into(), ..KeyValue::default() };
+        KeyChange { entry: Some(entry), ..KeyChange::default() }.encode_length_delimited_to_vec()
+    };
+    let segment = KEYS.map(previous).concat();
+    let data = client.keyspace("data").following(link);
+    let state = data.get(KEY).await?.context("the standby has no state")?.value;
+    let mut batch = data.batch().put(KEY, [&state[..], CATCHING_UP].concat());
+    for (row, chunk) in segment.chunks(segment.len() / 3 + 1).enumerate() {
+        batch = batch.put([UNDO_PREFIX, format!("0000000000.{row}").as_bytes()].concat(), [MAGIC, chunk].concat());
+    }
+    KEYS.iter().fold(batch, |batch, key| batch.put(*key, value[..VALUE_BYTES / 10].to_vec())).await?;
+    // A node measures its tenants when it starts.
+    standby.node_mut(1).stop().await?;
+    standby.restart(1).await?;
+    let used = wait::until("the keys to be counted", HANG_TIMEOUT, || async {
+        let tenants = client.admin().latest().list_tenants(ListTenantsRequest {}).await?.tenants;
+        tenants.iter().map(|tenant| tenant.used_bytes).find(|used| *used > 50_000).context("they are not")
+    })
+    .await?;
+    ensure!(used < QUOTA_BYTES, "the tenant uses {used} bytes");
+
+    expect(&endpoints, &["tenant", "update", "acme", "--bytes", "1"], 0).await?;
+    let refusal = data.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
+    ensure!(refusal.to_string().contains("space of tenant"), "{refusal}");
+    expect(&endpoints, &["replicate", "promote", "--yes", "--rollback"], 0).await?;
+    for key in KEYS {
+        ensure!(client.keyspace("data").get(key).await?.is_some_and(|entry| entry.value == value), "{key} is wrong");
+    }
+    primary.finish().await?;
+    standby.finish().await
 }
