@@ -89,8 +89,9 @@ impl Receiver {
     fn alerts(&self, status: &str, name: &str, subject: &str) -> Vec<Value> {
         let inbox = self.inbox.lock();
         let alerts = inbox.accepted.iter().filter(|message| message["version"] == "4" && message["status"] == status);
-        let is_wanted = |alert: &Value| alert["labels"]["alertname"] == name && alert["labels"]["subject"] == subject;
-        alerts.map(|message| message["alerts"][0].clone()).filter(is_wanted).collect()
+        let has = |alert: &Value, label: &str, value: &str| alert.pointer(label).is_some_and(|found| found == value);
+        let is_wanted = |alert: &Value| has(alert, "/labels/alertname", name) && has(alert, "/labels/subject", subject);
+        alerts.filter_map(|message| message.pointer("/alerts/0").cloned()).filter(is_wanted).collect()
     }
 
     async fn wait_for(&self, status: &str, name: &str, subject: &str) -> Result<Value> {

@@ -36,7 +36,9 @@ struct Application {
 impl Application {
     async fn create(cluster: &Cluster, arguments: &str) -> Result<Self> {
         let created = run(cluster, &format!("api-key create {arguments}")).await?;
-        let text = |field: &str| created[field].as_str().map(str::to_owned).context("a field of the new key");
+        let text = |field: &str| {
+            created.get(field).and_then(Value::as_str).map(str::to_owned).context("a field of the new key")
+        };
         let tls = cluster.secured().context("the cluster is secure")?.stranger()?;
         let kv = KvServiceClient::new(raw::channel_by(&cluster.node(1).address(), &tls).await?);
         Ok(Self { id: text("id")?, key: text("key")?, kv, http_address: cluster.node(1).http_address() })
