@@ -83,7 +83,8 @@ pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {
 #[must_use]
 fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace {
     let is_below = |min: u64, level: DiskSpace| free < if was >= level { min.saturating_add(min / 8) } else { min };
-    if is_below((floor(free_min) + unflushed).min(free_min / 2), DiskSpace::None) {
+    // Unflushed data raises the floor only so far, because a running flush counts twice: in memory and on the disk.
+    if is_below((floor(free_min) + unflushed).min(free_min / 4), DiskSpace::None) {
         DiskSpace::None
     } else if is_below(free_min / 2, DiskSpace::Critical) {
         DiskSpace::Critical
@@ -222,7 +223,8 @@ mod tests {
         assert_eq!(level(DiskSpace::Critical, 99, 800, 0), DiskSpace::None);
         assert_eq!(level(DiskSpace::None, 111, 800, 0), DiskSpace::None);
         assert_eq!(level(DiskSpace::None, 112, 800, 0), DiskSpace::Critical);
-        assert_eq!(level(DiskSpace::Critical, 299, 800, 200), DiskSpace::None, "a flush would pass the floor");
+        assert_eq!(level(DiskSpace::Critical, 149, 800, 50), DiskSpace::None, "a flush would pass the floor");
+        assert_eq!(level(DiskSpace::Low, 390, 800, 400), DiskSpace::Critical, "a flush is running");
         assert_eq!(level(DiskSpace::Plenty, 0, 0, 0), DiskSpace::Plenty, "a threshold of 0 switches it off");
     }
 
