@@ -30,6 +30,7 @@ mod large_messages;
 mod large_rounds;
 mod queues;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ use kv_raft::panics::{Scope, contain_future};
 use kv_redis::node::ShardQueueId;
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::limits::LARGE_REQUEST_BYTES;
+use kv_values::sweep::LinkedValues;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -87,6 +90,8 @@ pub struct Redis {
     /// The node's `request_bytes_max`.
     request_bytes: u64,
     large_rounds: LargeRounds,
+    /// The large values that this node's rounds have written since the last sweep, by database.
+    written_values: Mutex<BTreeMap<u32, LinkedValues>>,
     queue_threads: Threads,
     unqueued_threads: Threads,
     read_threads: Threads,
@@ -121,6 +126,7 @@ impl Redis {
             buffers,
             request_bytes,
             large_requests,
+            written_values: Mutex::default(),
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
             read_threads: Threads::default(),

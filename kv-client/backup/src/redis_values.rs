@@ -171,8 +171,8 @@ async fn publish(limiter: &Limiter, keyspace: &Keyspace, mode: Mode, value: Publ
     Ok(if condition < staging_conditions { Outcome::Swept(Incomplete { position, key }) } else { Outcome::Existed })
 }
 
-/// Has the next sweep delete the pages of a head that was overwritten or deleted as a row. Otherwise they stay for an
-/// hour or more.
+/// Has the next sweep delete the pages of a head that was overwritten or deleted as a row. Otherwise they may stay for
+/// an hour or more.
 ///
 /// # Errors
 /// If the cluster fails.

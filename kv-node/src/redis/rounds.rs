@@ -26,7 +26,8 @@ use kv_raft::replica::{ReadMode, Replica};
 use kv_redis::node::ShardQueueId;
 use kv_values::errors::CommandError;
 use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse};
-use kv_values::rows::Rows;
+use kv_values::rows::{Batch, Rows};
+use kv_values::sweep::written_values;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -287,7 +288,7 @@ impl Redis {
                     Outcome::Unknown => RoundFailure::Conflict,
                 })?;
             }
-            database.commit(std::mem::take(&mut round.batch)).await.map_err(refused)?
+            self.commit_round(queue_id, database, local.as_ref(), std::mem::take(&mut round.batch)).await?
         } else if is_scan {
             true
         } else if !followers.is_empty()
@@ -301,6 +302,29 @@ impl Redis {
             confirm(database, local, &round).await?
         };
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
+    }
+
+    /// Commits a round's batch if its conditions hold. The sweep learns of the large values in it, because they may
+    /// expire or be overwritten before it sees their heads.
+    async fn commit_round(
+        &self,
+        queue_id: ShardQueueId,
+        database: &Database,
+        local: Option<&LocalReplica>,
+        batch: Batch,
+    ) -> Result<bool, RoundFailure> {
+        let values = written_values(&batch);
+        let holds = database.commit(batch).await.map_err(refused)?;
+        if holds && !values.is_empty() {
+            let now = self.shared().clock.now();
+            let version = local.map_or(now, |local| now.max(local.replica.last_commit())).0;
+            let mut written = self.written_values.lock();
+            let linked = written.entry(queue_id.database).or_default();
+            for id in values {
+                linked.insert(id, version);
+            }
+        }
+        Ok(holds)
     }
 }
 

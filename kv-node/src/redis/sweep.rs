@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
-use kv_proto::levels::LARGE_REDIS;
 use kv_proto::slot::{SLOTS, Slot};
 use kv_proto::timestamp::Timestamp;
 use kv_values::errors::CommandError;
 use kv_values::rows::{Batch, DATABASES, Rows, keyspace};
-use kv_values::sweep::{Findings, garbage, orphans};
+use kv_values::sweep::{LinkedValues, garbage, orphans};
 use tokio::time::{Instant, sleep};
 
 use super::blocking::spawn_blocking;
@@ -31,14 +30,11 @@ use crate::catalog::ShardInfo;
 /// The interval between the sweeps of a shard that changes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The interval between the sweeps of an unchanged shard, which find the remains of interrupted restores.
+/// The interval between the sweeps of an unchanged shard, which find the pages whose grace period has ended.
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A search for orphans reads the head row of every large value, so the node pauses for this multiple of its duration.
 const SEARCH_PAUSE_FACTOR: u32 = 20;
-
-/// Below [`LARGE_REDIS`], a command writes its pages before their head, which is awaited for this much longer.
-const OLD_FORMATS_GRACE_MS: u64 = 3600 * 1000;
 
 /// The latest commits that this node has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,15 +48,14 @@ struct Commits {
 struct Search {
     began: Instant,
     commits: Commits,
-    findings: Findings,
+    has_renamed_values: bool,
 }
 
 impl Search {
     /// Returns whether the shard may have new garbage.
     fn is_outdated(&self, commits: Commits, now: Instant) -> bool {
         commits.shard != self.commits.shard
-            || self.findings.is_pending
-            || (self.findings.has_renamed_values() && commits.database != self.commits.database)
+            || (self.has_renamed_values && commits.database != self.commits.database)
             || now >= self.began + IDLE_SWEEP_INTERVAL
     }
 }
@@ -83,24 +78,32 @@ fn slots_of(shard: &ShardInfo) -> Option<RangeInclusive<Slot>> {
 impl Redis {
     pub(super) async fn sweep(self: Arc<Self>) {
         let mut searches = BTreeMap::<ShardId, Search>::new();
+        let mut linked_values = BTreeMap::<ShardId, LinkedValues>::new();
         let mut paused_until = Instant::now();
         loop {
             sleep(SWEEP_INTERVAL).await;
+            let written = std::mem::take(&mut *self.written_values.lock());
             let shards = self.led_shards();
+            linked_values.retain(|shard, _| shards.contains_key(shard));
             searches.retain(|shard, _| shards.contains_key(shard));
             let may_search = Instant::now() >= paused_until;
             let mut search_time = Duration::ZERO;
             for (id, LedShard { database, slots, commits }) in shards {
+                let linked = linked_values.entry(id).or_default();
+                if let Some(written) = written.get(&database) {
+                    linked.merge(written, &slots);
+                }
                 let began = Instant::now();
-                let last = searches.get(&id);
-                if last.is_some_and(|last| !last.is_outdated(commits, began)) {
+                if searches.get(&id).is_some_and(|last| !last.is_outdated(commits, began)) {
                     continue;
                 }
                 let Ok(database) = self.open(database, began + COMMAND_TIMEOUT).await else { continue };
-                let earlier = may_search.then(|| last.map(|last| last.findings.clone()).unwrap_or_default());
-                let (findings, time) = self.sweep_slots(database, slots, earlier).await;
+                let (found, time) = self.sweep_slots(database, slots, may_search.then(|| linked.clone())).await;
                 search_time += time;
-                searches.extend(findings.map(|findings| (id, Search { began, commits, findings })));
+                if let Some(found) = found {
+                    searches.insert(id, Search { began, commits, has_renamed_values: found.has_renamed() });
+                    *linked = found;
+                }
             }
             if may_search {
                 paused_until = Instant::now() + (search_time * SEARCH_PAUSE_FACTOR).min(IDLE_SWEEP_INTERVAL);
@@ -124,18 +127,17 @@ impl Redis {
         led
     }
 
-    /// Deletes the garbage of some slots, after a search for orphans if `earlier` is set. Returns the findings of a
-    /// complete sweep, and the time that the search spent reading.
+    /// Deletes the garbage of some slots, after a search for orphans if `earlier` is set. Returns the linked values
+    /// after a complete sweep, and the time that the search spent reading.
     async fn sweep_slots(
         &self,
         database: Database,
         slots: RangeInclusive<Slot>,
-        earlier: Option<Findings>,
-    ) -> (Option<Findings>, Duration) {
+        earlier: Option<LinkedValues>,
+    ) -> (Option<LinkedValues>, Duration) {
         let mut reader = RowReader::new(database.clone(), None);
         reader.limit_scans(slots);
-        let grace_ms = if self.shared().host.context().level() < LARGE_REDIS { OLD_FORMATS_GRACE_MS } else { 0 };
-        let now = self.shared().clock.millis().unwrap_or(0).saturating_sub(grace_ms);
+        let now = self.shared().clock.millis().unwrap_or(0);
         let swept = spawn_blocking(move || {
             let reader = Rc::new(reader);
             let commit_time = Cell::new(Duration::ZERO);
@@ -170,14 +172,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unchanged_shard_is_swept_only_hourly_or_for_a_pending_value() {
+    fn an_unchanged_shard_is_swept_only_hourly_or_for_a_renamed_value() {
         let began = Instant::now();
         let commits = |shard, database| Commits { shard: Timestamp(shard), database: Timestamp(database) };
-        let mut search = Search { began, commits: commits(1, 1), findings: Findings::default() };
+        let mut search = Search { began, commits: commits(1, 1), has_renamed_values: false };
         assert!(!search.is_outdated(commits(1, 2), began + 10 * SWEEP_INTERVAL));
         assert!(search.is_outdated(commits(2, 2), began));
         assert!(search.is_outdated(commits(1, 1), began + IDLE_SWEEP_INTERVAL));
-        search.findings.is_pending = true;
-        assert!(search.is_outdated(commits(1, 1), began));
+        search.has_renamed_values = true;
+        assert!(search.is_outdated(commits(1, 2), began) && !search.is_outdated(commits(1, 1), began));
     }
 }

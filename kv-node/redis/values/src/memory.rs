@@ -75,7 +75,7 @@ impl Memory {
             self.commit(&batch);
             Ok(())
         };
-        let swept = sweep::orphans(&self.rows(), now, &sweep::Findings::default(), &commit)
+        let swept = sweep::orphans(&self.rows(), now, &sweep::LinkedValues::default(), &commit)
             .and_then(|_| sweep::garbage(&self.rows(), &commit));
         swept.expect("memory can always be read");
     }

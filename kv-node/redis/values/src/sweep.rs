@@ -10,12 +10,17 @@
 //! A client that copies rows one by one can bring a deleted value back under its old ID, in any row order. A garbage
 //! row therefore applies only while no head uses its pages, and only to rows written before it. All these rows are in
 //! one slot, so their versions are comparable.
+//!
+//! Such a client may also write the head long after the pages. Pages without a head are therefore freed at once only if
+//! a head is known to have linked them after their last write. All others get a grace period.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use kv_proto::redis_rows::PagedHead;
+use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 
 use crate::errors::Result;
@@ -26,35 +31,52 @@ use crate::value::pages::RowSource;
 /// The most rows deleted per batch, because other writes wait behind it.
 const ROWS_AT_ONCE: usize = 512;
 
-/// How long pages may exist before a head in their slot. A command writes them together, and a client that copies rows
-/// in their order sends the head first.
-const GRACE_MS: u64 = 20 * 1000;
+/// How long pages may exist before a head in their slot.
+const GRACE_MS: u64 = 3600 * 1000;
 
-/// The same for a head in another slot: a restore proceeds by slot, and stages pages under a provisional owner. This is
-/// waived for a renamed value whose head the sweep has seen.
-const RENAMED_GRACE_MS: u64 = 24 * 3600 * 1000;
+/// The same for a head in another slot: a restore proceeds by slot, and stages pages under a provisional owner.
+const RENAMED_GRACE_MS: u64 = 24 * GRACE_MS;
 
-/// After that day, how long the copy must have written no page.
-const STALLED_COPY_MS: u64 = 3600 * 1000;
+/// The most values in one [`LinkedValues`]. Any others get the grace period.
+const LINKED_VALUES_MAX: usize = 1 << 16;
 
-/// The most renamed values that one search remembers.
-const RENAMED_VALUES_MAX: usize = 1 << 14;
-
-/// The result of a search for orphans, which the next search of the same slots uses.
+/// The values that are known to have had a head, from a search or from the command that wrote them.
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
-    /// A value without a head is still in its short grace period.
-    pub is_pending: bool,
-    /// The renamed values whose head was seen, with the version of their owner row.
-    renamed: BTreeSet<(ValueId, u64)>,
+pub struct LinkedValues {
+    /// A head has linked the value's rows up to this version.
+    versions: BTreeMap<ValueId, u64>,
+    has_renamed: bool,
 }
 
-impl Findings {
-    /// Returns whether a change in another slot may leave an orphan.
-    #[must_use]
-    pub fn has_renamed_values(&self) -> bool {
-        !self.renamed.is_empty()
+impl LinkedValues {
+    /// Records that a head has linked the value's rows up to this version.
+    pub fn insert(&mut self, id: ValueId, version: u64) {
+        if self.versions.len() < LINKED_VALUES_MAX || self.versions.contains_key(&id) {
+            let known = self.versions.entry(id).or_default();
+            *known = version.max(*known);
+        }
     }
+
+    /// Adds those values of `other` whose pages are in these slots.
+    pub fn merge(&mut self, other: &Self, slots: &RangeInclusive<Slot>) {
+        let later = other.versions.range(ValueId { slot: *slots.start(), number: 0 }..);
+        for (id, version) in later.take_while(|(id, _)| id.slot <= *slots.end()) {
+            self.insert(*id, *version);
+        }
+    }
+
+    /// Returns whether the search found a renamed value, which a change in another slot may turn into an orphan.
+    #[must_use]
+    pub fn has_renamed(&self) -> bool {
+        self.has_renamed
+    }
+}
+
+/// Returns the values whose owner row or pages a batch writes.
+#[must_use]
+pub fn written_values(batch: &Batch) -> BTreeSet<ValueId> {
+    let keys = batch.edits.iter().filter(|edit| edit.value.is_some()).map(|edit| &edit.key);
+    keys.filter(|key| Sort::Page.matches(key) || Sort::Owner.matches(key)).filter_map(|key| ValueId::of(key)).collect()
 }
 
 /// Applies a batch, if its conditions hold.
@@ -146,49 +168,50 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
     Batch { conditions: rows.into_iter().map(|(key, version)| (key, Some(version))).collect(), edits }
 }
 
-/// Writes a garbage row for each value that its key no longer references.
-pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &Findings, commit: Commit<'_>) -> Result<Findings> {
-    let mut findings = Findings::default();
+/// Writes a garbage row for each value that its key no longer references. Returns the `earlier` of the next search.
+pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &LinkedValues, commit: Commit<'_>) -> Result<LinkedValues> {
+    let mut linked = LinkedValues::default();
     each(rows, Sort::Owner.prefix(), &mut |keys| {
         keys.into_iter().try_for_each(|key| {
             let Some((id, owner)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
             let head_key = head_key(&owner.value);
             let head = rows.get(&head_key)?;
-            let conditions = vec![(key, Some(owner.version)), (head_key, head.as_ref().map(|head| head.version))];
+            let head_version = head.as_ref().map(|head| head.version);
             let is_linked = match head.map(|head| Value::decode(head.value, &RowSource::new(Rc::clone(rows)))) {
                 Some(Ok(Value::Collection(held))) => held.id() == id,
                 // Keep the pages of an undecodable head, which a newer version may have written.
                 Some(Err(_)) => return Ok(()),
                 Some(Ok(Value::String(_))) | None => false,
             };
-            let is_renamed = kv_proto::slot::Slot::of(&owner.value) != id.slot;
-            let awaits_head = is_renamed && !is_linked && !earlier.renamed.contains(&(id, owner.version));
-            if is_renamed && !awaits_head && findings.renamed.len() < RENAMED_VALUES_MAX {
-                findings.renamed.insert((id, owner.version));
+            let is_renamed = Slot::of(&owner.value) != id.slot;
+            let linked_version = earlier.versions.get(&id).copied().max(head_version.filter(|_| is_linked));
+            if let Some(version) = linked_version {
+                linked.insert(id, version);
+                linked.has_renamed |= is_renamed;
             }
-            if is_linked {
+            let awaits_head = |version: u64, grace_ms: u64| {
+                linked_version < Some(version) && Timestamp(version).millis() + grace_ms > now
+            };
+            let owner_grace_ms = if is_renamed { RENAMED_GRACE_MS } else { GRACE_MS };
+            if is_linked || awaits_head(owner.version, owner_grace_ms) || awaits_head(newest_page(rows, id)?, GRACE_MS)
+            {
                 return Ok(());
             }
-            let (owner_ms, page_ms) =
-                if awaits_head { (RENAMED_GRACE_MS, STALLED_COPY_MS) } else { (GRACE_MS, GRACE_MS) };
-            if Timestamp(owner.version).millis() + owner_ms > now || last_page_write(rows, id)? + page_ms > now {
-                findings.is_pending |= !awaits_head;
-                return Ok(());
-            }
+            let conditions = vec![(key, Some(owner.version)), (head_key, head_version)];
             commit(Batch { conditions, edits: vec![Edit::put(id.key(Sort::Garbage, None), "")] })
         })
     })?;
-    Ok(findings)
+    Ok(linked)
 }
 
-/// Returns the Unix time in milliseconds at which a page of the value was last written.
-fn last_page_write(rows: &Rc<dyn Rows>, id: ValueId) -> Result<u64> {
+/// Returns the version of the value's page that was written last.
+fn newest_page(rows: &Rc<dyn Rows>, id: ValueId) -> Result<u64> {
     let mut newest = 0;
     each(rows, id.key(Sort::Page, None), &mut |pages| {
         newest = rows.versions(&pages)?.into_iter().flatten().fold(newest, u64::max);
         Ok(())
     })?;
-    Ok(Timestamp(newest).millis())
+    Ok(newest)
 }
 
 fn each(rows: &Rc<dyn Rows>, prefix: Bytes, take: &mut dyn FnMut(Vec<Bytes>) -> Result<()>) -> Result<()> {

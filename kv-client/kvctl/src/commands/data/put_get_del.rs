@@ -222,7 +222,7 @@ impl Context {
             let former = if is_database { self.here().get(key.clone()).await.ok().flatten() } else { None };
             let deleted = self.write(&format!("delete {shown}"), self.here().delete(key.clone())).await?;
             if let Some(head) = former {
-                // If this fails, as for a role that is limited to a prefix, the hourly sweep finds the pages.
+                // If this fails, as for a role that is limited to a prefix, a later sweep finds the pages.
                 let _ = release_pages(&self.here(), &head).await;
             }
             let mut json = Map::new();

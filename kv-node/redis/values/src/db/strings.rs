@@ -109,7 +109,7 @@ impl Db {
             return Err(CommandError::Abort(needs_upgrade("a string of more than 1 MiB")));
         }
         self.permit_write(key)?;
-        // The old value probably has pages too. After a blind write, they would stay until the hourly sweep.
+        // The old value probably has pages too. After a blind write, the sweep would have to search for them.
         self.load_unchecked(key)?;
         let mut collection = Collection::new(Kind::String, key, &self.source);
         LongString(&mut collection).write(0, string)?;

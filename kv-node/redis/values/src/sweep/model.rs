@@ -306,7 +306,7 @@ fn sweep_between_steps(world: &RefCell<World>) {
         world.memory.commit(&batch);
         if world.random.random_bool(0.1) { Err(crate::errors::CommandError::Unreadable) } else { Ok(()) }
     };
-    let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::Findings::default(), &commit)
+    let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::LinkedValues::default(), &commit)
         .and_then(|_| garbage(&rows, &commit));
 }
 

@@ -43,6 +43,18 @@ fn length(memory: &Memory, key: &str) -> std::result::Result<usize, String> {
     if let Reply::Array(elements) = reply { Ok(elements.len()) } else { Err(format!("{reply:?}")) }
 }
 
+/// Sweeps at the time `now`, with the knowledge of earlier sweeps.
+fn sweep_knowing(memory: &Memory, now: u64, earlier: &LinkedValues) -> LinkedValues {
+    let rows: Rc<dyn Rows> = Rc::new(memory.clone());
+    let commit = |batch: Batch| {
+        memory.commit(&batch);
+        Ok(())
+    };
+    let linked = orphans(&rows, now, earlier, &commit).unwrap();
+    garbage(&rows, &commit).unwrap();
+    linked
+}
+
 fn assert_nothing_leaks(memory: &Memory) {
     memory.run("FLUSHDB");
     memory.sweep(DAY_MS);
@@ -137,34 +149,58 @@ fn a_value_with_a_recently_written_page_is_no_orphan() {
             memory.commit(&batch);
             Ok(())
         };
-        assert_eq!(orphans(&rows, now, &Findings::default(), &commit).unwrap().is_pending, garbage_rows == 0);
+        orphans(&rows, now, &LinkedValues::default(), &commit).unwrap();
         assert_eq!(memory.count(&Sort::Garbage.prefix()), garbage_rows);
     }
 }
 
 #[test]
-fn the_pages_of_an_overwritten_value_are_freed_within_half_a_minute() {
-    let memory = with_list();
-    memory.run("SET a x");
-    memory.sweep(30_000);
-    assert_eq!(memory.count(b""), 1);
+fn the_next_sweep_frees_an_overwritten_value_whose_head_was_seen() {
+    for key in ["a", "b"] {
+        let memory = with_list();
+        memory.run(&format!("RENAME a {key}"));
+        let linked = sweep_knowing(&memory, 0, &LinkedValues::default());
+        assert_eq!(linked.has_renamed(), key == "b");
+        memory.run(&format!("SET {key} x"));
+        sweep_knowing(&memory, 0, &linked);
+        assert_eq!(memory.count(b""), 1, "{key}");
+    }
 }
 
 #[test]
-fn a_renamed_value_waits_a_day_for_its_head_unless_that_was_seen() {
-    for was_seen in [false, true] {
-        let memory = with_list();
-        let rows: Rc<dyn Rows> = Rc::new(memory.clone());
-        let commit = |batch: Batch| {
-            memory.commit(&batch);
-            Ok(())
-        };
-        memory.run("RENAME a b");
-        let seen = orphans(&rows, 0, &Findings::default(), &commit).unwrap();
-        assert!(seen.has_renamed_values());
-        memory.run("SET b x");
-        let findings = orphans(&rows, 30_000, &if was_seen { seen } else { Findings::default() }, &commit).unwrap();
-        assert_eq!((memory.count(&Sort::Garbage.prefix()), findings.is_pending), (usize::from(was_seen), false));
+fn the_next_sweep_frees_an_overwritten_value_that_a_command_reported() {
+    let memory = with_list();
+    let version = memory.get(&"a".into()).unwrap().unwrap().version;
+    let mut reported = LinkedValues::default();
+    for id in written_values(&Batch { conditions: Vec::new(), edits: dump(&memory) }) {
+        reported.insert(id, version);
+    }
+    memory.run("SET a x");
+    for (slot, is_freed) in [(Slot::of(b"b"), false), (Slot::of(b"a"), true)] {
+        let mut linked = LinkedValues::default();
+        linked.merge(&reported, &(slot..=slot));
+        sweep_knowing(&memory, 0, &linked);
+        assert_eq!(memory.count(b"") == 1, is_freed);
+    }
+}
+
+#[test]
+fn restored_pages_wait_an_hour_for_their_head_even_if_an_earlier_head_was_seen() {
+    for removal in ["DEL a", "SET a x"] {
+        for order in [[Sort::Owner, Sort::Page], [Sort::Page, Sort::Owner]] {
+            let memory = with_list();
+            let (heads, rest): (Vec<Edit>, Vec<Edit>) = dump(&memory).into_iter().partition(|edit| edit.key == "a");
+            let mut linked = sweep_knowing(&memory, 0, &LinkedValues::default());
+            memory.run(removal);
+            for sort in order {
+                let rows: Vec<Edit> = rest.iter().filter(|edit| sort.matches(&edit.key)).cloned().collect();
+                write(&memory, &rows);
+                linked = sweep_knowing(&memory, GRACE_MS - 1, &linked);
+            }
+            write(&memory, &heads);
+            assert_eq!(length(&memory, "a"), Ok(ELEMENTS), "{removal}, {order:?}");
+            assert_nothing_leaks(&memory);
+        }
     }
 }
 
