@@ -116,7 +116,7 @@ export class Mock {
                     id,
                     response: request && this.answer(request, authorization),
                 }));
-                stream.write({ replies });
+                stream.write({ callsMax: 0, replies });
             });
         };
         const watch: grpc.handleBidiStreamingCall<pb.WatchRequest, pb.WatchResponse> = (stream) => {

@@ -546,6 +546,7 @@ func (x *PipelineRequest) GetCalls() []*PipelineCall {
 type PipelineResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Replies       []*PipelineReply       `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
+	CallsMax      uint32                 `protobuf:"varint,2,opt,name=calls_max,json=callsMax,proto3" json:"calls_max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -585,6 +586,13 @@ func (x *PipelineResponse) GetReplies() []*PipelineReply {
 		return x.Replies
 	}
 	return nil
+}
+
+func (x *PipelineResponse) GetCallsMax() uint32 {
+	if x != nil {
+		return x.CallsMax
+	}
+	return 0
 }
 
 type ListRoutesRequest struct {
@@ -6025,9 +6033,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	")example.com/kv/internal/pb/messages.proto\x12\x13example.kv.internal\x1a\x19google/protobuf/any.proto\"J\n" +
 	"\x0fPipelineRequest\x127\n" +
-	"\x05calls\x18\x01 \x03(\v2!.example.kv.internal.PipelineCallR\x05calls\"P\n" +
+	"\x05calls\x18\x01 \x03(\v2!.example.kv.internal.PipelineCallR\x05calls\"m\n" +
 	"\x10PipelineResponse\x12<\n" +
-	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\"O\n" +
+	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\x12\x1b\n" +
+	"\tcalls_max\x18\x02 \x01(\rR\bcallsMax\"O\n" +
 	"\x11ListRoutesRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\xea\x01\n" +
 	"\x12ListRoutesResponse\x12\x1d\n" +

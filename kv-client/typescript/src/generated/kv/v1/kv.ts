@@ -384,6 +384,7 @@ export interface PipelineRequest {
 
 export interface PipelineResponse {
   replies: PipelineReply[];
+  callsMax: number;
 }
 
 export interface Failure {
@@ -4486,13 +4487,16 @@ export const PipelineRequest: MessageFns<PipelineRequest> = {
 };
 
 function createBasePipelineResponse(): PipelineResponse {
-  return { replies: [] };
+  return { replies: [], callsMax: 0 };
 }
 
 export const PipelineResponse: MessageFns<PipelineResponse> = {
   encode(message: PipelineResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.replies) {
       PipelineReply.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.callsMax !== 0) {
+      writer.uint32(16).uint32(message.callsMax);
     }
     return writer;
   },
@@ -4516,6 +4520,14 @@ export const PipelineResponse: MessageFns<PipelineResponse> = {
             }
 
             message.replies.push(PipelineReply.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.callsMax = reader.uint32();
             continue;
           }
         }
