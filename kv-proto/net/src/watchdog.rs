@@ -4,6 +4,9 @@
 //! or its acknowledgement waits behind megabytes of data. So hyper only sends the pings, with a timeout of
 //! [`ping_timeout`], and the [`Watchdog`] closes the connection once it is silent.
 //!
+//! hyper postpones its ping while a slow reader works through buffered messages, although the socket is silent. The
+//! watchdog therefore follows the frames, and starts its timeout only once the peer owes an acknowledgement.
+//!
 //! Invariants: reads and writes that are ready read no clock; a pause of this process is not blamed on the peer.
 //!
 //! Not here: sending pings (hyper).
@@ -29,7 +32,86 @@ const PING_DELAY_MAX: Duration = Duration::from_secs(64);
 /// The most bytes that are read on behalf of a blocked writer.
 const READ_AHEAD_BYTES_MAX: usize = 16 << 10;
 
-/// A stream that fails after a ping interval and a ping timeout without a received byte.
+/// The start of an HTTP/2 connection, which is not a frame.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+const FRAME_HEADER_BYTES: usize = 9;
+
+/// The types of the frames that the peer must acknowledge, and the flag of an acknowledgement.
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const ACK: u8 = 1;
+
+/// Follows the frames in one direction of an HTTP/2 connection.
+#[derive(Debug, Default)]
+struct Frames {
+    /// The first `header_bytes` bytes of the next frame.
+    header: [u8; FRAME_HEADER_BYTES],
+    header_bytes: usize,
+    /// The rest of the current frame.
+    payload_left: usize,
+}
+
+impl Frames {
+    /// Reads the next bytes. Returns whether they complete a header whose type and flags `is_wanted` accepts.
+    fn feed(&mut self, mut bytes: &[u8], is_wanted: impl Fn(u8, u8) -> bool) -> bool {
+        let mut is_found = false;
+        loop {
+            let (payload, rest) = bytes.split_at(bytes.len().min(self.payload_left));
+            self.payload_left -= payload.len();
+            let (piece, rest) = rest.split_at(rest.len().min(FRAME_HEADER_BYTES - self.header_bytes));
+            for (slot, byte) in self.header.iter_mut().skip(self.header_bytes).zip(piece) {
+                *slot = *byte;
+            }
+            self.header_bytes += piece.len();
+            if self.header_bytes < FRAME_HEADER_BYTES {
+                return is_found;
+            }
+            (self.header_bytes, bytes) = (0, rest);
+            if PREFACE.starts_with(&self.header) {
+                self.payload_left = PREFACE.len() - FRAME_HEADER_BYTES;
+            } else {
+                let [high, middle, low, kind, flags, ..] = self.header;
+                self.payload_left = u32::from_be_bytes([0, high, middle, low]) as usize;
+                is_found |= is_wanted(kind, flags);
+            }
+        }
+    }
+}
+
+/// Whether the peer has a reason to send something.
+#[derive(Debug)]
+struct Expectation {
+    sent: Frames,
+    received: Frames,
+    /// Whether a ping, or the handshake, awaits its acknowledgement.
+    is_unacknowledged: bool,
+    /// Whether the last write was blocked, so that a ping cannot leave.
+    is_write_blocked: bool,
+}
+
+impl Expectation {
+    fn new() -> Self {
+        let (sent, received) = Default::default();
+        Self { sent, received, is_unacknowledged: true, is_write_blocked: false }
+    }
+
+    fn note_sent(&mut self, bytes: &[u8]) {
+        self.is_unacknowledged |= self.sent.feed(bytes, |kind, flags| kind == PING && flags & ACK == 0);
+    }
+
+    fn note_received(&mut self, bytes: &[u8]) {
+        if self.received.feed(bytes, |kind, flags| matches!(kind, PING | SETTINGS) && flags & ACK != 0) {
+            self.is_unacknowledged = false;
+        }
+    }
+
+    fn is_pending(&self) -> bool {
+        self.is_unacknowledged || self.is_write_blocked
+    }
+}
+
+/// An HTTP/2 connection that fails after a ping interval and a ping timeout without a received byte.
 #[derive(Debug)]
 pub struct Watchdog<S, F> {
     stream: S,
@@ -40,6 +122,7 @@ pub struct Watchdog<S, F> {
     is_long_wait: bool,
     has_received: bool,
     silent_checks: u32,
+    expectation: Expectation,
     on_progress: F,
     unreported_bytes: usize,
     read_ahead: BytesMut,
@@ -64,6 +147,7 @@ impl<S: AsyncRead + Unpin, F: FnMut()> Watchdog<S, F> {
             is_long_wait: false,
             has_received: false,
             silent_checks: 0,
+            expectation: Expectation::new(),
             on_progress,
             unreported_bytes: 0,
             read_ahead,
@@ -82,6 +166,7 @@ impl<S: AsyncRead + Unpin, F: FnMut()> Watchdog<S, F> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let bytes = buffer.filled().len() - before;
+        self.expectation.note_received(buffer.filled().split_at(before).1);
         self.has_received |= bytes > 0;
         self.unreported_bytes += bytes;
         if self.unreported_bytes >= PROGRESS_BYTES {
@@ -97,7 +182,11 @@ impl<S: AsyncRead + Unpin, F: FnMut()> Watchdog<S, F> {
             if !(self.is_long_wait && self.has_received) {
                 ready!(self.timer.as_mut().poll(context));
             }
-            self.silent_checks = if std::mem::take(&mut self.has_received) { 0 } else { self.silent_checks + 1 };
+            if std::mem::take(&mut self.has_received) {
+                self.silent_checks = 0;
+            } else if self.silent_checks + 1 != CHECKS || self.expectation.is_pending() {
+                self.silent_checks += 1;
+            }
             if self.silent_checks > CHECKS {
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "no response to a keepalive ping"));
             }
@@ -110,6 +199,7 @@ impl<S: AsyncRead + Unpin, F: FnMut()> Watchdog<S, F> {
 
     /// Keeps watching while a write is blocked. h2 stops reading when it cannot send a ping, so this reads for it.
     fn watch_write<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        self.expectation.is_write_blocked = written.is_pending();
         if written.is_ready() {
             return written;
         }
@@ -148,6 +238,9 @@ impl<S: AsyncRead + Unpin, F: FnMut() + Unpin> AsyncRead for Watchdog<S, F> {
 impl<S: AsyncRead + AsyncWrite + Unpin, F: FnMut() + Unpin> AsyncWrite for Watchdog<S, F> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        if let Poll::Ready(Ok(count)) = written {
+            self.expectation.note_sent(bytes.split_at(count).0);
+        }
         self.watch_write(context, written)
     }
 
@@ -157,6 +250,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: FnMut() + Unpin> AsyncWrite for Watch
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        if let Poll::Ready(Ok(count)) = written {
+            let mut left = count;
+            for slice in slices {
+                let (sent, _) = slice.split_at(slice.len().min(left));
+                self.expectation.note_sent(sent);
+                left -= sent.len();
+            }
+        }
         self.watch_write(context, written)
     }
 
@@ -178,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: FnMut() + Unpin> AsyncWrite for Watch
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
-    use tokio::time::Instant;
+    use tokio::time::{Instant, timeout};
 
     use super::*;
 
@@ -211,6 +312,33 @@ mod tests {
             assert_timely(&read.unwrap_err(), last_byte);
             assert_eq!(received, b"xxxx");
         }
+    }
+
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let header = [0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, 0];
+        [header.as_slice(), payload].concat()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_is_no_failure_until_a_ping_is_unacknowledged() {
+        const DATA: u8 = 0;
+        let (stream, mut peer) = duplex(256);
+        let mut watched = Watchdog::new(stream, INTERVAL, TIMEOUT, || ());
+        let (ping, pong) = (frame(PING, 0, &[0; 8]), frame(PING, ACK, &[0; 8]));
+        let mut received = Vec::new();
+        let start = [PREFACE.to_vec(), frame(DATA, 0, &ping), pong.clone()].concat();
+        for (request, response) in [(start, frame(SETTINGS, ACK, &[])), (ping.clone(), pong)] {
+            for piece in request.chunks(5) {
+                watched.write_all(piece).await.unwrap();
+            }
+            peer.write_all(&response).await.unwrap();
+            assert!(timeout(TIMEOUT * 10, watched.read_to_end(&mut received)).await.is_err());
+        }
+        assert_eq!(watched.write_vectored(&[io::IoSlice::new(&ping)]).await.unwrap(), ping.len());
+        let pinged = Instant::now();
+        let read = timeout(TIMEOUT * 10, watched.read_to_end(&mut received)).await.unwrap();
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert!((875..=1010).contains(&pinged.elapsed().as_millis()), "closed after {:?}", pinged.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
