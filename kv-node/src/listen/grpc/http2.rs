@@ -140,7 +140,9 @@ impl Http2Server {
                 request.extensions_mut().insert(progress.clone());
             }
             let uri = request.uri().clone();
-            routes.clone().call(request.map(|body| Body::new(partial_messages.meter(uri, body))))
+            // A refusal would end the stream that carries all requests which the other node forwards.
+            let meter = |body| if is_node { Body::new(body) } else { Body::new(partial_messages.meter(uri, body)) };
+            routes.clone().call(request.map(meter))
         });
         let builder = self.builder.keep_alive_interval(ping_interval).clone();
         // A token of its own, because every poll locks the token.
