@@ -9,7 +9,7 @@
 //! Not here: which replicas are compacted, and when (kv-node, `node::reclaim`); dropping old versions (`mvcc::gc`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use kv_proto::ids::ShardId;
@@ -172,7 +172,7 @@ impl DataEngine {
             set_step(step);
         }
         let was_aborted = &AtomicBool::new(false);
-        let (running, ended) = channel::<()>();
+        let (running, ended) = sync_channel::<()>(0);
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 while ended.recv_timeout(SPACE_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
