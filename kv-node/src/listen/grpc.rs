@@ -10,6 +10,7 @@ mod http2;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -30,10 +31,12 @@ use super::{Listener, compress, decompress, gate, overdue};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, limits};
+use crate::listen::partial_messages::PartialMessages;
 use crate::listen::unsent::UnsentResponses;
 use crate::node::NodeShared;
 use crate::observe::readiness::Readiness;
 use crate::panics::{self, supervise};
+use crate::security::access::methods::{AccessRule, access_rule};
 use crate::serve::Server;
 use crate::services::kv::KvApi;
 use crate::services::malformed;
@@ -100,7 +103,8 @@ impl Grpc {
         let routes = with_reflection(services.others.add_service(api).add_service(health_service));
         let unsent = UnsentResponses::default();
         grpc.serving.tasks().spawn_boxed(unsent.clone().run(admission, grpc.serving.stop().clone()));
-        let state = Arc::new(CallState { shared, unsent, compression });
+        let state =
+            Arc::new(CallState { shared, unsent, compression, unauthenticated_messages: PartialMessages::new(0) });
         grpc.routes = routes
             .into_axum_router()
             .layer(axum::middleware::map_response(malformed::respond))
@@ -157,12 +161,20 @@ struct CallState {
     shared: Arc<NodeShared>,
     unsent: UnsentResponses,
     compression: CompressionMetrics,
+    /// A second, minimal budget for the partly received messages of callers without valid credentials, so that they
+    /// cannot exhaust the node's.
+    unauthenticated_messages: Arc<PartialMessages>,
 }
 
 /// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Then compresses
 /// and tracks the response. Layers of their own would cost every call allocations.
 async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, next: Next) -> Response {
     let shared = Arc::clone(&state.shared);
+    let is_open_to_all = matches!(access_rule(request.uri().path()), Some(AccessRule::Public | AccessRule::PerMessage));
+    if is_open_to_all && !gate::is_authenticated(&shared, &request) {
+        let uri = request.uri().clone();
+        request = request.map(|body| Body::new(state.unauthenticated_messages.meter(uri, body)));
+    }
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
     let budget =
         |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.decompression().clone());
