@@ -22,6 +22,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// The output buffer limit. It is large because many libraries send a whole pipeline before reading any reply, and
 /// would deadlock if the node stopped reading.
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
+/// The output buffer limit of a client without valid credentials, which must take nothing from the node's budget.
+const UNAUTHENTICATED_BYTES_MAX: usize = STEP_BYTES;
 /// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 /// Reserved beyond a reply's estimated size, so that its last bytes do not double a large buffer.
@@ -65,6 +67,8 @@ pub(super) struct Wire {
     output_bytes_peak: usize,
     /// The size of a reply that is not in `output` yet, but needs memory.
     expected_reply_bytes: usize,
+    /// The client had no valid credentials when `output` last grew beyond [`UNAUTHENTICATED_BYTES_MAX`].
+    is_unauthenticated: bool,
     is_reading: bool,
     is_flushed: bool,
     is_broken: bool,
@@ -85,6 +89,7 @@ impl Wire {
             output_memory: Reservation::default(),
             output_bytes_peak: 0,
             expected_reply_bytes: 0,
+            is_unauthenticated: false,
             is_reading: true,
             is_flushed: true,
             is_broken: false,
@@ -174,8 +179,12 @@ impl Wire {
     }
 
     pub(super) fn reply(&mut self, reply: &Reply, protocol: Protocol) {
+        let was_small = self.output.len() <= UNAUTHENTICATED_BYTES_MAX;
         self.output.reserve(reply.bytes() + FRAMING_BYTES);
         reply.encode(protocol, &mut self.output);
+        if was_small && self.output.len() > UNAUTHENTICATED_BYTES_MAX {
+            self.is_unauthenticated = self.session.identity().is_err();
+        }
         self.expect_reply(0);
     }
 
@@ -202,7 +211,9 @@ impl Wire {
 
     /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
-        !self.output_memory.covers(self.output_bytes_peak) || self.output.len() >= UNWRITTEN_BYTES_MAX
+        !self.output_memory.covers(self.output_bytes_peak)
+            || self.output.len() >= UNWRITTEN_BYTES_MAX
+            || (self.is_unauthenticated && self.output.len() > UNAUTHENTICATED_BYTES_MAX)
     }
 
     pub(super) fn is_written(&self) -> bool {

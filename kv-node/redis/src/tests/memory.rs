@@ -55,3 +55,18 @@ async fn a_stalled_client_is_disconnected_only_while_others_wait() {
     other.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
     stalled.expect("closed").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_unread_replies_of_an_unauthenticated_client_take_nothing_from_the_budget() {
+    const COMMANDS: usize = 10_000;
+    let cluster = small_cluster();
+    cluster.world.is_secure.store(true, std::sync::atomic::Ordering::SeqCst);
+    let mut client = cluster.client(1);
+    client.stream.write_all("PING\r\n".repeat(COMMANDS).as_bytes()).await.unwrap();
+    // The paused clock advances only once the connection has nothing left to do.
+    sleep(Duration::from_secs(1)).await;
+    assert!(cluster.world.budgets().is_unused());
+    for _ in 0..COMMANDS {
+        assert!(client.next().await.starts_with("NOAUTH"));
+    }
+}
