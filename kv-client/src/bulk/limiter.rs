@@ -38,6 +38,9 @@ const OVERLOADED_TIMEOUTS_MAX: u32 = 12;
 /// The least pause before a refused request is repeated.
 const OVERLOADED_BACKOFF_MIN: Duration = Duration::from_millis(100);
 
+/// The longest retry delay of a rate limit. A full space quota asks for more.
+const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// Limits the size of a bulk job's requests and its bytes in flight by the latency that it sees. Clones share the
 /// limit. Reads and writes have different latencies, so each need a limiter of their own.
 #[derive(Clone, Debug)]
@@ -161,8 +164,10 @@ pub(super) fn first_batch(sizes: impl IntoIterator<Item = usize>, bytes_max: usi
 
 /// Returns how long to pause if the error is an overloaded node's refusal, after which a request can be repeated.
 fn overload_backoff(error: &Error) -> Option<Duration> {
-    let Some(ServiceError::Overloaded { retry_after, .. }) = error.service() else { return None };
-    (error.outcome() == Outcome::NotApplied).then(|| OVERLOADED_BACKOFF_MIN.max(*retry_after))
+    let Some(refusal @ ServiceError::Overloaded { retry_after, .. }) = error.service() else { return None };
+    // Only an operator can help with a full space quota, so the error must reach one.
+    let passes = refusal.is_node_overload() || *retry_after <= RATE_LIMIT_DELAY_MAX;
+    (passes && error.outcome() == Outcome::NotApplied).then(|| OVERLOADED_BACKOFF_MIN.max(*retry_after))
 }
 
 /// Returns whether a request timed out at a node that it had reached, which a smaller request may not.
@@ -309,6 +314,15 @@ mod tests {
                 |_| async move { if Instant::now() < ends { Err(overloaded(Outcome::NotApplied)) } else { Ok(()) } };
             assert_eq!(Limiter::new(TIMEOUT).run(1, request).await.is_ok(), succeeds);
         }
+    }
+
+    #[test]
+    fn a_rate_limit_is_waited_for_and_a_full_space_quota_is_not() {
+        let backoff = |seconds| {
+            let error = ServiceError::quota_exceeded("a limit", Duration::from_secs(seconds));
+            overload_backoff(&Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 })
+        };
+        assert_eq!((backoff(1), backoff(10)), (Some(Duration::from_secs(1)), None));
     }
 
     #[tokio::test(start_paused = true)]
