@@ -120,7 +120,10 @@ impl Replica {
         }
         let transport = &self.context.transport;
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let rates = |node| transport.write_rates(node);
+        // A follower with a full disk may be unable to compact, and must not hold up the deletions that make room.
+        let is_awaited =
+            |node| write.class == WriteClass::Regular || node == transport.node() || transport.has_room(node);
+        let rates = |node| transport.write_rates(node).filter(|_| is_awaited(node));
         let Some((rate, node)) = bottleneck(membership.membership(), self.replica.0, write.class, rates) else {
             return Ok(());
         };
