@@ -37,6 +37,7 @@ final class Puppet implements AutoCloseable {
     final BlockingQueue<Asked> watches = new LinkedBlockingQueue<>();
     final BlockingQueue<Kv.PipelineCall> calls = new LinkedBlockingQueue<>();
     final AtomicBoolean answersPings = new AtomicBoolean(true);
+    final AtomicInteger callsMax = new AtomicInteger();
     private final AtomicInteger logins = new AtomicInteger();
     private final Deque<Kv.PipelineReply.Builder> replies = new ArrayDeque<>();
     private final Deque<Consumer<Kv.PipelineReply.Builder>> unanswered = new ArrayDeque<>();
@@ -115,6 +116,7 @@ final class Puppet implements AutoCloseable {
             calls.add(call);
             unanswered.add(reply -> stream.sendMessage(Kv.PipelineResponse.newBuilder()
                     .addReplies(reply.setId(call.getId()))
+                    .setCallsMax(callsMax.get())
                     .build()));
         }
         stream.request(1);

@@ -31,6 +31,8 @@ const (
 	gatheredBytesMax = 1 << 20
 	// wayBack is the most time that is kept for an answer on its way.
 	wayBack = 50 * time.Millisecond
+	// windowLifetime is how long the window of an overloaded node applies, unless another response renews it.
+	windowLifetime = time.Second
 )
 
 type pipeline struct {
@@ -49,6 +51,9 @@ type pipeline struct {
 	waiting map[uint64]*call
 	// queue has the calls that were not sent yet. Each has a caller that waits, which is what bounds it.
 	queue list.List
+	// window is the number of unanswered calls from which writes are held back, until windowEnd. 0 is no limit.
+	window    uint32
+	windowEnd time.Time
 }
 
 type call struct {
@@ -105,7 +110,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 		// The transport would end the stream, and with it everyone's calls.
 		return nil, fault.Invalid("request", "has %d bytes, but the limit is %d; a value is limited to 1 MiB", len(encoded), messageBytesMax)
 	}
-	reply, f := l.await(ctx, request.GetId(), encoded, deadline)
+	reply, f := l.await(ctx, request.GetId(), encoded, header.GetSession() != nil, deadline)
 	switch {
 	case f != nil:
 		return nil, f
@@ -118,10 +123,10 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	return reply, nil
 }
 
-func (l *Link) await(ctx context.Context, id uint64, encoded []byte, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
+func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isWrite bool, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
 	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1)}
-	if !l.enter(id, c) {
-		return nil, fault.Broken(l.address, l.ended.Load().why, false)
+	if f := l.enter(id, c, isWrite); f != nil {
+		return nil, f
 	}
 	late := time.NewTimer(time.Until(deadline.At))
 	defer late.Stop()
@@ -146,11 +151,14 @@ func (l *Link) await(ctx context.Context, id uint64, encoded []byte, deadline De
 	}
 }
 
-func (l *Link) enter(id uint64, c *call) bool {
+func (l *Link) enter(id uint64, c *call, isWrite bool) *fault.Fault {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.ended.Load() != nil {
-		return false
+	if ended := l.ended.Load(); ended != nil {
+		return fault.Broken(l.address, ended.why, false)
+	}
+	if isWrite && l.window > 0 && uint32(len(l.waiting)) >= l.window && time.Now().Before(l.windowEnd) {
+		return fault.WindowFull(l.address)
 	}
 	l.waiting[id], c.queued = c, l.queue.PushBack(c)
 	if l.queue.Len() == 1 {
@@ -159,7 +167,7 @@ func (l *Link) enter(id uint64, c *call) bool {
 		default:
 		}
 	}
-	return true
+	return nil
 }
 
 // leave takes a call out, and tells whether it was sent.
@@ -230,18 +238,27 @@ func (l *Link) receive() {
 			l.end(true, status.Convert(err).Message())
 			return
 		}
-		if len(response.GetReplies()) == 0 {
-			// A receipt: the node is receiving this client's requests.
-			l.progress.Add(1)
+		l.complete(&response)
+	}
+}
+
+// complete passes the replies of a response to their callers, and sets or lifts the window.
+func (l *Link) complete(response *pb.PipelineResponse) {
+	if len(response.GetReplies()) == 0 {
+		// A receipt: the node is receiving this client's requests.
+		l.progress.Add(1)
+		return
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.window = response.GetCallsMax(); l.window > 0 {
+		l.windowEnd = time.Now().Add(windowLifetime)
+	}
+	for _, reply := range response.GetReplies() {
+		if c := l.waiting[reply.GetId()]; c != nil {
+			delete(l.waiting, reply.GetId())
+			c.answer <- reply
 		}
-		l.mu.Lock()
-		for _, reply := range response.GetReplies() {
-			if c := l.waiting[reply.GetId()]; c != nil {
-				delete(l.waiting, reply.GetId())
-				c.answer <- reply
-			}
-		}
-		l.mu.Unlock()
 	}
 }
 

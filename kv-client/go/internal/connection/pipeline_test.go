@@ -72,3 +72,48 @@ func TestOnlyWhatWasSentMayBeAppliedWhenTheLinkEnds(t *testing.T) {
 		}
 	})
 }
+
+func TestAFullWindowHoldsBackWritesUntilItIsLiftedOrExpires(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink()
+		write := new(pb.Session)
+		expect := func(what string, session *pb.Session, wantSent bool) {
+			t.Helper()
+			ended := make(chan *fault.Fault, 1)
+			go func() {
+				header, until := &pb.RequestHeader{Session: session}, time.Now().Add(time.Minute)
+				_, f := l.Call(t.Context(), new(pb.PipelineCall), header, Deadline{At: until, Limit: until})
+				ended <- f
+			}()
+			synctest.Wait()
+			if sent := l.gather() != nil; sent != wantSent {
+				t.Fatalf("%s: sent is %t", what, sent)
+			}
+			if wantSent {
+				return
+			}
+			if f := <-ended; f.Reason != fault.Overloaded || f.MayBeApplied || f.Retry != fault.Here || f.RetryAfter != 50*time.Millisecond {
+				t.Fatalf("%s: %+v", what, *f)
+			}
+		}
+		reply := func(id uint64, window uint32) {
+			l.complete(&pb.PipelineResponse{Replies: []*pb.PipelineReply{{Id: id}}, CallsMax: window})
+		}
+		for range 3 {
+			expect("without a window", write, true)
+		}
+		reply(1, 3)
+		expect("the last write that fits", write, true)
+		expect("a write in a full window", write, false)
+		expect("a read in a full window", nil, true)
+		l.complete(new(pb.PipelineResponse))
+		expect("after a receipt", write, false)
+		reply(2, 0)
+		expect("after the window was lifted", write, true)
+		reply(3, 2)
+		time.Sleep(windowLifetime - time.Millisecond)
+		expect("before the window expires", write, false)
+		time.Sleep(time.Millisecond)
+		expect("after the window expired", write, true)
+	})
+}

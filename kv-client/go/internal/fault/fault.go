@@ -58,6 +58,7 @@ const (
 	NotLeader        = "NOT_LEADER"
 	NotReady         = "NOT_READY"
 	OutcomeUnknown   = "OUTCOME_UNKNOWN"
+	Overloaded       = "OVERLOADED"
 	ShardNotFound    = "SHARD_NOT_FOUND"
 	StaleRoute       = "STALE_ROUTE"
 	Unauthenticated  = "UNAUTHENTICATED"
@@ -70,7 +71,7 @@ var retries = map[string]Retry{
 	"POSITION_COLLECTED": Never, "CONFLICT": Never, "REFUSED": Never, "KEYSPACE_CLOSED": Never, Unauthenticated: Never,
 	"PERMISSION_DENIED": Never,
 
-	"LOCKED": Here, "CLOCK_AHEAD": Here, "OVERLOADED": Here,
+	"LOCKED": Here, "CLOCK_AHEAD": Here, Overloaded: Here,
 
 	"YIELDED": Anew,
 
@@ -142,6 +143,12 @@ func Invalid(field, format string, arguments ...any) *Fault {
 // NotYet is of routes that lack something which will soon be known.
 func NotYet(message string) *Fault {
 	return &Fault{Reason: NotReady, Message: message, Retry: Elsewhere, RetryAfter: 20 * time.Millisecond}
+}
+
+// WindowFull returns the fault for a write that was not sent because the window of an overloaded node is full.
+func WindowFull(address string) *Fault {
+	message := "the window of requests that the node at " + address + " allows is full: retry later"
+	return &Fault{Reason: Overloaded, Code: codes.ResourceExhausted, Message: message, Retry: Here, RetryAfter: 50 * time.Millisecond}
 }
 
 // FromFailure reads a failure inside of a stream.

@@ -23,6 +23,12 @@ const GATHERED_BYTES_MAX = 1 << 20;
 /** Around the keys and values of a call, generously. */
 const CALL_OVERHEAD_BYTES = 192;
 
+/** How long the window of an overloaded node applies, unless another response renews it. */
+const WINDOW_LIFETIME_MS = 1000;
+
+/** The delay before a write that did not fit into the window is tried again. */
+const WINDOW_RETRY_MS = 50;
+
 export type Request = NonNullable<pb.PipelineCall["request"]>;
 export type Response = Exclude<NonNullable<pb.PipelineReply["response"]>, { $case: "failure" }>;
 
@@ -67,6 +73,9 @@ export class Pipeline {
     #nextId = 1;
     /** Empty responses, which the node sends while it receives large requests. */
     #receipts = 0;
+    /** The number of unanswered calls from which writes are held back, until `#windowEnd`. 0 is no limit. */
+    #window = 0;
+    #windowEnd = 0;
     #isWriting = false;
     #hasStatus = false;
     /** One timer for all deadlines, which is due at the first. */
@@ -84,7 +93,7 @@ export class Pipeline {
         this.#stream = stream;
         this.#watchdog = watchdog;
         this.#onEnd = onEnd;
-        stream.on("data", ({ replies }: pb.PipelineResponse) => this.#complete(replies));
+        stream.on("data", (response: pb.PipelineResponse) => this.#complete(response));
         stream.on("status", (status) => {
             // The status may overtake the last replies, which are waited for. Nothing more is written meanwhile.
             this.#hasStatus = true;
@@ -103,6 +112,10 @@ export class Pipeline {
     call(call: Call): Promise<Response | Failure> {
         if (this.#ending) {
             return Promise.resolve(lost(this.#address, this.#ending.why, false));
+        }
+        if (this.#window > 0 && this.#holdsBack(call.request)) {
+            const message = `the window of requests that the node at ${this.#address} allows is full: retry later`;
+            return Promise.resolve(new Told("OVERLOADED", message, WINDOW_RETRY_MS));
         }
         return new Promise((resolve) => {
             const waiting: Waiting = {
@@ -141,6 +154,12 @@ export class Pipeline {
 
     get #progress(): number {
         return this.#watchdog.progress + this.#receipts;
+    }
+
+    /** Whether a request is a write that does not fit into the window. */
+    #holdsBack(request: Request): boolean {
+        const isWrite = request.value.header?.session !== undefined;
+        return isWrite && this.#waiting.size >= this.#window && performance.now() < this.#windowEnd;
     }
 
     /** Extends a call that is due if the connection has made progress, and returns whether it has time left. */
@@ -209,9 +228,14 @@ export class Pipeline {
         return { calls, bytes };
     }
 
-    #complete(replies: readonly pb.PipelineReply[]): void {
+    #complete({ replies, callsMax }: pb.PipelineResponse): void {
         if (replies.length === 0) {
             this.#receipts++;
+            return;
+        }
+        this.#window = callsMax;
+        if (callsMax > 0) {
+            this.#windowEnd = performance.now() + WINDOW_LIFETIME_MS;
         }
         for (const { id, response } of replies) {
             const waiting = this.#waiting.get(Number(id));

@@ -16,7 +16,7 @@ import threading
 from time import monotonic
 from typing import NamedTuple, TypeAlias
 
-from .._failure import UNIMPLEMENTED, Failure, Silence, decode, silent
+from .._failure import UNIMPLEMENTED, Failure, Retry, Silence, decode, silent
 from .._generated import messages as pb
 from .._waiting import Cell, Wait, Waker, wake
 from .timeouts import size_allowance
@@ -32,6 +32,12 @@ TIMEOUT_MS_MAX = 60_000
 LARGE_RESPONSES = ("scan", "batch_get")
 LARGE_RESPONSE_BYTES = 2 << 20
 """gRPC hides the progress of an incomplete message, so calls with large responses get the time for a full page."""
+WINDOW_LIFETIME = 1.0
+"""How long the window of an overloaded node applies, unless another response renews it."""
+WINDOW_FULL = Failure(
+    "the window of requests that the node allows is full: retry later", "OVERLOADED", retry=Retry.HERE, retry_after=0.05
+)
+"""The failure of a write that was not sent because it did not fit into the window."""
 
 Answer: TypeAlias = pb.PipelineReply | Failure
 CallDeadline: TypeAlias = tuple[float, float, float]
@@ -59,6 +65,9 @@ class Pipeline:
         self._is_idle = False
         self._progress = 0
         """Grows while bulk data moves, in either direction."""
+        self._window = 0
+        """The number of unanswered calls from which writes are held back, until `_window_end`. 0 is no limit."""
+        self._window_end = 0.0
 
     def pending(self) -> int:
         return len(self._unsent) + len(self._sent)
@@ -79,7 +88,7 @@ class Pipeline:
         limit = max(limit, until)
         if extra := min(size_allowance(len(encoded)), limit - until):
             until += extra
-            header: pb.RequestHeader = getattr(message.calls[0], _kind(message)).header
+            header = _header(message)
             header.timeout_ms = min(header.timeout_ms + int(extra * 1000), TIMEOUT_MS_MAX)
             encoded = message.SerializeToString()
         answer: Cell[Answer] = Cell()
@@ -88,6 +97,8 @@ class Pipeline:
             with self._lock:
                 if self.closed is not None:
                     return silent(Silence.LOST, self.closed.why)
+                if self._window and self._holds_back(message):
+                    return WINDOW_FULL
                 self._unsent[number] = encoded, answer, limit
                 if self._is_idle:
                     self._bell.put(None)
@@ -107,6 +118,11 @@ class Pipeline:
                     is_sent = self._sent.pop(number, None) is not None
         # Answers are given under the lock, so one that came at the last moment is here by now.
         return answer.value or silent(Silence.TIMED_OUT, "no response in time", sent=is_sent)
+
+    def _holds_back(self, message: pb.PipelineRequest) -> bool:
+        """Whether the message is a write that does not fit into the window. The caller holds the lock."""
+        is_full = self.pending() >= self._window and monotonic() < self._window_end
+        return is_full and _header(message).HasField("session")
 
     def pull(self) -> bytes | None:
         while True:
@@ -134,12 +150,17 @@ class Pipeline:
         return b"".join(parts)
 
     def complete(self, encoded: bytes) -> None:
-        replies = [(reply.id, _answer(reply)) for reply in pb.PipelineResponse.FromString(encoded).replies]
+        response = pb.PipelineResponse.FromString(encoded)
+        replies = [(reply.id, _answer(reply)) for reply in response.replies]
         # A message without replies is a receipt: the node is receiving this client's requests.
         if not replies or len(encoded) >= PROGRESS_BYTES:
             self._progress += 1
         wakers: list[Waker] = []
         with self._lock:
+            if replies:
+                self._window = response.calls_max
+                if self._window:
+                    self._window_end = monotonic() + WINDOW_LIFETIME
             for number, told in replies:
                 if (answer := self._sent.pop(number, None)) is not None:
                     answer.value = told
@@ -165,6 +186,11 @@ class Pipeline:
 
 def _kind(message: pb.PipelineRequest) -> str:
     return message.calls[0].WhichOneof("request") or ""
+
+
+def _header(message: pb.PipelineRequest) -> pb.RequestHeader:
+    header: pb.RequestHeader = getattr(message.calls[0], _kind(message)).header
+    return header
 
 
 def _answer(reply: pb.PipelineReply) -> Answer:

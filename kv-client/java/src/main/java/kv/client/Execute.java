@@ -110,6 +110,7 @@ final class Execute {
                     Pipeline.Call sent = pipeline.call(
                             core.cluster,
                             (cluster, until) -> operation.message().apply(header(cluster, route, choice, until)),
+                            write != null,
                             deadline,
                             operation.deadline());
                     call = sent;

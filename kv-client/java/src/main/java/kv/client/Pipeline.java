@@ -90,6 +90,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private final Owner owner;
     private final Map<Long, Call> waiting = new HashMap<>();
     private final Set<Call> unsent = new LinkedHashSet<>();
+    private final WriteWindow window = new WriteWindow(System::nanoTime);
     private Login.Token token = Login.Token.NONE;
     private @Nullable ClientCall<Kv.PipelineRequest, Kv.PipelineResponse> stream;
     private @Nullable Refusal denied;
@@ -138,14 +139,19 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
 
     /**
      * Queues a request, which is built from the cluster id to name and its deadline. Failing the reply cancels the call.
-     * The deadline moves, up to {@code limit}, for a large request and while bulk data moves on the connection.
+     * The deadline moves, up to {@code limit}, for a large request and while bulk data moves on the connection. A
+     * write is refused while the node's {@link WriteWindow} is full.
      */
     Call call(
             String cluster,
             BiFunction<String, Deadline, Kv.PipelineCall.Builder> request,
+            boolean isWrite,
             Deadline deadline,
             Deadline limit) {
         check();
+        if (isWrite) {
+            window.admit(waiting.size());
+        }
         String named = isConfirmed ? "" : cluster;
         long id = nextId++;
         Kv.PipelineCall message = request.apply(named, deadline).setId(id).build();
@@ -300,6 +306,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         if (message.getRepliesCount() == 0) {
             receipts++;
         }
+        window.update(message);
         for (Kv.PipelineReply reply : message.getRepliesList()) {
             Call call = waiting.remove(reply.getId());
             if (call != null) {

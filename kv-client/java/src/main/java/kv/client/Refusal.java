@@ -87,8 +87,13 @@ final class Refusal extends Miss {
 
     /** An answer that the client foresees without asking. */
     static Refusal foreseen(String reason, String message) {
+        return foreseen(reason, message, Duration.ofMillis(20));
+    }
+
+    /** A foreseen answer with its own retry delay, which applies only if the reason allows a retry. */
+    static Refusal foreseen(String reason, String message, Duration delay) {
         Again again = requireNonNull(again(reason));
-        Duration retryAfter = again == Again.NEVER ? null : Duration.ofMillis(20);
+        Duration retryAfter = again == Again.NEVER ? null : delay;
         var failure =
                 Kv.Failure.newBuilder().setCode(Status.Code.UNKNOWN.value()).setMessage(message);
         return new Refusal(

@@ -1,0 +1,74 @@
+package kv.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicLong;
+import kv.v1.Kv;
+import org.junit.jupiter.api.Test;
+
+/** The window that an overloaded node sends with its replies. */
+final class WriteWindowTest {
+    private static Kv.PipelineResponse response(int callsMax) {
+        return Kv.PipelineResponse.newBuilder()
+                .addReplies(Kv.PipelineReply.getDefaultInstance())
+                .setCallsMax(callsMax)
+                .build();
+    }
+
+    @Test
+    void aFullWindowRefusesWritesUntilItIsLiftedOrExpires() {
+        AtomicLong now = new AtomicLong();
+        WriteWindow window = new WriteWindow(now::get);
+        window.admit(1000);
+        window.update(response(3));
+        window.admit(2);
+        Refusal refusal = assertThrows(Refusal.class, () -> window.admit(3));
+        assertEquals("OVERLOADED", refusal.reason());
+        assertEquals(Outcome.NOT_APPLIED, refusal.outcome);
+        assertEquals(Duration.ofMillis(50), refusal.retryAfter);
+        window.update(Kv.PipelineResponse.getDefaultInstance());
+        assertThrows(Refusal.class, () -> window.admit(3), "a receipt carries no window");
+        window.update(response(0));
+        window.admit(3);
+        window.update(response(2));
+        now.addAndGet(WriteWindow.LIFETIME.toNanos() - 1);
+        assertThrows(Refusal.class, () -> window.admit(3));
+        now.incrementAndGet();
+        window.admit(3);
+    }
+
+    @Test
+    void aWriteBehindAnUnansweredCallIsRetriedUntilTheWindowExpires() throws InterruptedException {
+        var missing = Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance());
+        try (Puppet node = new Puppet();
+                KvClient kv = Fake.patient(node.address()).build()) {
+            node.callsMax.set(1);
+            var first = kv.async().get("a");
+            node.calls.take();
+            var second = kv.async().get("b");
+            node.calls.take();
+            Deadline earliest = Deadline.after(WriteWindow.LIFETIME);
+            node.reply(missing);
+            assertEquals(Optional.empty(), first.join());
+
+            var third = kv.async().get("c");
+            assertTrue(node.calls.take().hasGet());
+            CompletableFuture<Long> put = kv.async().put("d", "1");
+            assertTrue(node.calls.take().hasPut());
+            assertTrue(earliest.isOver(), "the write was sent into a full window");
+
+            node.reply(missing);
+            node.reply(missing);
+            node.reply(Kv.PipelineReply.newBuilder()
+                    .setPut(Kv.PutResponse.newBuilder().setCommitTimestamp(7)));
+            assertEquals(Optional.empty(), second.join());
+            assertEquals(Optional.empty(), third.join());
+            assertEquals(7, put.join());
+        }
+    }
+}
