@@ -4,7 +4,8 @@
 //! Connections that each hold a part of what they need would deadlock. Each budget therefore has an *overdraft*, with
 //! which one connection at a time may exceed it. That also serves a request or reply larger than the budget.
 //!
-//! Invariants: while connections wait for a budget, a client that holds a part of it must keep sending or reading.
+//! Invariants: while connections wait for a budget, a client that holds a part of it must keep sending or reading, at a
+//! rate in proportion to that part.
 //!
 //! Not here: which bytes a connection reserves (`connection::wire`).
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Memory is reserved in steps of this size.
 pub(crate) const STEP_BYTES: usize = 64 << 10;
@@ -25,8 +26,14 @@ pub(crate) const STEP_BYTES: usize = 64 << 10;
 /// The part of each buffer that is not charged, so that small commands never wait.
 const FREE_BYTES: usize = 2 * STEP_BYTES;
 
-/// How long a client may hold up others without moving a step of data.
+/// How long a client may hold up others without moving its [`required_bytes`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client must move the memory that it holds within this many stall timeouts.
+const STALL_TIMEOUTS_MAX: usize = 8;
+
+/// The most that a client must move per stall timeout: 2.5 Mbit/s, which leaves a margin on a link of 4 Mbit/s.
+const REQUIRED_BYTES_MAX: usize = 3 << 20;
 
 /// A node's budgets for connection buffers.
 pub struct BufferBudgets {
@@ -113,14 +120,28 @@ fn steps_for(bytes: usize) -> usize {
     bytes.saturating_sub(FREE_BYTES).div_ceil(STEP_BYTES)
 }
 
+/// Returns how much a client that holds this much memory must send or read per [`STALL_TIMEOUT`].
+fn required_bytes(held_bytes: usize) -> usize {
+    (held_bytes / STALL_TIMEOUTS_MAX).clamp(STEP_BYTES, REQUIRED_BYTES_MAX)
+}
+
 /// One connection's part of a budget. All calls must pass the same budget.
 #[derive(Default)]
 pub(crate) struct Reservation {
     steps: Option<OwnedSemaphorePermit>,
     overdraft: Option<OwnedSemaphorePermit>,
     waiting: Option<BoxFuture<'static, Option<Grant>>>,
-    stall_timer: Option<Pin<Box<Sleep>>>,
-    /// The bytes that the client has moved since the timer was last reset.
+    held_bytes: usize,
+    stall: Stall,
+}
+
+/// A client's progress towards its [`required_bytes`]. The time for which the node itself pauses does not count.
+#[derive(Default)]
+struct Stall {
+    /// Runs from the start of a wait for the client until the next byte moves.
+    timer: Option<Pin<Box<Sleep>>>,
+    /// The total time of the earlier waits.
+    waited: Duration,
     moved_bytes: usize,
 }
 
@@ -168,9 +189,10 @@ impl Reservation {
         let fits = self.covers(bytes) || self.has_overdraft();
         if fits {
             self.waiting = None;
+            self.held_bytes = bytes;
         }
         if wanted == 0 || !fits {
-            self.stall_timer = None;
+            self.stall = Stall::default();
         }
         fits
     }
@@ -193,9 +215,12 @@ impl Reservation {
 
     /// Records that the client has sent or read this many bytes.
     pub(crate) fn note_moved(&mut self, bytes: usize) {
-        self.moved_bytes += bytes;
-        if self.moved_bytes >= STEP_BYTES {
-            (self.moved_bytes, self.stall_timer) = (0, None);
+        self.stall.moved_bytes += bytes;
+        if self.stall.moved_bytes >= required_bytes(self.held_bytes) {
+            self.stall = Stall::default();
+        } else if let Some(timer) = self.stall.timer.take() {
+            let left = timer.deadline().saturating_duration_since(Instant::now());
+            self.stall.waited = STALL_TIMEOUT.saturating_sub(left);
         }
     }
 
@@ -203,15 +228,70 @@ impl Reservation {
     /// client.
     pub(crate) fn poll_stalled(&mut self, budget: &Budget, context: &mut Context<'_>) -> bool {
         while self.held_steps() > 0 || self.has_overdraft() {
-            let timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
-            if timer.poll_unpin(context).is_pending() {
+            let left = STALL_TIMEOUT.saturating_sub(self.stall.waited);
+            let timer = self.stall.timer.get_or_insert_with(|| Box::pin(sleep(left)));
+            if !left.is_zero() && timer.poll_unpin(context).is_pending() {
                 break;
             }
-            self.stall_timer = None;
+            self.stall = Stall::default();
             if budget.waiters.load(Ordering::Relaxed) > usize::from(self.waiting.is_some()) {
                 return true;
             }
         }
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns a budget and a reservation that has its overdraft.
+    fn overdrawn(held_bytes: usize, waiters: usize) -> (Arc<Budget>, Reservation) {
+        let budget = Budget::new(0);
+        budget.waiters.store(waiters, Ordering::Relaxed);
+        let mut reservation = Reservation::default();
+        assert!(reservation.try_fit(&budget, held_bytes));
+        (budget, reservation)
+    }
+
+    async fn is_stalled(reservation: &mut Reservation, budget: &Budget) -> bool {
+        poll_fn(|context| Poll::Ready(reservation.poll_stalled(budget, context))).await
+    }
+
+    /// Returns whether a client that moves this much per second is disconnected within a minute.
+    async fn is_disconnected(held_bytes: usize, bytes_per_second: usize, waiters: usize) -> bool {
+        let (budget, mut reservation) = overdrawn(held_bytes, waiters);
+        for _ in 0..60 {
+            if is_stalled(&mut reservation, &budget).await {
+                return true;
+            }
+            sleep(SECOND).await;
+            reservation.note_moved(bytes_per_second);
+        }
+        false
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_required_rate_grows_with_the_memory_but_stays_below_four_megabits() {
+        assert!(!is_disconnected(4 << 20, 64 << 10, 1).await);
+        assert!(is_disconnected(16 << 20, 64 << 10, 1).await);
+        assert!(!is_disconnected(512 << 20, 450_000, 1).await);
+        assert!(!is_disconnected(512 << 20, 1, 0).await, "no other connection waits");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_of_the_node_does_not_count_against_the_client() {
+        let (budget, mut reservation) = overdrawn(16 << 20, 1);
+        assert!(!is_stalled(&mut reservation, &budget).await);
+        reservation.note_moved(1);
+        sleep(2 * STALL_TIMEOUT).await;
+        assert!(!is_stalled(&mut reservation, &budget).await);
+        sleep(STALL_TIMEOUT + SECOND).await;
+        assert!(is_stalled(&mut reservation, &budget).await);
     }
 }
