@@ -1,7 +1,8 @@
 //! Queues the Redis jobs of this node's clients per shard, and sends the jobs that have accumulated as one job batch.
 //!
 //! Invariants: jobs keep their order. Each shard queue has at most one batch in flight, and jobs that were not
-//! evaluated go first in the next batch. An overloaded shard delays jobs, but never fails them.
+//! evaluated go first in the next batch. An overloaded shard delays jobs. It fails them only while nodes of an
+//! earlier release may lead (`progress`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -107,13 +108,16 @@ impl Redis {
         let Some(until) = callers.last().map(|caller| progress.deadline(caller.submitted)) else { return Vec::new() };
         let job_batch = Arc::new(JobBatch { jobs, ..JobBatch::default() });
         let delivered = contain_future(Scope::Redis, self.deliver(queue_id, Arc::clone(&job_batch), until)).await;
-        let mut answers = match delivered.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
+        let delivered = delivered.unwrap_or_else(|panicked| Err(panics::error(panicked)));
+        let repeats = matches!(delivered, Err(ServiceError::Overloaded { .. }))
+            && progress.note_refusal(Instant::now(), self.shared().host.context().level());
+        let mut answers = match delivered {
             Ok(answers) => {
                 progress.note_responses(&answers, Instant::now());
                 answers.into_iter()
             }
             // Nothing was applied, and Redis clients do not retry. Their connections read no further than their limits.
-            Err(ServiceError::Overloaded { retry_after, .. }) => {
+            Err(ServiceError::Overloaded { retry_after, .. }) if repeats => {
                 sleep(retry_after).await;
                 progress.note_advanced(Instant::now());
                 Vec::new().into_iter()

@@ -1,11 +1,19 @@
 //! The deadlines of queued Redis jobs. Waiting in a queue that moves is no failure, so a job's time runs from the later
 //! of its arrival and the queue's last progress. Pure.
 
+use std::time::Duration;
+
 use kv_resp::Reply;
 use kv_values::round::JobResponse;
 use tokio::time::Instant;
 
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT};
+
+/// From this feature level, no leader responds with `OVERLOADED` to a job that can never fit into its memory budget.
+const TRANSIENT_REFUSALS_LEVEL: u32 = 17;
+
+/// Below that level, a job batch fails once its refusals span this time.
+const REFUSALS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest signs that the shard of a queue is available.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,6 +22,8 @@ pub(super) struct Progress {
     advanced: Option<Instant>,
     /// When the leader last responded, even if only that another shard is unavailable.
     responded: Option<Instant>,
+    /// When the current series of refusals began.
+    refused: Option<Instant>,
 }
 
 impl Progress {
@@ -22,10 +32,19 @@ impl Progress {
         (self.advanced, self.responded) = (Some(now), Some(now));
     }
 
+    /// Records that an overloaded leader refused a job batch. Returns whether to send the batch again.
+    pub(super) fn note_refusal(&mut self, now: Instant, level: u32) -> bool {
+        self.note_advanced(now);
+        let since = self.refused.unwrap_or(now);
+        let repeats = level >= TRANSIENT_REFUSALS_LEVEL || now < since + REFUSALS_TIMEOUT;
+        self.refused = repeats.then_some(since);
+        repeats
+    }
+
     /// Records the leader's responses to a job batch.
     pub(super) fn note_responses(&mut self, responses: &[Option<JobResponse>], now: Instant) {
         let is_unavailable = |reply: &Reply| matches!(reply, Reply::Error(text) if text.starts_with("LOADING"));
-        self.responded = Some(now);
+        (self.responded, self.refused) = (Some(now), None);
         if responses.iter().flatten().any(|response| !is_unavailable(&response.reply)) {
             self.note_advanced(now);
         }
@@ -40,8 +59,6 @@ impl Progress {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -57,5 +74,18 @@ mod tests {
         assert_eq!(progress.deadline(start), at(70));
         progress.note_responses(&[Some(Reply::OK.into()), None], at(600));
         assert_eq!((progress.deadline(start), progress.deadline(at(700))), (at(610), at(710)));
+    }
+
+    #[test]
+    fn a_refused_batch_fails_only_while_an_older_node_may_lead() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut progress = Progress::default();
+        assert_eq!([0, 29, 30].map(|seconds| progress.note_refusal(at(seconds), 16)), [true, true, false]);
+        assert_eq!(progress.deadline(start), at(40), "the jobs behind the failed batch get their turn");
+        assert!(progress.note_refusal(at(40), 16));
+        progress.note_responses(&[Some(Reply::OK.into())], at(50));
+        assert!(progress.note_refusal(at(80), 16));
+        assert!(progress.note_refusal(at(8000), 17));
     }
 }
