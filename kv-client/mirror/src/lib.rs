@@ -15,6 +15,7 @@ pub mod standby;
 pub mod pair;
 pub mod follower;
 mod writer;
+mod attempts;
 mod compare;
 mod undo;
 mod pieces;

@@ -6,7 +6,7 @@
 //! - the data and the replication state change atomically;
 //! - while the undo log is marked complete, a key's previous value is logged before the key is written.
 //!
-//! Not here: choosing what to write (`follower`, `compare`).
+//! Not here: choosing what to write (`follower`, `compare`); repeating a refused batch (`attempts`).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use kv_proto::bookmark::ROLLBACK_SUFFIX;
 use kv_proto::timestamp::now_ms;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::attempts::{Attempt, send_with_heartbeats};
 use crate::compare::RoutedKeyspace;
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::pieces::{Expiry, Piece, Put, Write, unaligned_pieces};
@@ -273,19 +274,19 @@ impl FencedWriter {
 
     /// Sends one batch with the writes and the state.
     async fn commit(&mut self, writes: Vec<Write>, state: State, undo: UndoLog) -> Result<()> {
-        let mut stored = state.to_bytes(undo);
-        if self.is_rolling_back {
-            stored.extend_from_slice(ROLLBACK_SUFFIX);
-        }
+        let stored = self.encode(&state, undo);
         let bytes: usize = writes.iter().map(Write::cost).sum();
-        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, stored);
-        let is_first = self.version == Timestamp(0);
-        let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };
+        let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, stored.clone());
         // A heartbeat involves one shard, so its latency says nothing about a batch across shards.
         let written = if bytes == 0 {
-            batch.timeout(WRITE_TIMEOUT).await
+            fenced(batch, self.version).timeout(WRITE_TIMEOUT).await
         } else {
-            self.limiter.run(bytes, |timeout| batch.clone().timeout(timeout)).await
+            let heartbeat = self.keyspace.batch().put(KEY, self.encode(&self.state, self.undo));
+            let send = |attempt: Attempt, version: Timestamp| match attempt {
+                Attempt::Heartbeat => fenced(heartbeat.clone(), version).timeout(WRITE_TIMEOUT),
+                Attempt::Batch(timeout) => fenced(batch.clone(), version).timeout(timeout),
+            };
+            send_with_heartbeats(&self.limiter, bytes, self.version, &stored, send).await
         };
         let written = written.doing(|| format!("write to keyspace {}", self.keyspace.name()));
         if let Err(error) = &written
@@ -302,6 +303,19 @@ impl FencedWriter {
         self.version = version;
         Ok(())
     }
+
+    fn encode(&self, state: &State, undo: UndoLog) -> Vec<u8> {
+        let mut stored = state.to_bytes(undo);
+        if self.is_rolling_back {
+            stored.extend_from_slice(ROLLBACK_SUFFIX);
+        }
+        stored
+    }
+}
+
+/// Makes a batch conditional on this version of the replication state.
+fn fenced(batch: Batch, version: Timestamp) -> Batch {
+    if version == Timestamp(0) { batch.require_absent(KEY) } else { batch.require_version(KEY, version) }
 }
 
 fn add(batch: Batch, Write { key, put }: Write) -> Batch {
