@@ -103,7 +103,8 @@ pub enum DiskSpace {
     Low,
     /// Followers also reject snapshots and entries, so that the engines never hit a full disk. Leaders retry until
     /// there is space. The rest of the disk is a reserve for the entries of the catalog, and for those of a leader that
-    /// is short of space itself and therefore proposes only deletions.
+    /// is short of space itself. Such a leader proposes only writes that free space, except while it is `Low` and
+    /// transferring its leadership: then it still accepts all writes.
     Critical,
     /// Followers reject all entries. Heartbeats and votes still work.
     None,
