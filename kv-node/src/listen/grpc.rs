@@ -10,7 +10,6 @@ mod http2;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -36,7 +35,6 @@ use crate::listen::unsent::UnsentResponses;
 use crate::node::NodeShared;
 use crate::observe::readiness::Readiness;
 use crate::panics::{self, supervise};
-use crate::security::access::methods::{AccessRule, access_rule};
 use crate::serve::Server;
 use crate::services::kv::KvApi;
 use crate::services::malformed;
@@ -170,11 +168,8 @@ struct CallState {
 /// and tracks the response. Layers of their own would cost every call allocations.
 async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, next: Next) -> Response {
     let shared = Arc::clone(&state.shared);
-    let is_open_to_all = matches!(access_rule(request.uri().path()), Some(AccessRule::Public | AccessRule::PerMessage));
-    if is_open_to_all && !gate::is_authenticated(&shared, &request) {
-        let uri = request.uri().clone();
-        request = request.map(|body| Body::new(state.unauthenticated_messages.meter(uri, body)));
-    }
+    let is_authenticated = |request: &Request| gate::is_authenticated(&shared, request);
+    request = state.unauthenticated_messages.meter_unauthenticated(request, is_authenticated);
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
     let budget =
         |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.decompression().clone());

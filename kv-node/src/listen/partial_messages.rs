@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::extract::Request;
 use axum::http::Uri;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
@@ -50,6 +51,20 @@ impl PartialMessages {
     /// Wraps the body of a call.
     pub(super) fn meter<B>(self: &Arc<Self>, uri: Uri, body: B) -> MeteredBody<B> {
         MeteredBody { body, uri, budget: Arc::clone(self), prefix: 0, prefix_bytes: 0, missing_bytes: 0, large: None }
+    }
+
+    /// Meters a call whose messages are read although its caller has no valid credentials, and no other call.
+    pub(super) fn meter_unauthenticated(
+        self: &Arc<Self>,
+        request: Request,
+        is_authenticated: impl FnOnce(&Request) -> bool,
+    ) -> Request {
+        let is_open = matches!(access_rule(request.uri().path()), Some(AccessRule::Public | AccessRule::PerMessage));
+        if !is_open || is_authenticated(&request) {
+            return request;
+        }
+        let uri = request.uri().clone();
+        request.map(|body| axum::body::Body::new(self.meter(uri, body)))
     }
 }
 
@@ -232,5 +247,27 @@ mod tests {
         assert!(is_accepted(&mut call(&budget, PUT, 7 << 20)).await);
         drop(calls);
         assert_eq!(budget.bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn unauthenticated_callers_cannot_exhaust_the_budget_of_the_node() {
+        const PIPELINE: &str = "/kv.v1.KvService/Pipeline";
+        let [node, unauthenticated] = [32 << 20, 0].map(PartialMessages::new);
+        // Returns the call if its message was accepted.
+        let start = async |path: &'static str, is_authenticated: bool| {
+            let body = axum::body::Body::new(call(&node, path, 7 << 20));
+            let request = axum::http::Request::post(path).body(body).unwrap();
+            let mut body = unauthenticated.meter_unauthenticated(request, |_| is_authenticated).into_body();
+            let frame = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await.unwrap();
+            frame.is_ok().then_some(body)
+        };
+        let mut accepted = Vec::new();
+        for path in [PIPELINE, "/grpc.health.v1.Health/Check"].repeat(6) {
+            accepted.extend(start(path, false).await);
+        }
+        assert_eq!(accepted.len(), 3);
+        assert!(start(PIPELINE, true).await.is_some());
+        accepted.clear();
+        assert!(start(PIPELINE, false).await.is_some());
     }
 }
