@@ -17,6 +17,7 @@ pub mod loads;
 pub mod spans;
 pub mod start;
 mod enter;
+mod free_memory;
 mod reclaim;
 mod redundancy;
 mod reencryption;

@@ -38,8 +38,8 @@ const THREADS_PER_SHARD: u32 = 4;
 /// The part of the memory budget that allows one thread for flushes and compactions, since each needs buffers.
 const BUDGET_BYTES_PER_BACKGROUND_THREAD: u64 = 256 << 20;
 
-/// One thread flushes while another compacts.
-const BACKGROUND_THREADS_MIN: u16 = 2;
+/// One thread flushes while two compact.
+const BACKGROUND_THREADS_MIN: u16 = 3;
 
 /// Limits the disk bandwidth that compactions take from the Raft log.
 const BACKGROUND_THREADS_MAX: u16 = 8;

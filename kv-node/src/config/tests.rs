@@ -189,8 +189,8 @@ fn a_large_automatic_budget_goes_to_the_data_cache_and_an_explicit_one_keeps_its
 #[test]
 fn background_threads_need_both_workers_and_memory() {
     let threads = |worker_threads, limit| Config { worker_threads, ..limited_to(limit) }.background_threads();
-    assert_eq!([1, 4, 64].map(|workers| threads(workers, 128 << 30)), [2, 4, 8]);
-    assert_eq!(threads(64, 1 << 30), 2);
+    assert_eq!([1, 4, 64].map(|workers| threads(workers, 128 << 30)), [3, 4, 8]);
+    assert_eq!(threads(64, 1 << 30), 3);
 }
 
 #[test]

@@ -321,6 +321,7 @@ impl Node {
         self.background.supervise("key upkeep", Arc::clone(shared), key_upkeep::run);
         self.background.supervise("re-encryption", Arc::clone(shared), reencryption::run);
         self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
+        self.background.supervise("memory release", Arc::clone(shared), super::free_memory::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
         self.background.supervise("announcement", Arc::clone(shared), announce::run);

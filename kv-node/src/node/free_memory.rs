@@ -1,0 +1,67 @@
+//! Returns freed memory to the system while the node is near its budget.
+//!
+//! The allocator keeps freed pages for ten seconds, because reusing them saves page faults. During a bulk load they can
+//! amount to half of a small budget.
+//!
+//! Not here: dividing the budget (`config::memory`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_raft::blocking::spawn_blocking;
+use kv_raft::ticks;
+use tokio_util::sync::CancellationToken;
+
+use super::shared::NodeShared;
+use super::status::resident_bytes;
+
+/// An upper bound on how fast the resident memory grows, in bytes per second.
+const GROWTH_PER_SECOND: f64 = 256e6;
+
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// Returns the resident size above which memory is released. A node that really uses more than three quarters of its
+/// budget releases again only after it has grown.
+fn threshold(budget: u64, after_last_release: u64) -> u64 {
+    (budget / 4 * 3).max(after_last_release + budget / 16)
+}
+
+/// Returns the time in which the node cannot outgrow its budget.
+fn poll_interval(budget: u64, resident: u64) -> Duration {
+    let seconds = budget.saturating_sub(resident) as f64 / GROWTH_PER_SECOND;
+    Duration::from_secs_f64(seconds).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
+}
+
+/// Watches the resident memory until cancelled.
+pub(super) async fn run(shared: Arc<NodeShared>, stop: CancellationToken) {
+    let budget = shared.config.memory_budget();
+    let mut resident = resident_bytes();
+    let mut lowest = resident;
+    while stop.run_until_cancelled(ticks::sleep(poll_interval(budget, resident))).await.is_some() {
+        resident = resident_bytes();
+        if resident > threshold(budget, lowest) && spawn_blocking(kv_raft::release_free_memory).await.is_ok() {
+            resident = resident_bytes();
+            lowest = resident;
+        }
+        lowest = lowest.min(resident);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn memory_is_released_near_the_budget_and_not_again_without_growth() {
+        assert_eq!([40, 88, 140].map(|after| threshold(128 * MIB, after * MIB) / MIB), [96, 96, 148]);
+    }
+
+    #[test]
+    fn a_node_far_below_its_budget_rarely_polls() {
+        assert_eq!(poll_interval(4096 * MIB, 100 * MIB), POLL_INTERVAL_MAX);
+        assert_eq!(poll_interval(128 * MIB, 200 * MIB), POLL_INTERVAL_MIN);
+    }
+}
