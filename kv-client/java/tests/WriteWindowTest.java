@@ -52,18 +52,17 @@ final class WriteWindowTest {
             node.calls.take();
             var second = kv.async().get("b");
             node.calls.take();
-            Deadline earliest = Deadline.after(WriteWindow.LIFETIME);
             node.reply(missing);
             assertEquals(Optional.empty(), first.join());
 
-            var third = kv.async().get("c");
-            assertTrue(node.calls.take().hasGet());
             CompletableFuture<Long> put = kv.async().put("d", "1");
-            assertTrue(node.calls.take().hasPut());
-            assertTrue(earliest.isOver(), "the write was sent into a full window");
+            var third = kv.async().get("c");
+            assertTrue(node.calls.take().hasGet(), "the write was sent into a full window");
 
+            node.callsMax.set(0);
             node.reply(missing);
             node.reply(missing);
+            assertTrue(node.calls.take().hasPut());
             node.reply(Kv.PipelineReply.newBuilder()
                     .setPut(Kv.PutResponse.newBuilder().setCommitTimestamp(7)));
             assertEquals(Optional.empty(), second.join());

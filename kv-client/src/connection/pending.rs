@@ -22,7 +22,7 @@ use super::error::{CallFailure, ConnectionError};
 pub(super) type CallResult = Result<pipeline_reply::Response, CallFailure>;
 
 /// How long the window of an overloaded node applies, unless another response renews it.
-const WINDOW_LIFETIME: Duration = Duration::from_secs(1);
+const WINDOW_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The delay before a write that did not fit into the window is tried again.
 const WINDOW_RETRY: Duration = Duration::from_millis(50);

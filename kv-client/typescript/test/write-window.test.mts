@@ -62,8 +62,8 @@ test("a full window holds back writes until it is lifted or expires", async (t) 
     reply(2n, 0);
     assert.equal(await isSent(WRITE), true);
     reply(3n, 2);
-    now = 999;
+    now = 9999;
     assert.equal(await isSent(WRITE), false);
-    now = 1000;
+    now = 10_000;
     assert.equal(await isSent(WRITE), true);
 });

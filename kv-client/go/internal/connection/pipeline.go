@@ -32,7 +32,7 @@ const (
 	// wayBack is the most time that is kept for an answer on its way.
 	wayBack = 50 * time.Millisecond
 	// windowLifetime is how long the window of an overloaded node applies, unless another response renews it.
-	windowLifetime = time.Second
+	windowLifetime = 10 * time.Second
 )
 
 type pipeline struct {

@@ -24,7 +24,7 @@ const GATHERED_BYTES_MAX = 1 << 20;
 const CALL_OVERHEAD_BYTES = 192;
 
 /** How long the window of an overloaded node applies, unless another response renews it. */
-const WINDOW_LIFETIME_MS = 1000;
+const WINDOW_LIFETIME_MS = 10_000;
 
 /** The delay before a write that did not fit into the window is tried again. */
 const WINDOW_RETRY_MS = 50;

@@ -19,8 +19,12 @@ const SUCCESSES_PER_CALL: usize = 8;
 /// Refusals within this time of a reduction concern calls that the client sent before it knew of the reduction.
 const REDUCTION_INTERVAL: Duration = Duration::from_millis(250);
 
+/// This long after the last reduction, the window starts to double with each round trip. Lifting it at once would let a
+/// client flood the connection before the first refusal returns.
+const RECOVERY_AFTER: Duration = Duration::from_secs(3);
+
 /// The window ends this long after the last reduction.
-const LIFETIME: Duration = Duration::from_secs(3);
+const LIFETIME: Duration = Duration::from_secs(15);
 
 /// The window of one stream. It costs nothing until the first refusal.
 #[derive(Debug, Default)]
@@ -31,26 +35,34 @@ struct Limit {
     /// The window in units of 1/[`SUCCESSES_PER_CALL`] calls.
     credit: usize,
     reduced: Instant,
+    is_recovering: bool,
 }
 
 impl WriteWindow {
     /// Records that the node refused a call while `running` others of this stream were in flight.
     pub(super) fn refused(&mut self, running: usize, now: Instant) {
         if self.0.as_ref().is_none_or(|limit| now - limit.reduced >= REDUCTION_INTERVAL) {
-            self.0 = Some(Limit { credit: (running * 3 / 4).max(CALLS_MIN) * SUCCESSES_PER_CALL, reduced: now });
+            let credit = (running * 3 / 4).max(CALLS_MIN) * SUCCESSES_PER_CALL;
+            self.0 = Some(Limit { credit, reduced: now, is_recovering: false });
         }
     }
 
     pub(super) fn succeeded(&mut self) {
         if let Some(limit) = &mut self.0 {
-            limit.credit += 1;
+            limit.credit += if limit.is_recovering { SUCCESSES_PER_CALL } else { 1 };
         }
     }
 
     /// Returns the window for the next response, in which 0 is unlimited.
     pub(super) fn calls_max(&mut self, now: impl FnOnce() -> Instant) -> u32 {
-        self.0 = self.0.take().filter(|limit| now() - limit.reduced < LIFETIME);
-        self.0.as_ref().map_or(0, |limit| u32::try_from(limit.credit / SUCCESSES_PER_CALL).unwrap_or(0))
+        let Some(limit) = &mut self.0 else { return 0 };
+        let age = now() - limit.reduced;
+        if age >= LIFETIME {
+            self.0 = None;
+            return 0;
+        }
+        limit.is_recovering = age >= RECOVERY_AFTER;
+        u32::try_from(limit.credit / SUCCESSES_PER_CALL).unwrap_or(0)
     }
 }
 
@@ -70,7 +82,9 @@ mod tests {
         assert_eq!(window.calls_max(|| start), 85);
         let later = start + REDUCTION_INTERVAL;
         window.refused(0, later);
-        assert_eq!(window.calls_max(|| later + LIFETIME / 2), 2);
+        assert_eq!(window.calls_max(|| later + RECOVERY_AFTER), 2);
+        (0..10).for_each(|_| window.succeeded());
+        assert_eq!(window.calls_max(|| later + RECOVERY_AFTER), 12);
         assert_eq!(window.calls_max(|| later + LIFETIME), 0);
     }
 }

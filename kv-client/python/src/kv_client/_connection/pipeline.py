@@ -32,7 +32,7 @@ TIMEOUT_MS_MAX = 60_000
 LARGE_RESPONSES = ("scan", "batch_get")
 LARGE_RESPONSE_BYTES = 2 << 20
 """gRPC hides the progress of an incomplete message, so calls with large responses get the time for a full page."""
-WINDOW_LIFETIME = 1.0
+WINDOW_LIFETIME = 10.0
 """How long the window of an overloaded node applies, unless another response renews it."""
 WINDOW_FULL = Failure(
     "the window of requests that the node allows is full: retry later", "OVERLOADED", retry=Retry.HERE, retry_after=0.05

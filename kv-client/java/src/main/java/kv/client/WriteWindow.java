@@ -10,7 +10,7 @@ import kv.v1.Kv;
  */
 final class WriteWindow {
     /** How long a window applies, unless another response renews it. */
-    static final Duration LIFETIME = Duration.ofSeconds(1);
+    static final Duration LIFETIME = Duration.ofSeconds(10);
 
     /** The delay before a write that did not fit into the window is tried again. */
     private static final Duration RETRY = Duration.ofMillis(50);
