@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_proto::errors::Outcome;
+use kv_proto::errors::{Explained, Outcome};
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, ENTRY_OVERHEAD_BYTES, TIMEOUT_MS_MAX};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -166,7 +166,7 @@ pub(super) fn first_batch(sizes: impl IntoIterator<Item = usize>, bytes_max: usi
 fn overload_backoff(error: &Error) -> Option<Duration> {
     let Some(refusal @ ServiceError::Overloaded { retry_after, .. }) = error.service() else { return None };
     // Only an operator can help with a full space quota, so the error must reach one.
-    let passes = refusal.is_node_overload() || *retry_after <= RATE_LIMIT_DELAY_MAX;
+    let passes = Explained::from(refusal.clone()).error.is_node_overload() || *retry_after <= RATE_LIMIT_DELAY_MAX;
     (passes && error.outcome() == Outcome::NotApplied).then(|| OVERLOADED_BACKOFF_MIN.max(*retry_after))
 }
 
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn a_rate_limit_is_waited_for_and_a_full_space_quota_is_not() {
         let backoff = |seconds| {
-            let error = ServiceError::quota_exceeded("a limit", Duration::from_secs(seconds));
+            let error = kv_proto::errors::ServiceError::quota_exceeded("a limit", Duration::from_secs(seconds)).into();
             overload_backoff(&Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 })
         };
         assert_eq!((backoff(1), backoff(10)), (Some(Duration::from_secs(1)), None));
