@@ -39,6 +39,7 @@ pub fn propose(error: ProposeError, routing: &RoutingState<'_>, shard: &ShardInf
         ProposeError::TimedOut { proposed: true } => deadline("propose", Outcome::Unknown),
         ProposeError::TimedOut { proposed: false } => deadline("queue", Outcome::NotApplied),
         ProposeError::Overloaded { queue } => overloaded(queue),
+        ProposeError::RewritesTooMuch { .. } => ServiceError::invalid("operations", error.to_string()),
         ProposeError::Stopped => stopped(),
         // Consensus may have failed after the entry left this node.
         ProposeError::Fatal(why) => ServiceError::Internal { why, outcome: Outcome::Unknown },

@@ -25,6 +25,10 @@ pub const BATCH_FORMAT: u8 = 1;
 /// The format byte of an entry that holds an [`AdminCommand`] instead of commands.
 pub const ADMIN_FORMAT: u8 = 2;
 
+/// The format byte of a batch that may be applied only in part (`state_machine::bounds`). Its header is followed by its
+/// rewrite limit in mebibytes (4 bytes, little endian). Requires feature level [`kv_proto::levels::BOUNDED_ENTRIES`].
+pub const BOUNDED_FORMAT: u8 = 3;
+
 /// The version of the replica checksum (`data_engine::checksum`). Replicas with another version skip the check.
 pub const CHECKSUM_ALGORITHM: u8 = 1;
 
@@ -385,11 +389,19 @@ impl CommandBatch {
     /// Joins commands under the leader's stamp.
     #[must_use]
     pub fn new(stamp: Timestamp, commands: &[EncodedCommand]) -> Self {
+        Self::with_limit(stamp, commands, None)
+    }
+
+    /// Like [`CommandBatch::new`]. With a limit on the values that one command rewrites, the batch is bounded.
+    pub(crate) fn with_limit(stamp: Timestamp, commands: &[EncodedCommand], rewrite_mib_max: Option<u32>) -> Self {
         let bytes: usize = commands.iter().map(EncodedCommand::bytes).sum();
-        let mut joined = BytesMut::with_capacity(BATCH_HEADER_BYTES + bytes);
-        joined.put_u8(BATCH_FORMAT);
+        let mut joined = BytesMut::with_capacity(BATCH_HEADER_BYTES + size_of::<u32>() + bytes);
+        joined.put_u8(if rewrite_mib_max.is_some() { BOUNDED_FORMAT } else { BATCH_FORMAT });
         joined.put_u64_le(stamp.0);
         joined.put_u32_le(u32::try_from(commands.len()).expect("a batch is bounded far below u32"));
+        if let Some(limit) = rewrite_mib_max {
+            joined.put_u32_le(limit);
+        }
         for command in commands {
             joined.put_slice(&command.bytes);
         }
@@ -423,6 +435,12 @@ impl CommandBatch {
     #[must_use]
     pub fn count(&self) -> usize {
         self.header().map_or(0, |(_, count, _)| count)
+    }
+
+    /// Returns the rewrite limit of a bounded batch.
+    pub(crate) fn rewrite_mib_max(&self) -> Option<u32> {
+        let rest = self.0.get(BATCH_HEADER_BYTES..).filter(|_| self.0.first() == Some(&BOUNDED_FORMAT))?;
+        rest.first_chunk().copied().map(u32::from_le_bytes)
     }
 
     /// Decodes the stamp and the admin command.
@@ -472,9 +490,14 @@ impl CommandBatch {
     fn header(&self) -> Result<(Timestamp, usize, &[u8]), DecodeError> {
         let (header, rest) = self.0.split_at_checked(BATCH_HEADER_BYTES).ok_or_else(|| short("header"))?;
         let (format, header) = header.split_first().ok_or_else(|| short("format"))?;
-        if *format != BATCH_FORMAT {
-            return Err(DecodeError(format!("unsupported format {format}, expected {BATCH_FORMAT}")));
-        }
+        let rest = match *format {
+            BATCH_FORMAT => rest,
+            BOUNDED_FORMAT => rest.get(size_of::<u32>()..).ok_or_else(|| short("rewrite limit"))?,
+            _ => {
+                let expected = format!("expected {BATCH_FORMAT} or {BOUNDED_FORMAT}");
+                return Err(DecodeError(format!("unsupported format {format}, {expected}")));
+            }
+        };
         let (stamp, count) = header.split_first_chunk::<8>().ok_or_else(|| short("stamp"))?;
         let count = u32::from_le_bytes(count.try_into().map_err(|_| short("count"))?);
         Ok((Timestamp(u64::from_le_bytes(*stamp)), usize::try_from(count).unwrap_or(usize::MAX), rest))
@@ -585,8 +608,14 @@ impl Reply {
             | Self::Moved => None,
         }
     }
+
+    /// Returns the size of the stored value that a refusal carries.
+    pub(crate) fn returned_bytes(&self) -> usize {
+        if let Self::Refused { current: Some(current), .. } = self { current.value.len() } else { 0 }
+    }
 }
 
-/// One reply per command of an entry, in order; none for entries that are not batches.
+/// One reply per command of an entry, in order; none for entries that are not batches. The last commands of a bounded
+/// batch have no reply if they were skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replies(pub Vec<Reply>);

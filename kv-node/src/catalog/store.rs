@@ -133,7 +133,9 @@ fn propose_error(error: ProposeError) -> StoreError {
         ProposeError::NotLeader { leader } => StoreError::NotLeader(leader),
         ProposeError::NoQuorum | ProposeError::Stopped => StoreError::NotLeader(None),
         ProposeError::OutcomeUnknown | ProposeError::TimedOut { .. } => StoreError::OutcomeUnknown,
-        ProposeError::Overloaded { .. } => StoreError::Refused(error.to_string()),
+        ProposeError::Overloaded { .. } | ProposeError::RewritesTooMuch { .. } => {
+            StoreError::Refused(error.to_string())
+        }
         ProposeError::Fatal(_) => StoreError::OutcomeUnknown,
     }
 }

@@ -203,6 +203,13 @@ impl DataEngine {
         self.0.store.level()
     }
 
+    /// Returns the size of the values whose expiry one command may change, in mebibytes. By default it is a quarter of
+    /// the memory budget, because applying the command holds about three copies.
+    pub(crate) fn rewrite_mib_max(&self) -> u32 {
+        const MIB_MIN: u32 = 32;
+        u32::try_from(2 * (self.0.store.options().write_buffer_bytes >> 20)).unwrap_or(u32::MAX).max(MIB_MIN)
+    }
+
     /// Returns the persisted feature level. Builds that do not support it reject the directory.
     #[must_use]
     pub fn noted_level(&self) -> u32 {

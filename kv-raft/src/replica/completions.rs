@@ -7,7 +7,7 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use futures::future::poll_fn;
@@ -17,6 +17,9 @@ use tokio::time::Instant;
 
 use super::ProposeError;
 use crate::command::Reply;
+
+/// The size of the values in uncollected refusals from which a task counts as backlogged.
+const UNREAD_BYTES_MAX: usize = 16 << 20;
 
 /// The result of a proposed command.
 pub type ProposeResult = Result<Reply, ProposeError>;
@@ -32,6 +35,8 @@ pub struct ProposeResults {
 struct CompletionQueue {
     /// The results, each with the number that the task gave its command.
     answers: Mutex<Vec<(usize, ProposeResult)>>,
+    /// The size of the values in `answers`. It changes under their lock.
+    unread_bytes: AtomicUsize,
     reader: AtomicWaker,
     is_given_up: AtomicBool,
 }
@@ -40,7 +45,11 @@ impl ProposeResults {
     /// Polls for all available results, with their command numbers. A ready list is never empty.
     pub fn poll_some(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
         self.posted.reader.register(context.waker());
-        let some = mem::take(&mut *self.posted.answers.lock());
+        let some = {
+            let mut answers = self.posted.answers.lock();
+            self.posted.unread_bytes.store(0, Ordering::Relaxed);
+            mem::take(&mut *answers)
+        };
         if some.is_empty() { Poll::Pending } else { Poll::Ready(some) }
     }
 
@@ -79,6 +88,11 @@ impl Caller {
         self.posted.as_ref().is_none_or(|posted| posted.is_given_up.load(Ordering::Acquire))
     }
 
+    /// Returns whether the task leaves many large values uncollected, because its client reads them slowly.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.posted.as_ref().is_some_and(|posted| posted.unread_bytes.load(Ordering::Relaxed) >= UNREAD_BYTES_MAX)
+    }
+
     pub(super) fn is_late(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= now)
     }
@@ -87,6 +101,9 @@ impl Caller {
         let Some(posted) = self.posted.take() else { return };
         let is_first = {
             let mut answers = posted.answers.lock();
+            if let bytes @ 1.. = answer.as_ref().map_or(0, Reply::returned_bytes) {
+                posted.unread_bytes.fetch_add(bytes, Ordering::Relaxed);
+            }
             answers.push((self.number, answer));
             answers.len() == 1
         };
@@ -133,6 +150,11 @@ impl Callers {
             }
         }
         self.first_deadline = self.callers.iter().flatten().filter_map(|caller| caller.deadline).min();
+    }
+
+    /// Removes and returns the callers from position `first` on, with `None` for those that have timed out.
+    pub(super) fn split_off(&mut self, first: usize) -> Vec<Option<Caller>> {
+        self.callers.split_off(first)
     }
 
     pub(super) fn answer(self, replies: Result<Vec<Reply>, ProposeError>) {

@@ -9,6 +9,7 @@
 
 use std::time::Instant;
 
+use kv_proto::levels::BOUNDED_ENTRIES;
 use kv_proto::timestamp::Timestamp;
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
@@ -22,7 +23,7 @@ use crate::timeline::EntryTiming;
 use crate::types::ShardRaft;
 
 impl Replica {
-    /// Proposes `commands` as one entry, and returns one reply per command.
+    /// Proposes `commands` as one entry, and returns one reply per command that the entry did not skip.
     pub(super) async fn propose_entry(&self, commands: &[EncodedCommand]) -> Result<Vec<Reply>, ProposeError> {
         let begun = Instant::now();
         let written = match self.write(commands).await? {
@@ -50,13 +51,14 @@ impl Replica {
             }
         };
         self.context.metrics.observe(Stage::Propose, begun);
-        self.count_led(commands);
-        assert_eq!(replies.len(), commands.len(), "apply answers each command of a batch");
+        self.count_led(commands.get(..replies.len()).expect("a command has at most one reply"));
         Ok(replies)
     }
 
     async fn write(&self, commands: &[EncodedCommand]) -> Result<ClientWriteResult<ShardRaft>, ProposeError> {
-        self.write_batch(CommandBatch::new(self.stamp()?, commands)).await
+        let data = &self.context.data;
+        let rewrite_mib_max = (data.level() >= BOUNDED_ENTRIES).then(|| data.rewrite_mib_max());
+        self.write_batch(CommandBatch::with_limit(self.stamp()?, commands, rewrite_mib_max)).await
     }
 
     /// The stamp of a new entry. A node without a time proposes nothing. It lacks one only while too few peers answer,

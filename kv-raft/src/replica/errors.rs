@@ -42,6 +42,15 @@ pub enum ProposeError {
         /// The queue's name.
         queue: &'static str,
     },
+    /// The command changes the expiry of too many large values. Not applied.
+    #[error(
+        "one batch may change the expiry of at most {mib_max} MiB of values in a shard, because each value is \
+         rewritten: use smaller batches, or raise the nodes' data_write_buffer to half of the size"
+    )]
+    RewritesTooMuch {
+        /// The limit in mebibytes.
+        mib_max: u32,
+    },
     /// The replica is stopping. Not applied.
     #[error("the replica is stopping")]
     Stopped,
@@ -88,6 +97,7 @@ impl From<ProposeError> for ReadError {
             ProposeError::NoQuorum => Self::NoQuorum,
             ProposeError::OutcomeUnknown | ProposeError::TimedOut { .. } => Self::NotLeader { leader: None },
             ProposeError::Overloaded { queue } => Self::Overloaded { queue },
+            ProposeError::RewritesTooMuch { .. } => Self::Fatal(error.to_string()),
             ProposeError::Stopped => Self::Stopped,
             ProposeError::Fatal(reason) => Self::Fatal(reason),
         }

@@ -26,6 +26,9 @@ const ENTRY_BYTES_TARGET: usize = 256 << 10;
 /// The maximum commands per entry, which bounds the time to apply it.
 const ENTRY_COMMANDS_MAX: usize = 4096;
 
+/// The lowest limit on the commands per entry, after an entry has skipped commands.
+const ENTRY_COMMANDS_MIN: usize = 8;
+
 /// The maximum queued commands per replica: one second's worth at full speed. Longer waits are useless.
 const QUEUE_COMMANDS: usize = 65_536;
 
@@ -49,6 +52,8 @@ pub(super) struct QueuedCommand {
 /// What the queue holds for an entry until it lands.
 pub(super) struct InFlight {
     pub(super) bytes: usize,
+    /// Its position among the queue's entries.
+    pub(super) number: u64,
     commands: usize,
     /// Its writes in [`Queue::pending`].
     writes: Vec<TransactionId>,
@@ -73,6 +78,11 @@ pub(super) struct Queue {
     in_flight_bytes: usize,
     /// The writes of the large entries in flight. No entry is proposed beside a small one.
     pending: HashSet<TransactionId, foldhash::fast::RandomState>,
+    /// The number of the newest entry.
+    newest_entry: u64,
+    /// Limits the next entries after one has skipped commands, so that the same commands are not logged many times. It
+    /// doubles with each entry.
+    commands_max: Option<usize>,
     /// How long a full entry takes to commit. The estimate falls immediately and rises slowly.
     full_entry_time: Duration,
     /// When to scan the deadlines next: at most [`DEADLINE_POLL_INTERVAL`] after the earliest. `None` if no queued
@@ -149,7 +159,7 @@ impl Queue {
     }
 
     /// Records the end of an entry in flight, with its duration if it was committed.
-    pub(super) fn land(&mut self, InFlight { bytes, commands, writes }: InFlight, taken: Option<Duration>) {
+    pub(super) fn land(&mut self, InFlight { bytes, commands, writes, .. }: InFlight, taken: Option<Duration>) {
         let entries = full_entries(bytes, commands);
         if let Some(taken) = taken.filter(|_| entries >= 0.5) {
             let time = taken.div_f64(entries);
@@ -157,6 +167,22 @@ impl Queue {
         }
         self.in_flight_bytes -= bytes;
         writes.iter().for_each(|write| _ = self.pending.remove(write));
+        self.commands_max = self.commands_max.map(|max| 2 * max).filter(|max| *max < ENTRY_COMMANDS_MAX);
+    }
+
+    /// Queues the commands that a landed entry skipped after its first `applied`, ahead of all others. If later commands
+    /// were already proposed, it returns them instead, because commands must apply in the order of their arrival.
+    pub(super) fn put_back(&mut self, entry: u64, applied: usize, skipped: Vec<QueuedCommand>) -> Vec<QueuedCommand> {
+        self.commands_max = Some(applied.max(ENTRY_COMMANDS_MIN));
+        if entry != self.newest_entry {
+            return skipped;
+        }
+        let count = skipped.len();
+        for command in skipped {
+            self.push(command);
+        }
+        self.waiting.rotate_right(count);
+        Vec::new()
     }
 
     /// Returns the next entry's commands, for a task with no entry in flight. On `None` the task must end.
@@ -170,7 +196,8 @@ impl Queue {
         let tracked = taken.iter().filter(|_| bytes >= LARGE_BYTES);
         let writes: Vec<_> = tracked.filter_map(|queued| write_id(&queued.command)).collect();
         self.pending.extend(&writes);
-        let in_flight = InFlight { bytes, commands: taken.len(), writes };
+        self.newest_entry += 1;
+        let in_flight = InFlight { bytes, number: self.newest_entry, commands: taken.len(), writes };
         Some((taken, in_flight))
     }
 
@@ -189,8 +216,9 @@ impl Queue {
     fn take(&mut self) -> (Vec<QueuedCommand>, usize) {
         let mut taken = Vec::new();
         let mut bytes = 0;
+        let commands_max = self.commands_max.unwrap_or(ENTRY_COMMANDS_MAX);
         while let Some(next) = self.waiting.front() {
-            let full = bytes + next.command.bytes() > ENTRY_BYTES_TARGET || taken.len() >= ENTRY_COMMANDS_MAX;
+            let full = bytes + next.command.bytes() > ENTRY_BYTES_TARGET || taken.len() >= commands_max;
             if (full && !taken.is_empty()) || self.is_next_a_retry() {
                 break;
             }
@@ -325,6 +353,26 @@ mod tests {
         assert!(!queue.is_too_long_for(in_seconds(1), later), "one quick commit ends the refusals");
         (0..38).for_each(|_| commit(&mut queue, 5000));
         assert!(!queue.is_too_long_for(in_seconds(1), later), "a slow disk alone is no overload");
+    }
+
+    #[test]
+    fn skipped_commands_go_first_in_smaller_entries_unless_they_were_overtaken() {
+        let (mut queue, answers) = (Queue { in_flight: 1, ..Queue::default() }, ProposeResults::default());
+        let push = |queue: &mut Queue, bytes| _ = queue.push(waiting(bytes, answers.caller(0, None)));
+        let sizes = |commands: &[QueuedCommand]| commands.iter().map(|one| one.command.bytes()).collect::<Vec<_>>();
+        (0..50).for_each(|bytes| push(&mut queue, bytes));
+        let (mut taken, entry) = queue.next_entry().unwrap();
+        push(&mut queue, 100);
+        let (skipped, number) = (taken.split_off(10), entry.number);
+        let expected = sizes(&skipped);
+        queue.land(entry, None);
+        assert!(queue.put_back(number, 10, skipped).is_empty());
+        let (taken, entry) = queue.next_entry().unwrap();
+        assert_eq!(sizes(&taken), expected[..10]);
+        let number = entry.number;
+        queue.land(entry, None);
+        assert_eq!(sizes(&queue.next_entry().unwrap().0), expected[10..30]);
+        assert_eq!(queue.put_back(number, 0, taken).len(), 10);
     }
 
     #[test]

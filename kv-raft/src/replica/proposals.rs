@@ -4,7 +4,7 @@
 //! - when an entry completes, the queued commands form the next one, after at most a short batching delay;
 //! - a second entry is pipelined only behind a large one;
 //! - a retry is not proposed while its original is in flight;
-//! - every dequeued command gets exactly one result;
+//! - every dequeued command gets exactly one result; one that its entry skipped is queued again, or fails as not applied;
 //! - a command that is cancelled or times out in the queue is never proposed, so its caller knows whether it may still
 //!   apply;
 //! - while commands are queued, a task is proposing, and enforces all their deadlines with one timer;
@@ -323,6 +323,13 @@ impl Replica {
             let oldest = taken.first().map_or(now, |waiting| waiting.since);
             for waiting in taken {
                 self.context.metrics.observe_duration(Stage::Queue, now.saturating_duration_since(waiting.since));
+                let has_conditions =
+                    || Command::decode(waiting.command.as_bytes()).is_ok_and(|command| !command.conditions.is_empty());
+                if waiting.caller.is_backlogged() && has_conditions() {
+                    let error = ProposeError::Overloaded { queue: "the stream's buffer of unsent values" };
+                    waiting.caller.answer(Err(self.count_overload(error)));
+                    continue;
+                }
                 // A retry may have waited behind its original.
                 match self.context.slow_replies.find(self.shard, &waiting.command, now) {
                     Some(Retry::Reply(reply)) => {
@@ -350,11 +357,39 @@ impl Replica {
             if let Ok(replies) = &proposed {
                 self.context.slow_replies.keep(self.shard, &commands, replies, oldest, landed);
             }
+            let entry = in_flight.number;
             self.proposals.queue.lock().land(in_flight, is_applied.then(|| landed - now));
+            let applied = proposed.as_ref().map_or(count, Vec::len);
+            if applied < count {
+                let skipped = commands.split_off(applied).into_iter().zip(callers.split_off(applied));
+                self.requeue_skipped(entry, applied, skipped, oldest);
+            }
             callers.answer(proposed);
             if is_applied && !is_delayed_by_group {
-                self.proposals.gather(count, self.reads.readers()).await;
+                self.proposals.gather(applied, self.reads.readers()).await;
             }
+        }
+    }
+
+    /// Queues the commands again that an entry skipped after its first `applied` (`state_machine::bounds`).
+    fn requeue_skipped(
+        &self,
+        entry: u64,
+        applied: usize,
+        mut skipped: impl Iterator<Item = (EncodedCommand, Option<Caller>)>,
+        since: Instant,
+    ) {
+        if applied == 0
+            && let Some((_, Some(caller))) = skipped.next()
+        {
+            caller.answer(Err(ProposeError::RewritesTooMuch { mib_max: self.context.data.rewrite_mib_max() }));
+        }
+        let skipped = skipped.filter_map(|(command, caller)| Some(QueuedCommand { command, caller: caller?, since }));
+        let skipped = skipped.collect();
+        let overtaken = self.proposals.queue.lock().put_back(entry, applied, skipped);
+        for command in overtaken {
+            let error = ProposeError::Overloaded { queue: "the shard's log entry" };
+            command.caller.answer(Err(self.count_overload(error)));
         }
     }
 

@@ -136,6 +136,9 @@ impl Replica {
             Err(ProposeError::OutcomeUnknown | ProposeError::TimedOut { .. }) => {
                 return Err(MembershipError::OutcomeUnknown);
             }
+            Err(error @ ProposeError::RewritesTooMuch { .. }) => {
+                return Err(MembershipError::Refused(error.to_string()));
+            }
             Err(ProposeError::Stopped | ProposeError::Fatal(_)) => return Err(MembershipError::Stopped),
         };
         // Send the commit index now, because a split child needs a majority of the replicas to exist.

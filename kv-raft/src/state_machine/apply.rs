@@ -15,6 +15,7 @@ use kv_proto::timestamp::Timestamp;
 use openraft::EntryPayload;
 use typed_arena::Arena;
 
+use super::bounds;
 use super::decide::{Decision, Edit, View as _, decide};
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
@@ -50,15 +51,16 @@ pub(crate) struct Chunk<'a> {
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
     pub(crate) may_be_slow: bool,
-    /// Whether a proposer waits for the replies. Otherwise refusals omit the current value, which may be large.
-    pub(crate) is_awaited: bool,
+    /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
+    pub(crate) unawaited: usize,
     /// How many operations its commands hold.
     operations: usize,
 }
 
 enum Content<'a> {
     Nothing,
-    Commands(Timestamp, Vec<Command<'a>>),
+    /// The stamp, the commands, and the rewrite limit of a bounded batch.
+    Commands(Timestamp, Vec<Command<'a>>, Option<u32>),
     AdminCommand(Timestamp, AdminCommand),
     Membership(StoredMembership),
 }
@@ -67,7 +69,7 @@ impl<'a> Chunk<'a> {
     /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
     /// proposed.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
-        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, is_awaited: true, operations: 0 };
+        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, unawaited: 0, operations: 0 };
         for entry in entries {
             let content = match &entry.payload {
                 EntryPayload::Blank => Content::Nothing,
@@ -85,7 +87,7 @@ impl<'a> Chunk<'a> {
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
-                    Content::Commands(stamp, commands)
+                    Content::Commands(stamp, commands, batch.rewrite_mib_max())
                 }
             };
             chunk.entries.push((entry.log_id, content));
@@ -217,7 +219,8 @@ impl Core {
                     overlay.sessions_mut().advance(*stamp);
                     changed.quarantined = changed.quarantined.or(admin.condemns(replica_state.replica));
                 }
-                Content::Commands(stamp, commands) => {
+                Content::Commands(stamp, commands, rewrite_mib_max) => {
+                    let mut value_bytes = 0;
                     overlay.sessions_mut().advance(*stamp);
                     answers.reserve_exact(commands.len());
                     for (command, command_index) in commands.iter().zip(0..) {
@@ -227,6 +230,11 @@ impl Core {
                         }
                         let commit = (*stamp).max(progress.last_commit.next());
                         overlay.begin(commit);
+                        if let Some(limit) = *rewrite_mib_max
+                            && bounds::ends_before(&overlay, commit, command, value_bytes, limit)?
+                        {
+                            break;
+                        }
                         // A transaction's writes use its own commit timestamp, which may be earlier than this
                         // command's.
                         let (Decision { reply, edits }, written) = match overlay.prepared(command) {
@@ -250,14 +258,16 @@ impl Core {
                         let command_index =
                             CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };
                         let before = changed.latest.len();
-                        written_bytes += put(&mut changed, &command_index, written, edits, &mut overlay)?;
+                        let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
+                        written_bytes += put_bytes;
+                        value_bytes += put_bytes + reply.returned_bytes();
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
                         }
                         progress.idle_periods.record(progress.last_commit, commit, replica_state.retention());
                         progress.last_commit = commit;
                         progress.safepoint = replica_state.safepoint_at(overlay.pins_mut(), commit, progress.safepoint);
-                        answers.push(if chunk.is_awaited { reply } else { without_value(reply) });
+                        answers.push(if replies.len() < chunk.unawaited { without_value(reply) } else { reply });
                     }
                 }
             }

@@ -15,6 +15,7 @@
 //! Not here: storage (`data_engine`); sending snapshots (`transport`).
 
 mod apply;
+mod bounds;
 mod counter;
 mod decide;
 mod history;
@@ -244,7 +245,7 @@ impl StateMachine {
     fn decide_and_write(&self, entries: &[EntryResponder<ShardRaft>], bytes: usize) -> Result<Vec<Replies>, DataError> {
         let mut chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
         // The simulation compares the replies of all replicas.
-        chunk.is_awaited = cfg!(kv_sim) || entries.iter().any(|(_, responder)| responder.is_some());
+        chunk.unawaited = entries.iter().take_while(|(_, responder)| !cfg!(kv_sim) && responder.is_none()).count();
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
         let blocks = chunk.may_be_slow || bytes > INLINE_BYTES || core.keeps_history() || is_full;

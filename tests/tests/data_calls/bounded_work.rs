@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::{Entry, Keyspace};
+use kv_client::{CasResult, Entry, Keyspace, TimeToLive};
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest};
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{BatchWriteRequest, ExpireOperation, RequestHeader, StartWatch, WatchRequest, WriteOperation};
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::{raw, wait};
@@ -22,6 +25,10 @@ const MIB: u64 = 1 << 20;
 
 /// The most large values that one page reads, and that one batch of a non-atomic deletion or of a lease deletes.
 const VALUES_PER_STEP: usize = 16;
+
+/// The number of small commands that each name a large value, and the memory that they may add together.
+const COMMANDS: usize = 400;
+const ADDED_MIB_MAX: u64 = 160;
 
 fn small_nodes(count: usize) -> Settings {
     Settings::default().nodes(count).shards(1).line("memory_budget = \"128MiB\"")
@@ -76,6 +83,72 @@ async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_
         let sizes: Vec<usize> = state.scan().stream().map_ok(|entry| entry.value.len()).try_collect().await?;
         ensure!(sizes == [1 << 20; VALUES], "{sizes:?}");
     }
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_expiry_changes_of_large_values_take_bounded_memory_also_after_a_restart() -> Result<()> {
+    let mut site = Site::start(small_nodes(1).line("flush_interval = \"1h\"")).await?;
+    let keyspace = site.keyspace("docs", "--range").await?;
+    let keys = fill_large(&keyspace, 20).await?;
+    let limit = peak_mib(site.cluster.node(1))? + ADDED_MIB_MAX;
+    let changes = keys.iter().cycle().take(COMMANDS).map(|key| keyspace.expire(key, HOUR).into_future());
+    ensure!(try_join_all(changes).await? == [true; COMMANDS]);
+    let peak = peak_mib(site.cluster.node(1))?;
+    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+
+    site.cluster.kill_all().await?;
+    site.cluster.start_all().await?;
+    for key in &keys {
+        let ttl = keyspace.ttl(key).await?;
+        ensure!(ttl.is_some_and(|ttl| ttl != TimeToLive::Forever), "{key}: {ttl:?}");
+    }
+    let peak = peak_mib(site.cluster.node(1))?;
+    ensure!(peak < limit, "after the restart the peak is {peak} MiB, not below {limit}");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_changes_the_expiry_of_too_many_large_values_is_refused() -> Result<()> {
+    let site = Site::start(small_nodes(1)).await?;
+    let keyspace = site.keyspace("docs", "--range --split other").await?;
+    let keys = fill_large(&keyspace, 20).await?;
+    let node = site.cluster.node(1);
+    let limit = peak_mib(node)? + ADDED_MIB_MAX;
+    let written = keyspace.get(&keys[0]).await?;
+    let persist = |count: usize, last_key: &'static str| {
+        let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
+        let keys = keys.iter().cycle().take(count).map(|key| Bytes::from(key.clone())).chain([Bytes::from(last_key)]);
+        let expire = |key| WriteOperation { operation: Some(Operation::Expire(ExpireOperation { key, expiry: None })) };
+        BatchWriteRequest { header, conditions: Vec::new(), operations: keys.map(expire).collect() }
+    };
+    let mut service = raw::kv(&node.address()).await?;
+    // The second batch spans two shards.
+    for last_key in ["absent", "other"] {
+        let response = service.batch_write(persist(COMMANDS, last_key)).await;
+        let peak = peak_mib(node)?;
+        ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+        let error = raw::refusal(response)?;
+        let names_limit = error.to_string().contains("at most 32 MiB of values");
+        ensure!(matches!(error, ServiceError::Invalid { .. }) && names_limit, "{last_key}: {error}");
+    }
+    ensure!(keyspace.get(&keys[0]).await? == written, "a refused batch changed a key");
+    ensure!(service.batch_write(persist(32, "other")).await?.into_inner().succeeded);
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_failed_conditions_on_large_values_take_bounded_memory() -> Result<()> {
+    let site = Site::start(small_nodes(1)).await?;
+    let keyspace = site.keyspace("docs", "--range").await?;
+    let keys = fill_large(&keyspace, 20).await?;
+    let limit = peak_mib(site.cluster.node(1))? + ADDED_MIB_MAX;
+    let create = |key: &String| keyspace.compare_and_set(key).expect_absent().set("small").into_future();
+    for result in try_join_all(keys.iter().cycle().take(COMMANDS).map(create)).await? {
+        ensure!(matches!(result, CasResult::Refused { current: Some(current) } if current.value == large_value()));
+    }
+    let peak = peak_mib(site.cluster.node(1))?;
+    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
     site.cluster.finish().await
 }
 

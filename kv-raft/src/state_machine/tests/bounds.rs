@@ -87,6 +87,40 @@ async fn a_chunk_of_small_entries_that_rewrite_large_values_is_applied_in_parts(
 }
 
 #[tokio::test]
+async fn a_bounded_batch_ends_by_the_values_that_it_rewrites_or_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine, keys) = with_large_values(dir.path()).await;
+    let mut indexes = NEXT..;
+    let mut count_replies = |commands: &[Command<'_>], rewrite_mib_max| {
+        let index = indexes.next().unwrap();
+        let commands: Vec<_> = commands.iter().map(EncodedCommand::new).collect();
+        let batch = CommandBatch::with_limit(Timestamp::from_millis(index), &commands, rewrite_mib_max);
+        let entry = Entry { log_id: log_id(index), payload: EntryPayload::Normal(batch) };
+        machine.decide_and_write(&[(entry, None)], 0).unwrap()[0].0.len()
+    };
+    let command = |operations| Command { session: None, conditions: Vec::new(), operations };
+    let expire = |number: usize| Operation::Expire { key: &keys[number], expiry: Some(Expiry::After(1_000_000)) };
+    let expiring = || {
+        let view = engine.view(SHARD).unwrap();
+        keys.iter().filter(|key| view.get(key).unwrap().unwrap().ends.at().is_some()).count()
+    };
+    let expiries: Vec<_> = (0..LARGE_KEYS).map(|number| command(vec![expire(number)])).collect();
+    assert_eq!((count_replies(&expiries, Some(10)), expiring()), (8, 8));
+    assert_eq!((count_replies(&[command((0..11).map(expire).collect())], Some(10)), expiring()), (0, 8));
+    assert_eq!((count_replies(&[command((0..10).map(expire).collect())], Some(10)), expiring()), (1, 10));
+
+    let value = vec![7; MIB];
+    let mut own_value = vec![Operation::Otherwise, Operation::Put { key: b"new", value: &value }];
+    own_value.extend([Operation::Expire { key: b"new", expiry: None }; 11]);
+    assert_eq!(count_replies(&[put(b"small", b"v"), command(own_value)], Some(10)), 1);
+    assert_eq!(count_replies(&[command(vec![Operation::Expire { key: b"small", expiry: None }; 100])], Some(10)), 1);
+
+    let conditions = vec![Condition { key: &keys[0], expected: Expected::Exists(false) }];
+    let refused = vec![Command { conditions, ..put(&keys[0], b"v") }; 20];
+    assert_eq!([Some(10), None].map(|limit| count_replies(&refused, limit)), [8, 20]);
+}
+
+#[tokio::test]
 async fn refusals_that_no_proposer_waits_for_hold_no_values() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, machine, keys) = with_large_values(dir.path()).await;
