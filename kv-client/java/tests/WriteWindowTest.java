@@ -43,7 +43,7 @@ final class WriteWindowTest {
     }
 
     @Test
-    void aWriteBehindAnUnansweredCallIsRetriedUntilTheWindowExpires() throws InterruptedException {
+    void aWriteBehindAnUnansweredCallIsRetriedUntilTheWindowIsLifted() throws InterruptedException {
         var missing = Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance());
         try (Puppet node = new Puppet();
                 KvClient kv = Fake.patient(node.address()).build()) {
