@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, Keyspace, Reply};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::ReplicaStatus;
-use kv_proto::pb::v1::{GetRequest, PutRequest};
+use kv_proto::pb::v1::{DeleteRequest, GetRequest, PutRequest, RequestHeader};
 use kv_tests::admin::Admin;
 use kv_tests::cluster::Cluster;
 use kv_tests::disk::SmallDisk;
@@ -396,13 +396,26 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
     write_megabytes(&client.keyspace("dropped"), 25).await?;
     fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 85).await?;
 
-    for number in 0..count {
-        client.keyspace("kept").delete(format!("old/{number}")).await?;
+    // Whether a compaction fits between the deletions depends on how the values lie in RocksDB's files.
+    let mut kv = raw::kv(&node.address()).await?;
+    let mut deleted = 0;
+    while deleted < count {
+        let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
+        let response = kv.delete(DeleteRequest { header, key: format!("old/{deleted}").into() }).await;
+        if response.is_err() {
+            let refused = raw::refusal(response)?;
+            ensure!(deleted > 0 && matches!(refused, ServiceError::ReadOnly { .. }), "{deleted}: {refused}");
+            break;
+        }
+        deleted += 1;
     }
     let advice = "keyspace update NAME --retention 0s";
     let refused = refusal(&node).await?;
     ensure!(refused.contains(advice), "{refused}");
     run(&endpoints, &advice.replace("NAME", "kept")).await?;
+    for number in deleted..count {
+        client.keyspace("kept").delete(format!("old/{number}")).await?;
+    }
     served(&node, 1).await?;
     wait::until("all old versions to be dropped", WITHIN, || async {
         let status = Admin::to(&node.address()).await?.node_status().await?;
