@@ -170,10 +170,10 @@ pub(crate) fn database(options: &DataOptions, create: bool, direct: bool) -> Opt
     if let Ok(rate @ 1..) = i64::try_from(options.background_bytes_per_second) {
         db.set_ratelimiter(rate, RATE_REFILL_MICROS, RATE_FAIRNESS);
     }
+    // RocksDB would reserve 70 MiB for each new file, which a nearly full disk lacks even if the file stays small.
     // In the simulation, dropping the engine is a crash that loses unflushed data.
-    #[cfg(kv_sim)]
-    let db = db.get_options_from_string("avoid_flush_during_shutdown=true").expect("RocksDB knows the option");
-    db
+    let without_setters = format!("allow_fallocate=false;avoid_flush_during_shutdown={}", cfg!(kv_sim));
+    db.get_options_from_string(without_setters).expect("RocksDB knows the options")
 }
 
 /// A file is marked for compaction if half of this many consecutive rows are tombstones.
