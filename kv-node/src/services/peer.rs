@@ -292,7 +292,7 @@ impl PeerApi {
         let seen = replica.status();
         let until = Instant::now() + STEP_TIMEOUT;
         loop {
-            let now = replica.status();
+            let now = replica.standing();
             if now.term != seen.term || !replica.is_leader() || Instant::now() > until {
                 return Err(ServiceError::NoLeader { shard: info.id(), retry_after: COMMIT_POLL_INTERVAL });
             }

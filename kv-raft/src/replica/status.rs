@@ -22,13 +22,12 @@ pub(super) fn leader(current: Option<u64>, vote: &Vote, membership: &Membership)
 }
 
 impl Replica {
-    /// Returns the replica's status.
+    /// Returns the replica's status. Blocking: RocksDB holds the mutex of the size estimate while it syncs its directory.
     #[must_use]
     pub fn status(&self) -> ReplicaState {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        // Raft cannot publish its metrics while they are borrowed, so the estimate must not wait under that borrow.
         let data_bytes = self.context.data.estimated_bytes(self.shard);
-        ReplicaState { data_bytes, ..self.status_of(&metrics) }
+        ReplicaState { data_bytes, ..self.standing() }
     }
 
     /// Like [`Replica::status`], but omits the data size, which needs a RocksDB lookup.
