@@ -8,6 +8,7 @@ pub(crate) mod tenants;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::Admin;
@@ -23,6 +24,9 @@ use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::key_names::KeyNameCipher;
 use crate::part::Part;
 use crate::target::Target;
+
+/// The timeout for creating or opening a data key. The node may have to store a record first, which a slow disk delays.
+const DATA_KEY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the name of the keyspace's tenant if that tenant is encrypted.
 pub(crate) fn encrypting_tenant(keyspace: &Keyspace, tenants: &[Tenant]) -> Result<Option<String>> {
@@ -81,7 +85,7 @@ impl WriteKeys {
         let doing = || format!("create a data key for {}", owner(tenant));
         let invalid = || BackupError::damaged(format!("{}: the key is invalid", doing()));
         let request = CreateDataKeyRequest { tenant: tenant.unwrap_or_default().to_owned() };
-        let response = admin.create_data_key(request).await.doing(doing)?;
+        let response = admin.clone().timeout(DATA_KEY_TIMEOUT).create_data_key(request).await.doing(doing)?;
         let is_enabled = response.backup_key_id.is_some();
         let data_key = DataKey::new(&response.key, response.sealed_key);
         if data_key.is_none() && (is_enabled || tenant.is_some()) {
@@ -140,7 +144,11 @@ impl KeyspaceFiles<'_> {
 
 impl Decryptor {
     pub(crate) fn new(admin: Admin<Latest>, tenant: Option<&str>) -> Self {
-        Self { source: KeySource::Cluster(admin), tenant: tenant.map(str::to_owned), keys: Mutex::default() }
+        Self {
+            source: KeySource::Cluster(admin.timeout(DATA_KEY_TIMEOUT)),
+            tenant: tenant.map(str::to_owned),
+            keys: Mutex::default(),
+        }
     }
 
     /// Creates a decryptor that needs no cluster.
