@@ -131,7 +131,9 @@ fn scarcity(space: Space, free_min: u64, files: DiskSpace, folder: &Path) -> Str
             format!("{left} more files can be created under {folder} (inodes), {FILES_MIN} are needed")
         }
         Some(_) | None => {
-            format!("{} MiB of disk are free under {folder}, {} MiB are needed", space.free >> 20, free_min >> 20)
+            // Writes resume only an eighth above the minimum.
+            let needed = free_min.saturating_add(free_min / 8);
+            format!("{} MiB of disk are free under {folder}, {} MiB are needed", space.free >> 20, needed >> 20)
         }
     }
 }
@@ -257,7 +259,7 @@ mod tests {
     fn what_is_scarce_is_reported() {
         let reported = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
         let space = Space { free: 10 << 20, total: 1 << 30, files: Some(3) };
-        assert_eq!(reported(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
+        assert_eq!(reported(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 288 MiB are needed");
         assert_eq!(
             reported(space, DiskSpace::None),
             "3 more files can be created under /data (inodes), 256 are needed"

@@ -98,6 +98,10 @@ fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, direc
     // The minimum is 0 if the node has none or does not report it. Nothing then suggests that it will refuse writes.
     let needed = match status.disk_free_min_bytes {
         0 => String::new(),
+        // A node that refuses writes resumes only an eighth above its minimum.
+        min if matches!(shortage, Shortage::Refuses) => {
+            format!("; writes need {}", human::size(min.saturating_add(min / 8)))
+        }
         needed => format!("; writes need {}", human::size(needed)),
     };
     let free = human::size(status.disk_free_bytes);
@@ -112,7 +116,7 @@ fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, direc
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };
             finding(Severity::Critical, "disk-full", "", format!("{names} {refuse} disk is full: {space}"))
                 .help("free disk space on its machine; writes resume automatically", df_command)
-                .help("or delete keys or a keyspace; see which are the largest", "kvctl keyspace list")
+                .help("or delete keys or a keyspace; see which are the largest", "kvctl shard list")
                 .help("or drop the old versions of a keyspace", "kvctl keyspace update NAME --retention 0s")
         }
         Shortage::Near => {
