@@ -50,7 +50,7 @@ fn is_pascal(name: &str) -> bool {
 #[test]
 fn packages_are_versioned_and_lie_in_folders_of_their_name() {
     let files = ours();
-    assert_eq!(files.len(), 7);
+    assert_eq!(files.len(), 8);
     for file in files {
         let folder = file.package().replace('.', "/");
         let (path, _) = file.name().rsplit_once('/').unwrap();

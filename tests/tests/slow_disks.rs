@@ -134,6 +134,8 @@ async fn reads_do_not_wait_for_the_leaders_disk_and_no_follower_is_ahead_of_them
     let directory = tempfile::tempdir()?;
     let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
     let leader = nodes.leader().await?;
+    let follower = leader.node_id % 3 + 1;
+    wait::until("the follower to apply the key", HANG_TIMEOUT, || nodes.read_at(follower, Consistency::Stale)).await?;
     let disk = nodes.disks.get(usize::try_from(leader.node_id)? - 1).context("no disk")?;
     disk.delay_syncs(SYNC_TIME * 2)?;
 
@@ -141,7 +143,7 @@ async fn reads_do_not_wait_for_the_leaders_disk_and_no_follower_is_ahead_of_them
         let mut reads_while_committed = 0;
         loop {
             let status = nodes.leader().await?;
-            let at_follower = nodes.read_at(leader.node_id % 3 + 1, Consistency::Stale).await?;
+            let at_follower = nodes.read_at(follower, Consistency::Stale).await?;
             for consistency in [Consistency::Linearizable, Consistency::Lease] {
                 let value = nodes.read_at(leader.node_id, consistency).await?;
                 ensure!(value == b"new" || at_follower == b"old", "a {consistency:?} read is behind a follower");
