@@ -1,4 +1,4 @@
-//! How the timeout that a node is told grows between the attempts of a request.
+//! How the timeout that a node receives grows between the attempts of a request.
 
 use std::time::Duration;
 

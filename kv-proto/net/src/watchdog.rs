@@ -1,4 +1,4 @@
-//! Tells a slow connection from a dead one: any received byte shows that the peer is alive.
+//! Distinguishes a slow connection from a dead one: any received byte shows that the peer is alive.
 //!
 //! hyper closes a connection whose ping is not acknowledged in time, even while data arrives. On a slow link, the ping
 //! or its acknowledgement waits behind megabytes of data. So hyper only sends the pings, with a timeout of

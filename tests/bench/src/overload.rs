@@ -78,7 +78,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Overload> {
 }
 
 impl Load {
-    /// Returns a future that sends put `number`, and tells whether it succeeded.
+    /// Returns a future that sends put `number`, and returns whether it succeeded.
     fn put(&self, number: u64) -> impl Future<Output = bool> + Send + use<> {
         let client = self.clients.get(number as usize % CLIENTS).cloned();
         let value = self.values.get((number % KEYS) as usize).cloned();

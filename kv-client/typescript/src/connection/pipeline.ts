@@ -39,7 +39,7 @@ export interface Call {
     readonly until: number;
     /** The time that the call gains whenever it is due and its connection has made progress. */
     readonly extensionMs: number;
-    /** The latest moment to which it may be extended. */
+    /** The latest time to which it may be extended. */
     readonly limit: number;
     readonly signal: AbortSignal | undefined;
 }

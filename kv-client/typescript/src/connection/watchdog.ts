@@ -1,4 +1,4 @@
-// Tells a slow connection from a dead one: any received byte shows that the node is alive.
+// Distinguishes a slow connection from a dead one: any received byte shows that the node is alive.
 //
 // grpc-js drops a connection whose ping is not acknowledged in time, even if the acknowledgement waits behind data on a
 // slow link, or in the socket while the event loop is busy. So grpc-js only sends the pings, and this module judges.
