@@ -49,8 +49,8 @@ func Stale(atMost time.Duration) ReadMode {
 }
 
 // At reads the keyspace as of a timestamp from [Client.Snapshot], or as of any version within its retention.
-func At(moment Version) ReadMode {
-	return ReadMode{consistency: pb.Consistency_CONSISTENCY_SNAPSHOT, at: moment}
+func At(timestamp Version) ReadMode {
+	return ReadMode{consistency: pb.Consistency_CONSISTENCY_SNAPSHOT, at: timestamp}
 }
 
 func lastMode(modes []ReadMode) ReadMode {

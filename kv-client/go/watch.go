@@ -295,7 +295,7 @@ func (w *Watcher) search() chan resumed {
 
 func (w *Watcher) receive(ctx context.Context) {
 	select {
-	case response, open := <-w.stream.Told:
+	case response, open := <-w.stream.Responses:
 		if open {
 			w.takeIn(response.GetChanges())
 			return

@@ -18,7 +18,7 @@ use tokio::process::Command;
 
 /// As the page calls the target, and the moment before a disaster.
 const TARGET: &str = "/mnt/backups";
-const MOMENT: &str = "2026-03-01T14:05:00Z";
+const EXAMPLE_TIME: &str = "2026-03-01T14:05:00Z";
 
 /// Commands of the page, by the heading that they stand under.
 fn blocks(page: &str) -> Vec<(&str, String)> {
@@ -67,7 +67,7 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
     let mut lost = false;
     for (heading, block) in blocks(&page) {
         let mut block = block.replace(TARGET, &target);
-        if block.contains(MOMENT) {
+        if block.contains(EXAMPLE_TIME) {
             let now = datetime::format_millis(SystemTime::now());
             let dry = ["backup", "restore", &target, "--rename", "default=x", "--at", &now, "--dry-run"];
             wait::until("the archive to reach this time", Duration::from_secs(60), || async {
@@ -75,7 +75,7 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
             })
             .await?;
             client.delete("user:ann").await?;
-            block = block.replace(MOMENT, &now);
+            block = block.replace(EXAMPLE_TIME, &now);
         }
         lost |= heading == "The cluster is gone";
         let ran = run(&if lost { &new } else { &cluster }.endpoints(), folder.path(), &block).await;

@@ -10,7 +10,7 @@ import type { Link } from "./connection/link.js";
 import { nextTimeoutMs } from "./connection/timeouts.js";
 import { DeadlineError, type Outcome, type Progress } from "./errors.js";
 import { toError } from "./execute.js";
-import { Failure, Silence, Told } from "./failure.js";
+import { ErrorResponse, Failure, Silence } from "./failure.js";
 import { decide, pauseMs } from "./retry.js";
 import type { Scope } from "./scope.js";
 import { Troubles } from "./trouble.js";
@@ -83,7 +83,8 @@ export class AdminCall implements Progress {
         }
         // Admin requests carry no cluster id, so a request that does carry one checks the node first.
         const probe = await this.#ask(link, LIST_ROUTES, { header: core.header(name, until) }, until);
-        const isUnfit = probe instanceof Silence || (probe instanceof Told && probe.reason === "CLUSTER_MISMATCH");
+        const isUnfit =
+            probe instanceof Silence || (probe instanceof ErrorResponse && probe.reason === "CLUSTER_MISMATCH");
         return isUnfit ? node.withoutStrangers(probe) : link;
     }
 
@@ -112,7 +113,7 @@ export class AdminCall implements Progress {
         if (decision !== "too_late") {
             if (!mayResend) {
                 const why = `${troubles.describe()}; list the keyspaces to see whether the change was made`;
-                throw new Told("OUTCOME_UNKNOWN", why).toError(this);
+                throw new ErrorResponse("OUTCOME_UNKNOWN", why).toError(this);
             }
             await this.#sleep(pauseMs(decision));
         }

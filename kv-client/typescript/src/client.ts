@@ -13,7 +13,7 @@ import { Pool } from "./connection/pool.js";
 import { Core } from "./core.js";
 import type { CallOptions } from "./data.js";
 import { invalid, UNSENT, UnreachableError } from "./errors.js";
-import { Silence, Told } from "./failure.js";
+import { ErrorResponse, Silence } from "./failure.js";
 import { FIELDS } from "./fields.js";
 import { type Hook, type Logger, toObservers } from "./hooks.js";
 import { Keyspace } from "./keyspace.js";
@@ -185,13 +185,13 @@ async function reach({ core, routes }: Scope, deadline: Deadline): Promise<void>
     const missing = await core.pool.awaitToken(deadline.at, deadline.signal);
     if (missing) {
         core.checkWanted(deadline.signal);
-        throw new Told("UNAUTHENTICATED", missing.message).toError(UNSENT);
+        throw new ErrorResponse("UNAUTHENTICATED", missing.message).toError(UNSENT);
     }
     for (;;) {
         core.checkWanted(deadline.signal);
         const answer = await routes.refresh(deadline.at, deadline.signal);
         core.checkWanted(deadline.signal);
-        if (answer instanceof Told && HOPELESS.includes(answer.reason)) {
+        if (answer instanceof ErrorResponse && HOPELESS.includes(answer.reason)) {
             throw answer.toError({ ...UNSENT, attempts: 1 });
         }
         if (!(answer instanceof Silence)) {

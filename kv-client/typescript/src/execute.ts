@@ -20,7 +20,7 @@ import {
     ServiceError,
     UnreachableError,
 } from "./errors.js";
-import { Failure, isTold, Told } from "./failure.js";
+import { ErrorResponse, Failure, hasReason } from "./failure.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import { Observation } from "./hooks.js";
 import type { Binary } from "./keys.js";
@@ -83,7 +83,7 @@ export async function execute<Case extends Request["$case"]>(
             );
             observation?.retry(
                 course,
-                answer instanceof Told ? answer.toError(course) : new UnreachableError(answer.message, course),
+                answer instanceof ErrorResponse ? answer.toError(course) : new UnreachableError(answer.message, course),
             );
         }
     } catch (error) {
@@ -120,7 +120,7 @@ export async function knownRoutes(scope: Scope, deadline: Deadline): Promise<Rou
 
 /** The one silence that is not met with another attempt is that of a closed client. */
 export function toError(failure: Failure, progress: Progress): KvError {
-    return failure instanceof Told ? failure.toError(progress) : new ClosedError(progress);
+    return failure instanceof ErrorResponse ? failure.toError(progress) : new ClosedError(progress);
 }
 
 const USER_CHANGED = "the write may have been applied, and is not repeated because the new token may name another user";
@@ -174,7 +174,7 @@ class Course implements Progress {
         }
         const choice = choose(this.#scope, route, kind, this);
         if (!choice) {
-            return new Told("NOT_READY", `no replica of shard ${route.shard} is known yet`, NOT_READY_MS);
+            return new ErrorResponse("NOT_READY", `no replica of shard ${route.shard} is known yet`, NOT_READY_MS);
         }
         this.#asked = choice;
         if (kind === "write") {
@@ -190,7 +190,7 @@ class Course implements Progress {
         if (this.outcome !== "UNKNOWN") {
             this.#link = link;
         } else if (this.#link?.hasSameUser(link) === false) {
-            throw new Told("OUTCOME_UNKNOWN", USER_CHANGED).toError(this);
+            throw new ErrorResponse("OUTCOME_UNKNOWN", USER_CHANGED).toError(this);
         }
         until = Math.min(until + sizeAllowanceMs(bytes), deadline.at);
         const header = this.#header(route, choice, link, until);
@@ -237,7 +237,11 @@ class Course implements Progress {
         if (decision.step === "refresh") {
             // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
             const found = await routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal);
-            if (isTold(failure, "SHARD_NOT_FOUND") && found instanceof Told && found.reason === "KEYSPACE_NOT_FOUND") {
+            if (
+                hasReason(failure, "SHARD_NOT_FOUND") &&
+                found instanceof ErrorResponse &&
+                found.reason === "KEYSPACE_NOT_FOUND"
+            ) {
                 throw found.toError(this);
             }
         }
@@ -299,7 +303,7 @@ class Course implements Progress {
         }
         return (
             this.#locate() ??
-            new Told("NOT_READY", `keyspace "${this.#scope.name}" has no shard for the key yet`, NOT_READY_MS)
+            new ErrorResponse("NOT_READY", `keyspace "${this.#scope.name}" has no shard for the key yet`, NOT_READY_MS)
         );
     }
 
@@ -310,7 +314,7 @@ class Course implements Progress {
         }
         this.#troubles ??= new Troubles();
         this.#troubles.note(this.address ?? ROUTING, failure);
-        if (failure instanceof Told && failure.reason === "YIELDED") {
+        if (failure instanceof ErrorResponse && failure.reason === "YIELDED") {
             // Nothing that was sent under its number will ever be applied: it begins again under another one.
             this.write?.finish();
             this.write = undefined;
@@ -321,7 +325,7 @@ class Course implements Progress {
 
     /** Corrects the routes by what the failure says. */
     #learn(failure: Failure): void {
-        if (failure instanceof Told) {
+        if (failure instanceof ErrorResponse) {
             if (failure.hint) {
                 this.#scope.routes.known?.merge(failure.hint);
             }

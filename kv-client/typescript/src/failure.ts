@@ -65,8 +65,8 @@ export abstract class Failure {
     abstract readonly message: string;
 }
 
-/** An answer that is an error. */
-export class Told extends Failure {
+/** An error that a node returned, or that the client reports in the same form. */
+export class ErrorResponse extends Failure {
     /** Empty if it is not of our contract. */
     readonly reason: string;
     readonly message: string;
@@ -90,13 +90,13 @@ export class Told extends Failure {
         this.retryAfterMs = retryAfterMs;
     }
 
-    static read(failure: pb.Failure): Told {
-        const told = ours(failure) ?? new Told("", `${failure.message} (gRPC code ${failure.code})`);
-        told.code = failure.code;
-        if (told.reason === "" && failure.code === UNAVAILABLE) {
-            told.retry = "elsewhere";
+    static read(failure: pb.Failure): ErrorResponse {
+        const error = ours(failure) ?? new ErrorResponse("", `${failure.message} (gRPC code ${failure.code})`);
+        error.code = failure.code;
+        if (error.reason === "" && failure.code === UNAVAILABLE) {
+            error.retry = "elsewhere";
         }
-        return told;
+        return error;
     }
 
     toError(progress: Progress): KvError {
@@ -147,30 +147,37 @@ export function timedOut(address: string, isSent: boolean): Silence {
 }
 
 /** The failure of a request with an option that an older node ignored. */
-export function unsupported(feature: string): Told {
-    return new Told("REFUSED", `the node does not support ${feature}: upgrade the cluster to feature level 14`);
+export function unsupported(feature: string): ErrorResponse {
+    return new ErrorResponse(
+        "REFUSED",
+        `the node does not support ${feature}: upgrade the cluster to feature level 14`,
+    );
 }
 
 export const CLOSED: Silence = new Silence("closed", "the client is closed");
 
-export function isTold(failure: unknown, reason: string): boolean {
-    return failure instanceof Told && failure.reason === reason;
+export function hasReason(failure: unknown, reason: string): boolean {
+    return failure instanceof ErrorResponse && failure.reason === reason;
 }
 
-function ours(failure: pb.Failure): Told | undefined {
+function ours(failure: pb.Failure): ErrorResponse | undefined {
     const info = detail(failure, "google.rpc.ErrorInfo", ErrorInfo);
     if (info?.domain !== "kv.v1" || !RETRIES.has(info.reason)) {
         return undefined;
     }
     const delay = detail(failure, "google.rpc.RetryInfo", RetryInfo)?.retryDelay;
-    const told = new Told(info.reason, failure.message, delay && Number(delay.seconds) * 1000 + delay.nanos / 1e6);
+    const error = new ErrorResponse(
+        info.reason,
+        failure.message,
+        delay && Number(delay.seconds) * 1000 + delay.nanos / 1e6,
+    );
     const { outcome, cause, began = "" } = info.metadata;
-    told.outcome = outcome === "NOT_APPLIED" ? outcome : "UNKNOWN";
-    told.hasCause = cause !== undefined;
-    told.began = /^\d{1,20}$/.test(began) ? BigInt.asUintN(64, BigInt(began)) : 0n;
-    told.hint = detail(failure, "kv.v1.RouteHint", pb.RouteHint);
-    told.violations = detail(failure, "google.rpc.BadRequest", BadRequest)?.fieldViolations ?? [];
-    return told;
+    error.outcome = outcome === "NOT_APPLIED" ? outcome : "UNKNOWN";
+    error.hasCause = cause !== undefined;
+    error.began = /^\d{1,20}$/.test(began) ? BigInt.asUintN(64, BigInt(began)) : 0n;
+    error.hint = detail(failure, "kv.v1.RouteHint", pb.RouteHint);
+    error.violations = detail(failure, "google.rpc.BadRequest", BadRequest)?.fieldViolations ?? [];
+    return error;
 }
 
 function detail<T>(failure: pb.Failure, name: string, type: { decode(bytes: Uint8Array): T }): T | undefined {

@@ -14,9 +14,9 @@ export class Positions {
     #parts: Part[] = [];
 
     /** Undefined if one of them is no range. */
-    static from(told: readonly pb.WatchPosition[]): Positions | undefined {
+    static from(reported: readonly pb.WatchPosition[]): Positions | undefined {
         const positions = new Positions();
-        for (const position of told) {
+        for (const position of reported) {
             if (isEmpty(rangeOf(position))) {
                 return undefined;
             }

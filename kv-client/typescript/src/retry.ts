@@ -5,7 +5,7 @@
 //
 // Not here: carrying out the decision (execute).
 
-import { type Failure, Silence, Told } from "./failure.js";
+import { ErrorResponse, type Failure, Silence } from "./failure.js";
 
 const WINDOW_MIN_MS = 10;
 
@@ -41,7 +41,7 @@ export interface Again {
 export type Decision = Again | "fail" | "too_late";
 
 export function decide(failure: Failure, attempt: Attempt): Decision {
-    const again = failure instanceof Told ? onAnswer(failure, attempt) : onSilence(failure, attempt);
+    const again = failure instanceof ErrorResponse ? onAnswer(failure, attempt) : onSilence(failure, attempt);
     if (!again) {
         return "fail";
     }
@@ -61,16 +61,16 @@ function onSilence(failure: Failure, attempt: Attempt): Again | undefined {
     return isPrompt ? atOnce("elsewhere") : backoff(elsewhere(attempt), 0, attempt);
 }
 
-function onAnswer(told: Told, attempt: Attempt): Again | undefined {
-    const leastMs = told.retryAfterMs ?? 0;
+function onAnswer(error: ErrorResponse, attempt: Attempt): Again | undefined {
+    const leastMs = error.retryAfterMs ?? 0;
     const isFree = attempt.number <= REDIRECTS_FREE;
-    if (leadsOn(told)) {
+    if (leadsOn(error)) {
         return isFree ? atOnce("follow") : backoff("follow", 0, attempt);
     }
-    if (told.reason === "INTERNAL" && attempt.number > INTERNAL_TRIES) {
+    if (error.reason === "INTERNAL" && attempt.number > INTERNAL_TRIES) {
         return undefined;
     }
-    switch (told.retry) {
+    switch (error.retry) {
         case "never":
             return undefined;
         case "here":
@@ -79,11 +79,11 @@ function onAnswer(told: Told, attempt: Attempt): Again | undefined {
         case "elsewhere":
             return backoff(elsewhere(attempt), leastMs, attempt);
         case "refresh":
-            return told.reason === "STALE_ROUTE" && isFree ? atOnce("refresh") : backoff("refresh", leastMs, attempt);
+            return error.reason === "STALE_ROUTE" && isFree ? atOnce("refresh") : backoff("refresh", leastMs, attempt);
     }
 }
 
-function leadsOn({ reason, hint }: Told): boolean {
+function leadsOn({ reason, hint }: ErrorResponse): boolean {
     if (reason === "NOT_LEADER") {
         return Boolean(hint?.shard?.leaderNodeId);
     }

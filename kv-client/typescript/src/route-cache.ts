@@ -7,7 +7,7 @@
 import { LIST_ROUTES } from "./connection/channel.js";
 import { nextSetupTimeoutMs } from "./connection/timeouts.js";
 import type { Core } from "./core.js";
-import { CLOSED, Failure, isTold, Told } from "./failure.js";
+import { CLOSED, ErrorResponse, Failure, hasReason } from "./failure.js";
 import type * as pb from "./generated/kv/v1/kv.js";
 import { Routes } from "./routes.js";
 import { Troubles } from "./trouble.js";
@@ -62,7 +62,7 @@ export class RouteCache {
         const routes = Routes.from(listed, this.known);
         this.known = routes ?? this.known;
         core.lastRoutes = routes ?? core.lastRoutes;
-        return routes ?? new Told("", `the routes of keyspace "${this.#keyspace}" are damaged`);
+        return routes ?? new ErrorResponse("", `the routes of keyspace "${this.#keyspace}" are damaged`);
     }
 
     async #askInTurn(deadline: Deadline): Promise<Listed> {
@@ -80,7 +80,7 @@ export class RouteCache {
                 return listed;
             }
             troubles.note(address, core.pool.get(address).withoutStrangers(listed));
-            if (isTold(listed, "CLUSTER_MISMATCH") && ++strangers === addresses.length) {
+            if (hasReason(listed, "CLUSTER_MISMATCH") && ++strangers === addresses.length) {
                 // It is this client that was told the wrong cluster.
                 return listed;
             }
@@ -119,9 +119,12 @@ export class RouteCache {
             const both = [first, other].map(
                 ({ address, listed }) => `${address} belongs to cluster ${listed.clusterId}`,
             );
-            const told = new Told("INVALID_REQUEST", `${both.join(" and ")}: remove one, or set the option clusterId`);
-            told.violations = [{ field: "endpoints", description: told.message }];
-            return told;
+            const error = new ErrorResponse(
+                "INVALID_REQUEST",
+                `${both.join(" and ")}: remove one, or set the option clusterId`,
+            );
+            error.violations = [{ field: "endpoints", description: error.message }];
+            return error;
         }
         core.answered(first.address);
         return first.listed;
@@ -141,7 +144,7 @@ export class RouteCache {
         if (listed instanceof Failure || [listed.clusterId, ""].includes(core.clusterId)) {
             return listed;
         }
-        return new Told(
+        return new ErrorResponse(
             "CLUSTER_MISMATCH",
             `this is cluster ${listed.clusterId}, the client expects ${core.clusterId}`,
         );

@@ -1,7 +1,7 @@
 // Collects each node's last error, to explain why a request failed. The final attempt alone can mislead: it may have
 // reached a replica that is itself waiting for a leader.
 
-import { type Failure, Silence, Told } from "./failure.js";
+import { ErrorResponse, type Failure, Silence } from "./failure.js";
 
 /** Stands for the address where a request failed before any node was chosen. */
 export const ROUTING = "";
@@ -12,7 +12,7 @@ export class Troubles {
     note(address: string, failure: Failure): void {
         const before = this.#last.get(address);
         // A node that said why does not take it back by taking its time.
-        if (!(before instanceof Told && before.hasCause && isLate(failure))) {
+        if (!(before instanceof ErrorResponse && before.hasCause && isLate(failure))) {
             this.#last.set(address, failure);
         }
     }
@@ -22,7 +22,10 @@ export class Troubles {
         const askedBy = new Map<string, string[]>();
         for (const [address, failure] of this.#last) {
             const addresses = askedBy.get(failure.message) ?? [];
-            askedBy.set(failure.message, failure instanceof Told && address !== ROUTING ? [...addresses, address] : []);
+            askedBy.set(
+                failure.message,
+                failure instanceof ErrorResponse && address !== ROUTING ? [...addresses, address] : [],
+            );
         }
         const words = [...askedBy].map(([text, asked]) =>
             asked.length > 0 ? `${text} (at ${asked.join(", ")})` : text,
@@ -33,7 +36,7 @@ export class Troubles {
     /** As one failure: the answer that says most, or else that all are silent. */
     tell(): Failure {
         const failures = [...this.#last.values()];
-        const answers = failures.filter((failure) => failure instanceof Told);
+        const answers = failures.filter((failure) => failure instanceof ErrorResponse);
         const best = answers.sort((one, other) => weight(one) - weight(other)).at(-1);
         return best ?? new Silence(failures.every(isLate) ? "timed_out" : "unreachable", this.describe());
     }
@@ -43,9 +46,9 @@ function isLate(failure: Failure): boolean {
     return failure instanceof Silence && failure.kind === "timed_out";
 }
 
-function weight(told: Told): number {
-    if (told.hasCause) {
+function weight(error: ErrorResponse): number {
+    if (error.hasCause) {
         return 2;
     }
-    return told.reason === "DEADLINE_EXCEEDED" || told.reason === "NO_LEADER" ? 0 : 1;
+    return error.reason === "DEADLINE_EXCEEDED" || error.reason === "NO_LEADER" ? 0 : 1;
 }

@@ -88,8 +88,8 @@ export function race<T>(promise: Promise<T> | undefined, until: number, signals:
     });
 }
 
-export function sleepUntil(moment: number, signals: Signals): Promise<undefined> {
-    return race<undefined>(undefined, moment, signals);
+export function sleepUntil(deadline: number, signals: Signals): Promise<undefined> {
+    return race<undefined>(undefined, deadline, signals);
 }
 
 /** Runs tasks until one ends or a signal aborts, then aborts the others and waits for them, ignoring their errors. */

@@ -8,7 +8,7 @@ import { Budget } from "#internal/budget";
 import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
 import { nextSetupTimeoutMs, nextTimeoutMs, sizeAllowanceMs } from "#internal/connection/timeouts";
-import { Silence, type SilenceKind, Told } from "#internal/failure";
+import { ErrorResponse, Silence, type SilenceKind } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
 import { Glob } from "#internal/glob";
 import { encode, slotOf } from "#internal/keys";
@@ -27,8 +27,8 @@ function binary(hex: string): string {
     return Buffer.from(hex, "hex").toString("latin1");
 }
 
-function told(hex: string): Told {
-    return Told.read(pb.Failure.decode(Buffer.from(hex, "hex")));
+function errorResponse(hex: string): ErrorResponse {
+    return ErrorResponse.read(pb.Failure.decode(Buffer.from(hex, "hex")));
 }
 
 test("keys have their slots and are encoded", () => {
@@ -51,7 +51,7 @@ test("patterns match the same keys", () => {
 
 test("failures say their reason, their outcome and where to retry", () => {
     for (const { failure, ...expected } of cases<{ failure: string }>("errors")) {
-        const { reason, outcome, retry, retryAfterMs } = told(failure);
+        const { reason, outcome, retry, retryAfterMs } = errorResponse(failure);
         assert.deepEqual({ reason, outcome, retry, retry_after_ms: retryAfterMs ?? null }, expected, failure);
     }
 });
@@ -60,7 +60,7 @@ test("a failed attempt is met as in every client", () => {
     type Case = { failure?: string; silence: SilenceKind; attempt: number; remaining_ms: number; budget: boolean };
     for (const one of cases<Case>("retry")) {
         const { failure, silence, attempt, remaining_ms, budget, ...expected } = one;
-        const met = failure === undefined ? new Silence(silence, "") : told(failure);
+        const met = failure === undefined ? new Silence(silence, "") : errorResponse(failure);
         const made = decide(met, { number: attempt, remainingMs: remaining_ms, hasBudget: budget });
         const found =
             typeof made === "string"

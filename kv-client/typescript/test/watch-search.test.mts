@@ -2,12 +2,12 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Told, unreachable } from "#internal/failure";
+import { ErrorResponse, unreachable } from "#internal/failure";
 import { Search } from "#internal/requests/watch-search";
 
 const ANSWERS = new Map([
-    ["k", new Told("KEYSPACE_NOT_FOUND", "no such keyspace")],
-    ["r", new Told("NOT_READY", "it starts")],
+    ["k", new ErrorResponse("KEYSPACE_NOT_FOUND", "no such keyspace")],
+    ["r", new ErrorResponse("NOT_READY", "it starts")],
 ]);
 
 /** The second at which a search ends, or -1. A round has a letter for each node: `c` for an unknown CA. */

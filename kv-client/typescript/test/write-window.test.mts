@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { Pipeline, type Request } from "#internal/connection/pipeline";
 import { Watchdog } from "#internal/connection/watchdog";
-import { Told } from "#internal/failure";
+import { ErrorResponse } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
 
 const EMPTY = new Uint8Array();
@@ -44,7 +44,7 @@ test("a full window holds back writes until it is lifted or expires", async (t) 
             return true;
         }
         const failure = await answer;
-        assert.ok(failure instanceof Told);
+        assert.ok(failure instanceof ErrorResponse);
         const { reason, outcome, retry, retryAfterMs } = failure;
         assert.deepEqual([reason, outcome, retry, retryAfterMs], ["OVERLOADED", "NOT_APPLIED", "here", 50]);
         return false;

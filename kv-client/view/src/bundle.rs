@@ -109,7 +109,7 @@ pub fn build(sources: Sources) -> Bundle {
         "missing": missing,
     });
     redact_urls(&mut document);
-    let time = human::moment(facts.now_ms).replace(['-', ':'], "");
+    let time = human::datetime(facts.now_ms).replace(['-', ':'], "");
     Bundle { file_name: format!("kv-bundle-{time}.json"), content: format!("{document:#}\n"), missing }
 }
 

@@ -125,9 +125,9 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
     if then_ms == 0 { NOTHING.to_owned() } else { duration(Duration::from_millis(now_ms.saturating_sub(then_ms))) }
 }
 
-/// A time in milliseconds since the epoch, in UTC. RFC 3339 ends with the year 9999, and later times are shown as its
+/// Formats Unix milliseconds as RFC 3339 in UTC. That format ends with the year 9999, and later times are shown as its
 /// end.
-pub fn moment(ms: u64) -> String {
+pub fn datetime(ms: u64) -> String {
     kv_proto::datetime::format_unix_millis(ms)
 }
 
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_time_after_the_year_9999_is_shown_as_its_end() {
-        assert_eq!(moment(u64::MAX), "9999-12-31T23:59:59.999Z");
+        assert_eq!(datetime(u64::MAX), "9999-12-31T23:59:59.999Z");
     }
 
     #[test]

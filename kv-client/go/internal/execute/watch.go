@@ -24,15 +24,15 @@ const (
 type Stream struct {
 	// Started is the node's confirmation.
 	Started *pb.WatchStarted
-	// Told is closed at its end.
-	Told <-chan *pb.WatchResponse
+	// Responses is closed at its end.
+	Responses <-chan *pb.WatchResponse
 	// Stop ends it.
 	Stop context.CancelFunc
-	// ended is set before Told is closed.
+	// ended is set before Responses is closed.
 	ended *fault.Fault
 }
 
-// Failure tells, once Told is closed, why no node would go on with the watch; nil if one may.
+// Failure tells, once Responses is closed, why no node would go on with the watch; nil if one may.
 func (s *Stream) Failure() *Failure {
 	// If what proved who this client is has expired, it is proved anew.
 	if isFinal(s.ended) && s.ended.Reason != fault.Unauthenticated {
@@ -122,19 +122,19 @@ func (s *Scope) watchAt(ctx context.Context, node *connection.Node, start *pb.St
 	if f != nil {
 		return nil, f
 	}
-	told := make(chan *pb.WatchResponse)
+	responses := make(chan *pb.WatchResponse)
 	life, stop := context.WithCancel(s.Pool.Context())
-	stream := &Stream{Told: told, Stop: stop}
+	stream := &Stream{Responses: responses, Stop: stop}
 	if !s.Pool.Go(func(context.Context) {
-		defer close(told)
+		defer close(responses)
 		defer stop()
-		stream.ended = link.Watch(life, start, told)
+		stream.ended = link.Watch(life, start, responses)
 	}) {
 		stop()
 		return nil, fault.ErrClosed
 	}
 	select {
-	case first, open := <-told:
+	case first, open := <-responses:
 		if !open {
 			return nil, stream.ended
 		}

@@ -9,7 +9,7 @@ import { isIP } from "node:net";
 import { checkServerIdentity, type SecureContext } from "node:tls";
 import * as grpc from "@grpc/grpc-js";
 import { splitAddress } from "../address.js";
-import { type Failure, lost, NOT_TRUSTED, Silence, Told, timedOut } from "../failure.js";
+import { ErrorResponse, type Failure, lost, NOT_TRUSTED, Silence, timedOut } from "../failure.js";
 import { LoginRequest, LoginResponse } from "../generated/kv/access/v1/access.js";
 import * as admin from "../generated/kv/admin/v1/admin.js";
 import * as pb from "../generated/kv/v1/kv.js";
@@ -214,16 +214,20 @@ export class Channel {
 
     /** What a status means: the answer of a node, or what grpc-js makes of a connection that broke. */
     explain(status: grpc.StatusObject): Failure {
-        const told = Told.read({ code: status.code, message: status.details, details: detailsOf(status) });
-        if (told.reason !== "") {
-            return told;
+        const error = ErrorResponse.read({
+            code: status.code,
+            message: status.details,
+            details: detailsOf(status),
+        });
+        if (error.reason !== "") {
+            return error;
         }
         if (status.code === grpc.status.DEADLINE_EXCEEDED) {
             return timedOut(this.address, true);
         }
         const { OK, UNKNOWN, UNAVAILABLE, INTERNAL, CANCELLED } = grpc.status;
         const isBroken = [OK, UNKNOWN, UNAVAILABLE, INTERNAL, CANCELLED].includes(status.code);
-        return isBroken ? lost(this.address, describe(status), true) : told;
+        return isBroken ? lost(this.address, describe(status), true) : error;
     }
 
     /** What to look at if something is there, but no stream could be opened; empty if the status says enough. */

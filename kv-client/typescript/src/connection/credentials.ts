@@ -3,7 +3,7 @@
 // Invariant: credentials are kept in private fields, and never appear in error messages or inspection output.
 
 import { invalid } from "../errors.js";
-import { Failure, Told } from "../failure.js";
+import { ErrorResponse, Failure } from "../failure.js";
 import { type Channel, LOGIN } from "./channel.js";
 import { PRINTABLE, type TokenProvider, TokenSource } from "./token-source.js";
 
@@ -86,7 +86,7 @@ export class Credentials {
             return given;
         }
         if (!(given && PRINTABLE.test(given.token))) {
-            return new Told("", "the login gave no usable token");
+            return new ErrorResponse("", "the login gave no usable token");
         }
         this.#pass = { bearer: given.token, since: performance.now() };
         this.#expiresMs = Number(given.expiresMs);

@@ -5,7 +5,7 @@
 // Not here: when to connect (pool).
 
 import type { Metadata, StatusObject } from "@grpc/grpc-js";
-import { Failure, isTold, lost, Told } from "../failure.js";
+import { ErrorResponse, Failure, hasReason, lost } from "../failure.js";
 import { sleepUntil } from "../waiting.js";
 import { type Channel, describe, PIPELINE } from "./channel.js";
 import type { Credentials, Pass } from "./credentials.js";
@@ -35,10 +35,10 @@ export class Link {
     }
 
     /** The link once the node has answered; else that it does not let this client in, or why it cannot be reached. */
-    static async open(channel: Channel, credentials: Credentials): Promise<Link | Told | string> {
+    static async open(channel: Channel, credentials: Credentials): Promise<Link | ErrorResponse | string> {
         const pass = await credentials.pass(channel);
         if (pass instanceof Failure) {
-            const isDenied = pass instanceof Told && pass.reason === "UNAUTHENTICATED";
+            const isDenied = pass instanceof ErrorResponse && pass.reason === "UNAUTHENTICATED";
             return isDenied ? pass : pass.message.replace(`lost the connection to ${channel.address}: `, "");
         }
         if (channel.isClosed) {
@@ -60,9 +60,10 @@ export class Link {
             }
             return new Link(channel, pipeline, credentials, pass, userId);
         }
-        const told = channel.explain(status);
-        const isDenied = told instanceof Told && told.reason === "UNAUTHENTICATED" && !credentials.renew(pass);
-        return isDenied ? told : describe(status) + channel.advice(status);
+        const failure = channel.explain(status);
+        const isDenied =
+            failure instanceof ErrorResponse && failure.reason === "UNAUTHENTICATED" && !credentials.renew(pass);
+        return isDenied ? failure : describe(status) + channel.advice(status);
     }
 
     /** Whether the token file or provider has a newer token than this link. */
@@ -107,20 +108,20 @@ export class Link {
         }
         const answer = await call(pass.bearer);
         const { source } = this.#credentials;
-        if (source && answer instanceof Told && answer.reason === "UNAUTHENTICATED") {
+        if (source && answer instanceof ErrorResponse && answer.reason === "UNAUTHENTICATED") {
             return await source.refused(pass.bearer, answer, until, undefined);
         }
-        const mayPass = isTold(answer, "UNAUTHENTICATED") && this.#credentials.renew(pass);
+        const mayPass = hasReason(answer, "UNAUTHENTICATED") && this.#credentials.renew(pass);
         return mayPass ? lost(this.channel.address, LOGGING_IN, false) : answer;
     }
 
     /** Handles a failure on the pipeline. If a new token or another login may help, the call goes on over a new link. */
     async judge(failure: Failure, until: number, signal: AbortSignal | undefined): Promise<Failure> {
         const { source } = this.#credentials;
-        if (source && isTold(failure, "UNAUTHENTICATED")) {
+        if (source && hasReason(failure, "UNAUTHENTICATED")) {
             return await source.refused(this.#pass.bearer, failure, until, signal);
         }
-        if (!(isTold(failure, "UNAUTHENTICATED") && this.#credentials.renew(this.#pass))) {
+        if (!(hasReason(failure, "UNAUTHENTICATED") && this.#credentials.renew(this.#pass))) {
             return failure;
         }
         this.pipeline.end(false, LOGGING_IN);

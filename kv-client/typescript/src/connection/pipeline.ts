@@ -10,7 +10,7 @@
 //
 // Not here: when to connect (pool).
 
-import { type Failure, lost, Silence, Told, timedOut } from "../failure.js";
+import { ErrorResponse, type Failure, lost, Silence, timedOut } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
 import { PIPELINE_CALLS_MAX } from "../limits.js";
 import { onAbort } from "../waiting.js";
@@ -115,7 +115,7 @@ export class Pipeline {
         }
         if (this.#window > 0 && this.#holdsBack(call.request)) {
             const message = `the window of requests that the node at ${this.#address} allows is full: retry later`;
-            return Promise.resolve(new Told("OVERLOADED", message, WINDOW_RETRY_MS));
+            return Promise.resolve(new ErrorResponse("OVERLOADED", message, WINDOW_RETRY_MS));
         }
         return new Promise((resolve) => {
             const waiting: Waiting = {
@@ -244,22 +244,22 @@ export class Pipeline {
                 continue;
             }
             if (response?.$case === "failure") {
-                this.#settle(waiting, Told.read(response.value));
+                this.#settle(waiting, ErrorResponse.read(response.value));
             } else if (response?.$case === waiting.call.request.$case) {
                 this.#settle(waiting, response);
             } else {
-                this.#settle(waiting, new Told("", `${this.#address} sent a response of the wrong type`));
+                this.#settle(waiting, new ErrorResponse("", `${this.#address} sent a response of the wrong type`));
             }
         }
     }
 
-    #lookBy(moment: number): void {
-        if (moment < this.#timerAt) {
+    #lookBy(deadline: number): void {
+        if (deadline < this.#timerAt) {
             clearTimeout(this.#timer);
-            this.#timerAt = moment;
+            this.#timerAt = deadline;
             // Timers run before sockets are read, so after a stall the replies get their turn first.
             const expire = (): void => void setImmediate(() => this.#expire());
-            this.#timer = setTimeout(expire, Math.max(1, Math.ceil(moment - performance.now())));
+            this.#timer = setTimeout(expire, Math.max(1, Math.ceil(deadline - performance.now())));
         }
     }
 

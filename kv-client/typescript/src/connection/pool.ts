@@ -5,7 +5,7 @@
 // Not here: the request stream (pipeline), choosing a node (choice).
 
 import { isLoopback } from "../address.js";
-import { CLOSED, type Failure, Silence, Told, timedOut, unreachable } from "../failure.js";
+import { CLOSED, ErrorResponse, type Failure, Silence, timedOut, unreachable } from "../failure.js";
 import { race } from "../waiting.js";
 import { Channel, type ChannelSettings, isUnknownCa } from "./channel.js";
 import { Circuit } from "./circuit.js";
@@ -87,12 +87,12 @@ export class Node {
     #connectTimeoutMs: number;
     #link: Link | undefined;
     #connecting: { readonly since: number; readonly done: Promise<Link | Failure> } | undefined;
-    #denied: { readonly told: Told; readonly until: number } | undefined;
+    #denied: { readonly error: ErrorResponse; readonly until: number } | undefined;
     #reachedAt = Number.NEGATIVE_INFINITY;
     /** Why it was not reached last. */
     #trouble: string | undefined;
     /** The last answer of another cluster's node, with the trouble that it caused. */
-    #rejection: { readonly why: string; readonly told: Told } | undefined;
+    #rejection: { readonly why: string; readonly error: ErrorResponse } | undefined;
 
     constructor(address: string, options: ConnectionOptions, closed: AbortSignal) {
         this.address = address;
@@ -142,7 +142,7 @@ export class Node {
         if (this.#closed.aborted) {
             return CLOSED;
         }
-        const known = this.current() ?? (this.#denied && performance.now() < this.#denied.until && this.#denied.told);
+        const known = this.current() ?? (this.#denied && performance.now() < this.#denied.until && this.#denied.error);
         if (known) {
             return known;
         }
@@ -160,20 +160,20 @@ export class Node {
 
     /** A node of another cluster at this address is as good as none there. */
     withoutStrangers(failure: Failure): Failure {
-        if (!(failure instanceof Told && failure.reason === "CLUSTER_MISMATCH")) {
+        if (!(failure instanceof ErrorResponse && failure.reason === "CLUSTER_MISMATCH")) {
             return failure;
         }
         const why = `the node belongs to another cluster (${failure.message})`;
         this.refuses = true;
-        this.#rejection = { why, told: failure };
+        this.#rejection = { why, error: failure };
         this.#link?.pipeline.end(true, why);
         this.current();
         return unreachable(this.address, why);
     }
 
     /** The `CLUSTER_MISMATCH` error, if the node is unavailable because it belongs to another cluster. */
-    mismatch(): Told | undefined {
-        return this.#rejection?.why === this.#trouble ? this.#rejection?.told : undefined;
+    mismatch(): ErrorResponse | undefined {
+        return this.#rejection?.why === this.#trouble ? this.#rejection?.error : undefined;
     }
 
     /** The failure for a watch, if the last attempt to connect met a certificate from an unknown CA. */
@@ -196,7 +196,7 @@ export class Node {
         }
     }
 
-    async #open(): Promise<Link | Told | string> {
+    async #open(): Promise<Link | ErrorResponse | string> {
         const { tls, credentials } = this.#options;
         const connectTimeoutMs = this.#connectTimeoutMs;
         if (credentials.isSet && !tls && !isLoopback(this.address)) {
@@ -205,7 +205,7 @@ export class Node {
         }
         const began = performance.now();
         let channel: Channel | undefined;
-        let opened: Link | Told | string | undefined;
+        let opened: Link | ErrorResponse | string | undefined;
         try {
             channel = new Channel(this.address, this.#options);
             opened = await race(Link.open(channel, credentials), performance.now() + connectTimeoutMs, [this.#closed]);
@@ -224,7 +224,7 @@ export class Node {
         return opened ?? `no response within ${connectTimeoutMs} ms`;
     }
 
-    #report(opened: Link | Told | string): Link | Failure {
+    #report(opened: Link | ErrorResponse | string): Link | Failure {
         const now = performance.now();
         this.#connecting = undefined;
         if (typeof opened === "string") {
@@ -234,9 +234,9 @@ export class Node {
         this.#circuit.succeeded();
         this.#reachedAt = now;
         this.#trouble = undefined;
-        if (opened instanceof Told) {
+        if (opened instanceof ErrorResponse) {
             // That is no fault of the node: each call is told.
-            this.#denied = { told: opened, until: now + DENIED_MS };
+            this.#denied = { error: opened, until: now + DENIED_MS };
         } else {
             this.#link = opened;
             if (this.#closed.aborted) {

@@ -11,7 +11,7 @@ import { resolve } from "node:path";
 import { buffer } from "node:stream/consumers";
 import { getSystemErrorMap } from "node:util";
 import { invalid } from "../errors.js";
-import { CLOSED, type Failure, Silence, Told } from "../failure.js";
+import { CLOSED, ErrorResponse, type Failure, Silence } from "../failure.js";
 import { race } from "../waiting.js";
 
 /** How long the result of a load is cached. */
@@ -81,7 +81,7 @@ export class TokenSource {
         if (error === undefined) {
             return new Silence("timed_out", `${this.#name} has not returned a token yet`);
         }
-        return error ? new Told("UNAUTHENTICATED", error) : undefined;
+        return error ? new ErrorResponse("UNAUTHENTICATED", error) : undefined;
     }
 
     /** The cached token, without waiting. Starts a load if it is stale. */
@@ -113,7 +113,10 @@ export class TokenSource {
             return await this.refused(token, refusal, until, signal);
         }
         if (token === this.#token) {
-            return new Told("UNAUTHENTICATED", `${refusal.message}; ${error || `${this.#name} has no other token`}`);
+            return new ErrorResponse(
+                "UNAUTHENTICATED",
+                `${refusal.message}; ${error || `${this.#name} has no other token`}`,
+            );
         }
         return this.#replacements <= REPLACEMENTS_MAX ? again : refusal;
     }

@@ -6,7 +6,7 @@
 // the search immediately.
 
 import { status } from "@grpc/grpc-js";
-import { Silence, type Told } from "../failure.js";
+import { type ErrorResponse, Silence } from "../failure.js";
 
 /** How long silent nodes may take to contradict the evidence. */
 const GIVE_UP_AFTER_MS = 10_000;
@@ -14,7 +14,7 @@ const GIVE_UP_AFTER_MS = 10_000;
 /** The evidence of one search. */
 export class Search {
     /** While no node contradicts it, a caller receives it in place of a timeout. */
-    evidence: Told | Silence | undefined;
+    evidence: ErrorResponse | Silence | undefined;
     #since = 0;
 
     /**
@@ -22,11 +22,11 @@ export class Search {
      * unknown CA. Returns the failure that ends the watch, if any.
      */
     afterRound(
-        answers: readonly (Told | undefined)[],
+        answers: readonly (ErrorResponse | undefined)[],
         untrusted: Silence | undefined,
         now: number,
-    ): Told | Silence | undefined {
-        const heard = answers.filter((answer): answer is Told => answer !== undefined);
+    ): ErrorResponse | Silence | undefined {
+        const heard = answers.filter((answer): answer is ErrorResponse => answer !== undefined);
         const last = heard.at(-1);
         if (!last) {
             // A certificate counts only while its verification keeps failing.
@@ -46,7 +46,7 @@ export class Search {
     }
 
     /** Returns the evidence once it has lasted long enough. Answers and certificates do not add up their times. */
-    #record(evidence: Told | Silence, now: number): Told | Silence | undefined {
+    #record(evidence: ErrorResponse | Silence, now: number): ErrorResponse | Silence | undefined {
         if (this.evidence?.constructor !== evidence.constructor) {
             this.#since = now;
         }
@@ -56,10 +56,10 @@ export class Search {
 }
 
 /** Other nodes may know better: during an upgrade some know no watches, and one that has just started not the keyspace. */
-export function isBehind(told: Told): boolean {
-    return told.code === status.UNIMPLEMENTED || told.reason === "KEYSPACE_NOT_FOUND";
+export function isBehind(error: ErrorResponse): boolean {
+    return error.code === status.UNIMPLEMENTED || error.reason === "KEYSPACE_NOT_FOUND";
 }
 
-function isGone(told: Told): boolean {
-    return told.reason === "CLUSTER_MISMATCH" || told.reason === "KEYSPACE_NOT_FOUND";
+function isGone(error: ErrorResponse): boolean {
+    return error.reason === "CLUSTER_MISMATCH" || error.reason === "KEYSPACE_NOT_FOUND";
 }

@@ -11,7 +11,7 @@ import type { Link } from "../connection/link.js";
 import { nextTimeoutMs } from "../connection/timeouts.js";
 import type { Bounds, CallOptions, Data, Entry } from "../data.js";
 import { DeadlineError, invalid, type KvError, UNSENT, UnreachableError } from "../errors.js";
-import { Failure, lost, type Silence, Told, timedOut, unsupported } from "../failure.js";
+import { ErrorResponse, Failure, lost, type Silence, timedOut, unsupported } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
 import { withJson } from "../json.js";
 import { isEmpty, type KeyRange, rangeOf } from "../keys.js";
@@ -184,21 +184,21 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     async #receive(): Promise<Step[]> {
         const begun: pb.KeyChange[][] = [];
         for (;;) {
-            const told = (await this.#feed?.answers.next().catch(ignore))?.value?.response;
-            if (told?.$case === "changes") {
-                this.#scope.core.noteSeen(told.value.timestamp);
-                begun.push(told.value.changes);
-                if (!told.value.goesOn) {
-                    return toSteps(begun.flat(), told.value.position);
+            const response = (await this.#feed?.answers.next().catch(ignore))?.value?.response;
+            if (response?.$case === "changes") {
+                this.#scope.core.noteSeen(response.value.timestamp);
+                begun.push(response.value.changes);
+                if (!response.value.goesOn) {
+                    return toSteps(begun.flat(), response.value.position);
                 }
-            } else if (told?.$case !== "started") {
-                await this.#resume(told && Told.read(told.value));
+            } else if (response?.$case !== "started") {
+                await this.#resume(response && ErrorResponse.read(response.value));
                 return [];
             }
         }
     }
 
-    async #resume(ended: Told | undefined): Promise<void> {
+    async #resume(ended: ErrorResponse | undefined): Promise<void> {
         this.#drop();
         // Where what proved who this client is has expired, it proves it anew.
         if (ended && ended.reason !== "UNAUTHENTICATED" && isFinal(ended)) {
@@ -220,7 +220,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         let attempts = 0;
         let timeoutMs = core.settings.attemptTimeoutMs;
         for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS)) {
-            const answers: (Told | undefined)[] = [];
+            const answers: (ErrorResponse | undefined)[] = [];
             let untrusted: Silence | undefined;
             for (const address of core.addresses(routes.known)) {
                 if (!this.#goesOn()) {
@@ -240,7 +240,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
                 troubles.note(address, failure);
                 answers.push(this.#answerOf(address, failure));
                 untrusted ??= core.pool.get(address).untrusted();
-                if (failure instanceof Told && isFinal(failure)) {
+                if (failure instanceof ErrorResponse && isFinal(failure)) {
                     throw failure.toError({ ...UNSENT, attempts });
                 }
             }
@@ -253,8 +253,8 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     }
 
     /** Undefined for a silent node. A node of another cluster is not asked every time, but its last answer counts. */
-    #answerOf(address: string, failure: Failure): Told | undefined {
-        return failure instanceof Told ? failure : this.#scope.core.pool.get(address).mismatch();
+    #answerOf(address: string, failure: Failure): ErrorResponse | undefined {
+        return failure instanceof ErrorResponse ? failure : this.#scope.core.pool.get(address).mismatch();
     }
 
     async #ask(address: string, until: number): Promise<Failure | undefined> {
@@ -287,7 +287,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         const { core, wireName } = this.#scope;
         const stream = channel.open(WATCH, bearer);
         const ended = new Promise<Failure>((resolve) =>
-            stream.once("status", (told) => resolve(channel.explain(told))),
+            stream.once("status", (ended) => resolve(channel.explain(ended))),
         );
         const feed: Feed = { stream, answers: stream[Symbol.asyncIterator]() };
         this.#feed = feed;
@@ -299,7 +299,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
             return ended;
         }
         if (first.response?.$case === "ended") {
-            return Told.read(first.response.value);
+            return ErrorResponse.read(first.response.value);
         }
         const started = first.response?.$case === "started" ? first.response.value : undefined;
         if (started && started.afterTimestamp !== start.afterTimestamp) {
@@ -373,13 +373,13 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
 }
 
 /** Whether no node would go on. */
-function isFinal(told: Told): boolean {
-    return (told.retry === "never" || told.retry === "anew") && !isBehind(told);
+function isFinal(error: ErrorResponse): boolean {
+    return (error.retry === "never" || error.retry === "anew") && !isBehind(error);
 }
 
-function evidenceError(evidence: Told | Silence | undefined, attempts: number): KvError | undefined {
+function evidenceError(evidence: ErrorResponse | Silence | undefined, attempts: number): KvError | undefined {
     const progress = { ...UNSENT, attempts };
-    if (evidence instanceof Told) {
+    if (evidence instanceof ErrorResponse) {
         return evidence.toError(progress);
     }
     return evidence && new UnreachableError(evidence.message, progress);

@@ -51,13 +51,13 @@ pub(super) fn seconds(seconds: u64) -> Markup {
 pub(super) fn ago(then_ms: u64) -> Markup {
     let age_ms = human::now_ms().saturating_sub(then_ms);
     let words = if age_ms < 10_000 { "just now".to_owned() } else { format!("{} ago", human::micros(age_ms * 1000)) };
-    known((then_ms > 0).then(|| html! { time title=(human::moment(then_ms)) { (words) } }))
+    known((then_ms > 0).then(|| html! { time title=(human::datetime(then_ms)) { (words) } }))
 }
 
 /// Renders a time in UTC, which the script converts to the browser's time zone. `format` is `minute` or `full`.
 pub(super) fn clock(ms: u64, format: &str) -> Markup {
-    let moment = human::moment(ms);
-    html! { time datetime=(moment) title=(moment) data-format=(format) { (moment.get(11..16).unwrap_or_default()) " UTC" } }
+    let utc = human::datetime(ms);
+    html! { time datetime=(utc) title=(utc) data-format=(format) { (utc.get(11..16).unwrap_or_default()) " UTC" } }
 }
 
 /// Renders links that set a query parameter to one of several values. The first value is the default.

@@ -42,14 +42,14 @@ impl Context {
         let baselines = Baselines::default();
         let on_event = |on_event: ArchiveEvent<'_>| match on_event {
             ArchiveEvent::Reached(at) => {
-                bar.set(0, format!("archived all commits up to {}", human::moment(at.millis())));
+                bar.set(0, format!("archived all commits up to {}", human::datetime(at.millis())));
             }
             ArchiveEvent::Begins(name, at) => {
                 baselines.request(name, at);
                 self.output.note(&format!(
                     "keyspace {} is archived from {} on: times after its next backup or baseline can be restored",
                     values::show(name.as_bytes()),
-                    human::moment(at.millis())
+                    human::datetime(at.millis())
                 ));
             }
             ArchiveEvent::Gone(name) => {
@@ -62,7 +62,7 @@ impl Context {
         let report = |made: Result<Manifest, BackupError>| match made {
             Ok(baseline) => {
                 let names: Vec<_> = baseline.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect();
-                let at = human::moment(baseline.timestamp().millis());
+                let at = human::datetime(baseline.timestamp().millis());
                 self.output
                     .note(&format!("keyspace {} has a baseline, and can be restored from {at} on", names.concat()));
             }

@@ -12,7 +12,7 @@ use crate::io::values;
 
 /// Returns the time of a restored keyspace, in the form that `--at` accepts.
 fn as_of(report: &Report, restored: &Restored) -> String {
-    human::moment(report.restorable.get(&restored.from).unwrap_or(&restored.at).millis())
+    human::datetime(report.restorable.get(&restored.from).unwrap_or(&restored.at).millis())
 }
 
 pub(crate) fn restored_json(report: &Report, restored: &Restored) -> Value {

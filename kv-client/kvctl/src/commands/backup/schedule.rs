@@ -122,7 +122,7 @@ impl Context {
                 let made = made.schedule.unwrap_or_default();
                 self.output.show(json!(ScheduleView::of(&made)), |_| {
                     let first = if made.first_ms > timestamp::now_ms() {
-                        format!("at {}", human::moment(made.first_ms))
+                        format!("at {}", human::datetime(made.first_ms))
                     } else {
                         "now".to_owned()
                     };

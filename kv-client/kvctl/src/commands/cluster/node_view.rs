@@ -92,7 +92,7 @@ pub(crate) fn describe(listing: &NodeListing, style: Style) -> String {
         ("State", state(listing).text().to_owned(), state(listing).tone()),
         ("Zone", zone(&node), Tone::Plain),
         ("Weight", weight(&node), Tone::Plain),
-        ("Joined", human::moment(node.joined_ms), Tone::Plain),
+        ("Joined", human::datetime(node.joined_ms), Tone::Plain),
     ];
     match &listing.status {
         None => facts.push(("Unreachable", listing.unreachable_reason.clone(), Tone::Bad)),

@@ -134,7 +134,7 @@ fn describe(view: &WebhookView, style: Style) -> String {
             Text::from(&alert.subject),
             Text::from(&alert.severity),
             alert.status.into(),
-            human::moment(alert.starts_ms).into(),
+            human::datetime(alert.starts_ms).into(),
             if alert.delivered { "yes" } else { "no" }.into(),
         ]);
     }

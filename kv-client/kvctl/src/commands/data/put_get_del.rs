@@ -241,7 +241,7 @@ impl Context {
 
 /// Formats the wall-clock part of a version, which is its commit time.
 pub(crate) fn written(version: u64) -> String {
-    human::moment(version >> 16)
+    human::datetime(version >> 16)
 }
 
 /// Returns an entry's JSON fields, including its remaining TTL.

@@ -166,7 +166,7 @@ impl MirrorReporter<'_> {
                 } else if is_back {
                     self.note("mirroring resumed");
                 }
-                let at = human::moment(at.millis());
+                let at = human::datetime(at.millis());
                 self.bar.set(
                     counts.rows,
                     format!("mirrored all commits up to {at}{}", anomalies(counts, self.rejections.get())),

@@ -462,8 +462,8 @@ impl Context {
 /// Describes exactly which of the primary's commits the standby has.
 fn describe_copy(state: Option<&State>) -> String {
     let Some(state) = state else { return "nothing has been replicated yet".to_owned() };
-    let at = human::moment(state.place.reached.millis());
-    let whole = human::moment(state.whole.millis());
+    let at = human::datetime(state.place.reached.millis());
+    let whole = human::datetime(state.whole.millis());
     match state.phase() {
         Phase::Following => format!("it has all commits up to {at}, and no later ones"),
         Phase::Copying => "the initial copy has not finished, so keys are missing".to_owned(),
@@ -486,7 +486,7 @@ fn summary(statuses: &BTreeMap<String, FollowerEvent>) -> String {
             FollowerEvent::Waits => {}
         }
     }
-    let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::moment(at.millis()));
+    let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::datetime(at.millis()));
     oldest.map_or_else(|| "waiting".to_owned(), text)
 }
 

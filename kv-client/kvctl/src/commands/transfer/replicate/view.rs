@@ -36,7 +36,7 @@ fn as_of(standby: &Standby) -> Option<kv_client::Timestamp> {
 /// Announces the rollback that precedes a promotion.
 pub(super) fn rollback_note(standby: &Standby) -> String {
     let name = values::show(standby.name.as_bytes());
-    let at = human::moment(as_of(standby).unwrap_or_default().millis());
+    let at = human::datetime(as_of(standby).unwrap_or_default().millis());
     format!("keyspace {name} has only some of the writes after {at}, so they will be rolled back")
 }
 
@@ -64,7 +64,7 @@ pub(super) fn table(found: &[Standby], now_ms: u64) -> Grid {
             values::show(standby.name.as_bytes()).into(),
             toned(word, tone),
             standby.link.address.as_str().into(),
-            at.map_or_else(|| human::NOTHING.to_owned(), |at| human::moment(at.millis())).into(),
+            at.map_or_else(|| human::NOTHING.to_owned(), |at| human::datetime(at.millis())).into(),
             at.map_or_else(|| human::NOTHING.to_owned(), |at| human::age(now_ms, at.millis())).into(),
         ]);
     }

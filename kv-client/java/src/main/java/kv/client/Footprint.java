@@ -116,7 +116,7 @@ final class Footprint {
         return !ranges.isEmpty();
     }
 
-    synchronized boolean isOfOneMoment() {
+    synchronized boolean isFromOneRequest() {
         return requests < 2;
     }
 

@@ -151,7 +151,7 @@ final class Run {
         if (footprint.isTorn()) {
             return completedFuture(false);
         }
-        if (footprint.isOfOneMoment() || !requests.read().equals(ReadMode.LINEARIZABLE)) {
+        if (footprint.isFromOneRequest() || !requests.read().equals(ReadMode.LINEARIZABLE)) {
             return completedFuture(true);
         }
         if (footprint.hasRanges()) {

@@ -152,7 +152,7 @@ impl Report {
                  1. point the applications at this cluster;\n  \
                  2. shut {source} down, or it will accept writes that this cluster never receives.\n\
                  To keep using it instead, send it CLIENT UNPAUSE.",
-                human::moment(*until)
+                human::datetime(*until)
             ),
             Some(CutOverResult { source, paused_until_ms: None, .. }) => format!(
                 "{text}\nThere was no cut-over: {source} accepts writes, which are no longer replicated.\n\
