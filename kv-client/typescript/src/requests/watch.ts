@@ -287,7 +287,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         const { core, wireName } = this.#scope;
         const stream = channel.open(WATCH, bearer);
         const ended = new Promise<Failure>((resolve) =>
-            stream.once("status", (ended) => resolve(channel.explain(ended))),
+            stream.once("status", (last) => resolve(channel.explain(last))),
         );
         const feed: Feed = { stream, answers: stream[Symbol.asyncIterator]() };
         this.#feed = feed;
