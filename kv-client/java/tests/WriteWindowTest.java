@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
@@ -68,6 +69,41 @@ final class WriteWindowTest {
             assertEquals(Optional.empty(), second.join());
             assertEquals(Optional.empty(), third.join());
             assertEquals(7, put.join());
+        }
+    }
+
+    @Test
+    void aFullWindowDoesNotHoldBackRenewalsAndReleases() throws InterruptedException {
+        try (Puppet node = new Puppet();
+                KvClient kv = Fake.patient(node.address()).build()) {
+            node.callsMax.set(1);
+            var first = kv.async().get("a");
+            node.calls.take();
+            var second = kv.async().get("b");
+            node.calls.take();
+            node.reply(Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance()));
+            first.join();
+
+            Bytes key = Bytes.of("k");
+            Expiry leased = Expiry.leased(Duration.ofSeconds(1));
+            var unanswered = List.of(
+                    second,
+                    kv.async().write(new Batch().expire(key, Expiry.after(Duration.ofSeconds(1)))),
+                    kv.async().write(new Batch().expire(key, leased).expire(Bytes.of("l"), leased)),
+                    kv.async().delete("lock"),
+                    kv.async().write(new Batch().expire(key, leased)),
+                    kv.async().delete("lease:01"),
+                    kv.async().delete("lock:{a}:01"),
+                    kv.async().delete("consumer:{a}:members:01"),
+                    kv.async().get("last"));
+            var renewal = node.calls.take().getBatchWrite();
+            assertEquals(1, renewal.getOperationsCount());
+            assertTrue(renewal.getOperations(0).getExpire().getExpiry().hasLeaseMs());
+            for (String released : List.of("lease:01", "lock:{a}:01", "consumer:{a}:members:01")) {
+                assertEquals(released, node.calls.take().getDelete().getKey().toStringUtf8());
+            }
+            assertTrue(node.calls.take().hasGet());
+            unanswered.forEach(call -> call.cancel(true));
         }
     }
 }

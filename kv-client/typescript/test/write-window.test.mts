@@ -67,3 +67,37 @@ test("a full window holds back writes until it is lifted or expires", async (t) 
     now = 10_000;
     assert.equal(await isSent(WRITE), true);
 });
+
+test("a full window does not hold back renewals and releases", async (t) => {
+    t.mock.method(performance, "now", () => 0);
+    const stream = new RecordingStream();
+    const watchdog = new Watchdog(1000, () => assert.fail("no probe is needed"));
+    const pipeline = new Pipeline("nowhere", stream as never, watchdog, () => stream.removeAllListeners());
+    t.after(() => pipeline.end(false, "the test has ended"));
+
+    async function expectSent(isSent: boolean, requests: Request[]): Promise<void> {
+        for (const [index, request] of requests.entries()) {
+            const before = stream.ids.length;
+            const limit = 600_000;
+            void pipeline.call({ request, bytes: 0, until: limit, extensionMs: 0, limit, signal: undefined });
+            await setImmediate();
+            assert.equal(stream.ids.length > before, isSent, `request ${index}`);
+        }
+    }
+
+    const { header } = WRITE.value;
+    const remove = (key: string): Request => ({ $case: "delete", value: { header, key: Buffer.from(key) } });
+
+    function expire(...kinds: ("leaseMs" | "afterMs")[]): Request {
+        const operations = kinds.map(($case): pb.WriteOperation => {
+            const expiry: pb.Expiry = { when: { $case, value: 1000n } };
+            return { operation: { $case: "expire", value: { key: Buffer.from("k"), expiry } } };
+        });
+        return { $case: "batchWrite", value: { header, conditions: [], operations } };
+    }
+
+    await expectSent(true, [READ]);
+    stream.emit("data", { replies: [{ id: 99n, response: undefined }], callsMax: 1 });
+    await expectSent(true, [expire("leaseMs"), ...["lease:01", "lock:{a}:01", "consumer:{a}:members:01"].map(remove)]);
+    await expectSent(false, [expire("afterMs"), expire("leaseMs", "leaseMs"), remove("lock")]);
+});

@@ -110,7 +110,8 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 		// The transport would end the stream, and with it everyone's calls.
 		return nil, fault.Invalid("request", "has %d bytes, but the limit is %d; a value is limited to 1 MiB", len(encoded), messageBytesMax)
 	}
-	reply, f := l.await(ctx, request.GetId(), encoded, header.GetSession() != nil, deadline)
+	isLimited := header.GetSession() != nil && !renewsOrReleases(request)
+	reply, f := l.await(ctx, request.GetId(), encoded, isLimited, deadline)
 	switch {
 	case f != nil:
 		return nil, f
@@ -123,9 +124,9 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	return reply, nil
 }
 
-func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isWrite bool, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
+func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isLimited bool, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
 	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1)}
-	if f := l.enter(id, c, isWrite); f != nil {
+	if f := l.enter(id, c, isLimited); f != nil {
 		return nil, f
 	}
 	late := time.NewTimer(time.Until(deadline.At))
@@ -151,13 +152,13 @@ func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isWrite boo
 	}
 }
 
-func (l *Link) enter(id uint64, c *call, isWrite bool) *fault.Fault {
+func (l *Link) enter(id uint64, c *call, isLimited bool) *fault.Fault {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if ended := l.ended.Load(); ended != nil {
 		return fault.Broken(l.address, ended.why, false)
 	}
-	if isWrite && l.window > 0 && uint32(len(l.waiting)) >= l.window && time.Now().Before(l.windowEnd) {
+	if isLimited && l.window > 0 && uint32(len(l.waiting)) >= l.window && time.Now().Before(l.windowEnd) {
 		return fault.WindowFull(l.address)
 	}
 	l.waiting[id], c.queued = c, l.queue.PushBack(c)

@@ -117,3 +117,39 @@ func TestAFullWindowHoldsBackWritesUntilItIsLiftedOrExpires(t *testing.T) {
 		expect("after the window expired", write, true)
 	})
 }
+
+func TestAFullWindowDoesNotHoldBackRenewalsAndReleases(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		remove := func(key string) *pb.PipelineCall {
+			return &pb.PipelineCall{Request: &pb.PipelineCall_Delete{Delete: &pb.DeleteRequest{Key: []byte(key)}}}
+		}
+		expire := func(expiries ...*pb.Expiry) *pb.PipelineCall {
+			batch := new(pb.BatchWriteRequest)
+			for _, expiry := range expiries {
+				change := &pb.WriteOperation_Expire{Expire: &pb.ExpireOperation{Expiry: expiry}}
+				batch.Operations = append(batch.Operations, &pb.WriteOperation{Operation: change})
+			}
+			return &pb.PipelineCall{Request: &pb.PipelineCall_BatchWrite{BatchWrite: batch}}
+		}
+		l := newLink()
+		put(t.Context(), l, 1)
+		l.gather()
+		l.complete(&pb.PipelineResponse{Replies: []*pb.PipelineReply{{Id: 99}}, CallsMax: 1})
+		expect := func(wantSent bool, requests ...*pb.PipelineCall) {
+			t.Helper()
+			for _, request := range requests {
+				go func() {
+					header, until := &pb.RequestHeader{Session: new(pb.Session)}, time.Now().Add(time.Minute)
+					_, _ = l.Call(t.Context(), request, header, Deadline{At: until, Limit: until})
+				}()
+				synctest.Wait()
+				if sent := l.gather() != nil; sent != wantSent {
+					t.Errorf("%v: sent is %t", request, sent)
+				}
+			}
+		}
+		leased := &pb.Expiry{When: &pb.Expiry_LeaseMs{LeaseMs: 1000}}
+		expect(true, expire(leased), remove("lease:01"), remove("lock:{a}:01"), remove("consumer:{a}:members:01"))
+		expect(false, expire(&pb.Expiry{When: &pb.Expiry_AfterMs{AfterMs: 1000}}), expire(leased, leased), remove("lock"))
+	})
+}

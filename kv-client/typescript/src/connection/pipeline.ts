@@ -29,6 +29,9 @@ const WINDOW_LIFETIME_MS = 10_000;
 /** The delay before a write that did not fit into the window is tried again. */
 const WINDOW_RETRY_MS = 50;
 
+/** The key prefixes of leases, and of the claims of locks and consumer groups. */
+const LEASED_PREFIXES = ["lease:", "lock:{", "consumer:{"];
+
 export type Request = NonNullable<pb.PipelineCall["request"]>;
 export type Response = Exclude<NonNullable<pb.PipelineReply["response"]>, { $case: "failure" }>;
 
@@ -159,7 +162,8 @@ export class Pipeline {
     /** Whether a request is a write that does not fit into the window. */
     #holdsBack(request: Request): boolean {
         const isWrite = request.value.header?.session !== undefined;
-        return isWrite && this.#waiting.size >= this.#window && performance.now() < this.#windowEnd;
+        const isFull = this.#waiting.size >= this.#window && performance.now() < this.#windowEnd;
+        return isWrite && isFull && !renewsOrReleases(request);
     }
 
     /** Extends a call that is due if the connection has made progress, and returns whether it has time left. */
@@ -276,4 +280,19 @@ export class Pipeline {
         this.#timerAt = Number.POSITIVE_INFINITY;
         this.#lookBy(next);
     }
+}
+
+/**
+ * Whether a request renews or releases a lease or a lock, which the window never holds back. A renewal that competed
+ * with the client's other writes could let its lease expire, and a late release blocks other clients.
+ */
+function renewsOrReleases(request: Request): boolean {
+    if (request.$case === "batchWrite" && request.value.operations.length === 1) {
+        const operation = request.value.operations[0]?.operation;
+        return operation?.$case === "expire" && operation.value.expiry?.when?.$case === "leaseMs";
+    }
+    if (request.$case === "delete") {
+        return LEASED_PREFIXES.some((prefix) => request.value.key.toString("latin1", 0, prefix.length) === prefix);
+    }
+    return false;
 }

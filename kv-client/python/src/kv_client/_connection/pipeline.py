@@ -38,6 +38,8 @@ WINDOW_FULL = Failure(
     "the window of requests that the node allows is full: retry later", "OVERLOADED", retry=Retry.HERE, retry_after=0.05
 )
 """The failure of a write that was not sent because it did not fit into the window."""
+LEASED_PREFIXES = (b"lease:", b"lock:{", b"consumer:{")
+"""The key prefixes of leases, and of the claims of locks and consumer groups."""
 
 Answer: TypeAlias = pb.PipelineReply | Failure
 CallDeadline: TypeAlias = tuple[float, float, float]
@@ -122,7 +124,7 @@ class Pipeline:
     def _holds_back(self, message: pb.PipelineRequest) -> bool:
         """Whether the message is a write that does not fit into the window. The caller holds the lock."""
         is_full = self.pending() >= self._window and monotonic() < self._window_end
-        return is_full and _header(message).HasField("session")
+        return is_full and _header(message).HasField("session") and not _renews_or_releases(message.calls[0])
 
     def pull(self) -> bytes | None:
         while True:
@@ -191,6 +193,17 @@ def _kind(message: pb.PipelineRequest) -> str:
 def _header(message: pb.PipelineRequest) -> pb.RequestHeader:
     header: pb.RequestHeader = getattr(message.calls[0], _kind(message)).header
     return header
+
+
+def _renews_or_releases(call: pb.PipelineCall) -> bool:
+    """Whether the call renews or releases a lease or a lock, which the window never holds back.
+
+    A renewal that competed with the client's other writes could let its lease expire, and a late release blocks others.
+    """
+    operations = call.batch_write.operations
+    if len(operations) == 1:
+        return operations[0].expire.expiry.HasField("lease_ms")
+    return call.delete.key.startswith(LEASED_PREFIXES)
 
 
 def _answer(reply: pb.PipelineReply) -> Answer:

@@ -140,7 +140,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /**
      * Queues a request, which is built from the cluster id to name and its deadline. Failing the reply cancels the call.
      * The deadline moves, up to {@code limit}, for a large request and while bulk data moves on the connection. A
-     * write is refused while the node's {@link WriteWindow} is full.
+     * write is refused while the node's {@link WriteWindow} is full, unless it renews or releases a lease or a lock.
      */
     Call call(
             String cluster,
@@ -149,12 +149,12 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
             Deadline deadline,
             Deadline limit) {
         check();
-        if (isWrite) {
-            window.admit(waiting.size());
-        }
         String named = isConfirmed ? "" : cluster;
         long id = nextId++;
         Kv.PipelineCall message = request.apply(named, deadline).setId(id).build();
+        if (isWrite && !WriteWindow.isExempt(message)) {
+            window.admit(waiting.size());
+        }
         Duration allowance = Timeouts.sizeAllowance(message.getSerializedSize());
         Deadline until = deadline.plus(allowance, limit);
         if (!allowance.isZero()) {
