@@ -68,8 +68,14 @@ pub const COUNTERS: u32 = 14;
 /// All nodes delete ranges, count keys, scan in reverse, and start watches at a timestamp.
 pub const RANGE_CALLS: u32 = 14;
 
+/// Builds that support this level serve activity histories, also before the cluster has upgraded to it.
+pub const HISTORY: u32 = 14;
+
 /// The files of nodes and all backups may be encrypted.
 pub const ENCRYPTION_AT_REST: u32 = 15;
+
+/// Builds that support only lower levels keep no query statistics.
+pub const QUERY_STATS: u32 = 15;
 
 /// The catalog holds deleted tenants for their encryption keys, and records whether keys were exported. Exports name
 /// their key derivation parameters.
@@ -86,6 +92,10 @@ pub const LIVE_LIMITS: u32 = 17;
 
 /// Log entries may be bounded batches, which end early once they have rewritten or returned many large values.
 pub const BOUNDED_ENTRIES: u32 = 17;
+
+/// No leader responds with `OVERLOADED` to a Redis job that can never fit into its memory budget, so a refused job may
+/// be repeated without limit.
+pub const TRANSIENT_REDIS_REFUSALS: u32 = 17;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
@@ -105,6 +115,7 @@ const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWES
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
+const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 
 impl crate::pb::access::v1::ListTenantsResponse {
     /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::levels;
 use kv_proto::pb::admin::v1::{ActivityPoint, ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
@@ -23,8 +24,6 @@ use crate::observe::activity::series::TICK_MS;
 use crate::time::now_ms;
 use crate::version::VERSION;
 
-/// Builds that support this feature level serve histories, also before the cluster has upgraded to it.
-pub const HISTORY_LEVEL: u32 = 14;
 /// The time after the end of a tick at which every node has closed it.
 const CLOSED_MS: u64 = 500;
 /// The time after the end of a tick at which the neighbours have copied it. Queries omit younger ticks.
@@ -154,7 +153,7 @@ async fn copy_histories(shared: &NodeShared) {
         let mut copies = Vec::new();
         for node in neighbours(shared) {
             let last = progress.get(&node).copied();
-            let is_ready = shared.host.context().transport().known_level(NodeId(node)) >= Some(HISTORY_LEVEL);
+            let is_ready = shared.host.context().transport().known_level(NodeId(node)) >= Some(levels::HISTORY);
             if is_ready && last.is_none_or(|last| last.tick != tick) {
                 let since_ms = last.and_then(|last| last.since_ms);
                 copies.push(async move {

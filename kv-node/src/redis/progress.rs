@@ -3,16 +3,14 @@
 
 use std::time::Duration;
 
+use kv_proto::levels::TRANSIENT_REDIS_REFUSALS;
 use kv_resp::Reply;
 use kv_values::round::JobResponse;
 use tokio::time::Instant;
 
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT};
 
-/// From this feature level, no leader responds with `OVERLOADED` to a job that can never fit into its memory budget.
-const TRANSIENT_REFUSALS_LEVEL: u32 = 17;
-
-/// Below that level, a job batch fails once its refusals span this time.
+/// Below feature level [`TRANSIENT_REDIS_REFUSALS`], a job batch fails once its refusals span this time.
 const REFUSALS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest signs that the shard of a queue is available.
@@ -36,7 +34,7 @@ impl Progress {
     pub(super) fn note_refusal(&mut self, now: Instant, level: u32) -> bool {
         self.note_advanced(now);
         let since = self.refused.unwrap_or(now);
-        let repeats = level >= TRANSIENT_REFUSALS_LEVEL || now < since + REFUSALS_TIMEOUT;
+        let repeats = level >= TRANSIENT_REDIS_REFUSALS || now < since + REFUSALS_TIMEOUT;
         self.refused = repeats.then_some(since);
         repeats
     }

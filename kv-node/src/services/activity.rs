@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
+use kv_proto::levels;
 use kv_proto::pb::admin::v1::activity_service_server::ActivityService;
 use kv_proto::pb::admin::v1::{
     ExplainRequest, ExplainResponse, FetchHistoryRequest, FetchHistoryResponse, GetActivityRequest,
@@ -25,7 +26,7 @@ use tonic::{Request, Response, Status};
 use super::query_stats;
 use crate::config::live;
 use crate::node::NodeShared;
-use crate::node::history::{COPIED_MS, HISTORY_LEVEL};
+use crate::node::history::COPIED_MS;
 use crate::observe::activity::explain::{NodeEvents, explain, window};
 use crate::observe::activity::record::RequestId;
 use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX, Window};
@@ -156,7 +157,7 @@ impl ActivityService for ActivityApi {
             (self.0.activity.history.lock().events(), Vec::new())
         } else {
             let transport = self.0.host.context().transport();
-            let has_events = |node| transport.known_level(NodeId(node)).is_none_or(|level| level >= HISTORY_LEVEL);
+            let has_events = |node| transport.known_level(NodeId(node)).is_none_or(|level| level >= levels::HISTORY);
             // Several reports may merge into one event, so the nodes return more than the limit.
             let own =
                 ListClusterEventsRequest { limit: (limit as u32 * REPORTS_PER_EVENT).min(LIMIT_MAX), only_own: true };

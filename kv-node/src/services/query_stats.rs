@@ -10,6 +10,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId};
 use kv_proto::keys::Layout;
+use kv_proto::levels;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{GetQueryStatsResponse, KeyspaceTraffic, QueryGroup};
 
@@ -18,9 +19,6 @@ use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::observe::activity::queries::{TICK_SECONDS, WINDOW_SECONDS_MAX, merge};
 use crate::security::access::caller::{CallerPermissions, KeyScope};
-
-/// The newest feature level of the first build that keeps query statistics.
-const QUERY_STATS_LEVEL: u32 = 15;
 
 /// Validates a requested window, and rounds it up to whole ticks.
 pub(super) fn window(seconds: u32) -> Result<u32, ServiceError> {
@@ -36,7 +34,7 @@ pub(super) fn window(seconds: u32) -> Result<u32, ServiceError> {
 
 /// Returns whether a node is known to run a build without query statistics.
 pub(super) fn is_older(shared: &NodeShared, node: NodeId) -> bool {
-    shared.host.context().transport().known_level(node).is_some_and(|level| level < QUERY_STATS_LEVEL)
+    shared.host.context().transport().known_level(node).is_some_and(|level| level < levels::QUERY_STATS)
 }
 
 /// Returns this node's statistics.
