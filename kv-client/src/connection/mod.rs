@@ -11,6 +11,7 @@ mod pool;
 
 mod pipeline;
 mod pending;
+mod write_window;
 
 pub(crate) mod timeouts;
 mod calls;

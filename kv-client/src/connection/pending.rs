@@ -105,10 +105,11 @@ impl Calls {
         self.state.lock().waiting.len()
     }
 
+    /// Registers a call. If `is_limited`, the call is refused while the window is full.
     pub(super) fn enter(
         &self,
         id: u64,
-        is_write: bool,
+        is_limited: bool,
         deadline: CallDeadline,
         answer: oneshot::Sender<CallResult>,
     ) -> Result<(), CallFailure> {
@@ -118,7 +119,7 @@ impl Calls {
                 return Err(self.lost(closed, false).into());
             }
             let is_full = |(calls_max, until)| state.waiting.len() >= calls_max && Instant::now() < until;
-            if is_write && state.window.is_some_and(is_full) {
+            if is_limited && state.window.is_some_and(is_full) {
                 let queue = format!("the window of requests that the node at {} allows", self.address);
                 return Err(ServiceError::Overloaded { queue, retry_after: WINDOW_RETRY }.into());
             }

@@ -39,6 +39,7 @@ use super::error::{CallFailure, ConnectionError};
 use super::pending::{CallDeadline, CallResult, Calls, Closed};
 use super::timeouts::size_allowance;
 use super::token::Token;
+use super::write_window;
 
 /// The queue holds two messages: one being written and one being filled. Further callers wait in their own tasks.
 const CALLS_QUEUED_MAX: usize = 2 * PIPELINE_CALLS_MAX;
@@ -285,11 +286,8 @@ impl Link {
             }
         }
         let (sender, answer) = oneshot::channel();
-        // The steps of a transaction that another node coordinates release locks.
-        let request =
-            queued.call.request.as_mut().filter(|request| !matches!(request, pipeline_call::Request::Participate(_)));
-        let is_write = request.and_then(header_mut).is_some_and(|header| header.session.is_some());
-        self.calls.enter(id, is_write, deadline, sender)?;
+        let is_limited = queued.call.request.as_mut().is_some_and(write_window::is_limited);
+        self.calls.enter(id, is_limited, deadline, sender)?;
         let give_up = CancelGuard { calls: &self.calls, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
@@ -408,7 +406,8 @@ pub(crate) fn describe(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use kv_proto::pb::v1::GetRequest;
+    use kv_proto::pb::v1::expiry::When;
+    use kv_proto::pb::v1::{self as pb, GetRequest};
     use tonic::transport::Endpoint;
 
     use super::*;
@@ -468,6 +467,37 @@ mod tests {
         for error in [queued, waiting] {
             assert!(matches!(error, ConnectionError::Lost { sent: false, .. }), "{error}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_window_does_not_hold_back_renewals_and_releases() {
+        let (link, _queue) = stuck();
+        link.calls.enter(0, false, Instant::now().into(), oneshot::channel().0).unwrap();
+        link.calls
+            .complete(PipelineResponse { replies: vec![pb::PipelineReply { id: 99, response: None }], calls_max: 1 });
+        let is_admitted = |request| link.begin("", |_| request, Instant::now().into()).is_ok();
+        let header = || Some(pb::RequestHeader { session: Some(pb::Session::default()), ..Default::default() });
+        let delete =
+            |key: &'static str| pipeline_call::Request::Delete(pb::DeleteRequest { header: header(), key: key.into() });
+        let expire = |when, count| {
+            let expire = pb::ExpireOperation { key: "k".into(), expiry: Some(pb::Expiry { when: Some(when) }) };
+            let operations =
+                vec![pb::WriteOperation { operation: Some(pb::write_operation::Operation::Expire(expire)) }; count];
+            pipeline_call::Request::BatchWrite(pb::BatchWriteRequest {
+                header: header(),
+                conditions: vec![],
+                operations,
+            })
+        };
+        let exempt = [
+            expire(When::LeaseMs(1000), 1),
+            delete("lease:01"),
+            delete("lock:{a}:01"),
+            delete("consumer:{a}:members:01"),
+        ];
+        assert_eq!(exempt.map(is_admitted), [true; 4]);
+        let limited = [expire(When::AfterMs(1000), 1), expire(When::LeaseMs(1000), 2), delete("lock")];
+        assert_eq!(limited.map(is_admitted), [false; 3]);
     }
 
     #[tokio::test]
