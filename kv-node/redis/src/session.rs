@@ -214,11 +214,17 @@ impl Session {
         self.client.caller().identity().map_err(|failed| refusal(&failed))
     }
 
-    /// Attaches the caller's permissions to a job, and charges it to the tenant's quotas.
-    pub(crate) fn admit(&self, database: u32, mut job: Job) -> Result<Job> {
-        let state = self.client.state.lock();
+    /// Attaches the connection's ID and the caller's current permissions to a job.
+    fn authorize(&self, caller: &dyn Caller, database: u32, mut job: Job) -> Result<Job> {
         job.connection = self.client.id;
-        job.rights = state.caller.permissions(database).map_err(|failed| refusal(&failed))?;
+        job.rights = caller.permissions(database).map_err(|failed| refusal(&failed))?;
+        Ok(job)
+    }
+
+    /// Attaches the caller's permissions to a job, charges it to the quotas and rate limits, and audits it.
+    pub(crate) fn admit(&self, database: u32, job: Job) -> Result<Job> {
+        let state = self.client.state.lock();
+        let job = self.authorize(&*state.caller, database, job)?;
         state.caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
         Ok(job)
     }
@@ -238,7 +244,18 @@ impl Session {
 
     /// Admits and evaluates a command, and publishes its messages.
     pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
-        let mut answer = self.evaluate(database, self.admit(database, job(words))?).await?;
+        self.evaluate_and_publish(database, self.admit(database, job(words))?).await
+    }
+
+    /// Evaluates a command that was admitted before. Its permissions are checked again, but it is not charged or audited
+    /// again.
+    pub(crate) async fn repeat(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
+        let job = self.authorize(&*self.client.caller(), database, job(words))?;
+        self.evaluate_and_publish(database, job).await
+    }
+
+    async fn evaluate_and_publish(&self, database: u32, job: Job) -> Result<JobResponse> {
+        let mut answer = self.evaluate(database, job).await?;
         self.shared.publish(std::mem::take(&mut answer.publications));
         Ok(answer)
     }

@@ -230,7 +230,7 @@ impl Connection {
         Ok(self.task(command, words))
     }
 
-    pub(super) fn task(&self, command: &'static Command, words: Vec<Bytes>) -> RequestState {
+    fn task(&self, command: &'static Command, words: Vec<Bytes>) -> RequestState {
         let session = self.session.clone();
         RequestState::Task(Box::pin(async move {
             if command.spec.effect.blocks() {

@@ -2,7 +2,7 @@
 //! for it and the command only read, the reply is dropped, and the command is repeated once the memory is reserved.
 //!
 //! Invariants: the later reads of the pipeline are repeated too, in order and before any new command starts, so that
-//! none returns an older state than the read before it.
+//! none returns an older state than the read before it. A read is charged to rate limits and audited only once.
 
 use kv_resp::Reply;
 
@@ -41,13 +41,13 @@ impl Connection {
         if !self.in_flight.iter().all(is_repeatable) || !self.in_flight.iter().any(InFlightRequest::is_plain_read) {
             return false;
         }
-        let mut in_flight = std::mem::take(&mut self.in_flight);
-        for request in in_flight.iter_mut().filter(|request| request.is_plain_read()) {
-            if let Some(command) = request.command {
-                request.work = self.task(command, words_of(&request.frame));
-            }
+        let database = self.settings.database;
+        for request in self.in_flight.iter_mut().filter(|request| request.is_plain_read()) {
+            let session = self.session.clone();
+            let words = words_of(&request.frame);
+            let read = async move { session.repeat(database, words).await.map(|response| response.reply) };
+            request.work = RequestState::Task(Box::pin(read));
         }
-        self.in_flight = in_flight;
         self.is_repeating = true;
         true
     }

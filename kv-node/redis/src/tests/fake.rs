@@ -32,6 +32,8 @@ pub(crate) struct World {
     pub(crate) is_secure: AtomicBool,
     /// Nobody's login holds.
     pub(crate) is_revoked: AtomicBool,
+    /// Every job exceeds a rate limit.
+    pub(crate) is_rate_limited: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
     /// Ample, unless a test sets them first.
@@ -229,6 +231,9 @@ impl Caller for User {
     }
 
     fn admit(&self, _: u32, _: &Job) -> Result<(), ServiceError> {
+        if self.1.is_rate_limited.load(SeqCst) {
+            return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(1)));
+        }
         Ok(())
     }
 

@@ -45,6 +45,23 @@ async fn reads_whose_replies_do_not_fit_are_repeated_in_order() {
     until(async || cluster.world.budgets().is_unused()).await;
 }
 
+#[tokio::test]
+async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {
+    let cluster = small_cluster();
+    let [mut writer, mut slow] = [(); 2].map(|()| cluster.client(1));
+    let mut waiting = cluster.user("a").await;
+    writer.check(&format!("SET a {}; SET b{{a}} secret", "x".repeat(VALUE_BYTES)), "OK; OK").await;
+    slow.send("GET a").await;
+    cluster.until(|state| state.evaluated == 3).await;
+    waiting.send("GET a; GET b{a}").await;
+    until(async || cluster.world.budgets().waiters() == 1).await;
+    cluster.world.is_rate_limited.store(true, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(slow.next().await.len(), VALUE_BYTES);
+    assert_eq!(waiting.next().await.len(), VALUE_BYTES);
+    assert!(waiting.next().await.starts_with("NOPERM"));
+    assert_eq!(cluster.world.state.lock().evaluated, 7, "both reads ran twice");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_stalled_client_is_disconnected_only_while_others_wait() {
     let cluster = small_cluster();
