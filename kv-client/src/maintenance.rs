@@ -49,6 +49,11 @@ pub fn waiting_for_disk_space<W: Future>(
     DISK_WAIT.scope(DiskWait { report: Box::new(report), reported: Cell::new(None) }, work)
 }
 
+/// Returns whether the current task runs inside [`waiting_for_disk_space`].
+pub(crate) fn waits_for_disk_space() -> bool {
+    DISK_WAIT.try_with(|_| ()).is_ok()
+}
+
 /// Pauses and returns true if a full disk has refused a write, and the current task waits for space.
 pub async fn pause_for_disk_space(error: &Error) -> bool {
     let Some(ServiceError::ReadOnly { retry_after, .. }) = error.service() else { return false };

@@ -150,8 +150,19 @@ fn needs_new_sequence(status: &Status) -> bool {
     matches!(WireError::from_status(status), WireError::NotReady { why, .. } if is_temporary(&why))
 }
 
+/// Returns the refusal of a full disk that a `READONLY` error quotes. Redis has only this code for a standby too.
+fn quoted_disk_refusal(error: &Error) -> Option<Error> {
+    let Error::Service { error: ServiceError::Refused { why, .. }, outcome, attempts } = error else { return None };
+    let read_only = |why: &str| WireError::ReadOnly { why: why.to_owned(), retry_after: Duration::ZERO };
+    let (_, why) = why.strip_prefix("READONLY ")?.split_once(&read_only("").to_string())?;
+    Some(Error::Service { error: read_only(why).into(), outcome: *outcome, attempts: *attempts })
+}
+
 /// Extracts the Redis error that a node quotes when it refuses a whole transaction.
 fn to_redis_error(error: Error) -> RedisError {
+    if let Some(refusal) = quoted_disk_refusal(&error).filter(|_| crate::maintenance::waits_for_disk_space()) {
+        return RedisError::Request(refusal);
+    }
     let quoted = if let Some(ServiceError::Invalid { violations }) = error.service() {
         violations.first().map(|violation| &violation.description)
     } else if let Some(ServiceError::Refused { why, .. }) = error.service() {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
@@ -88,6 +89,40 @@ async fn a_value_that_only_a_sealed_keyspace_refuses_is_named_and_skipped() -> R
         ensure!(entries(&client, "sealed", prefix).await? == expected);
     }
     expect(&endpoints, &["import", &file], 0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redis_import_waits_for_disk_space() -> Result<()> {
+    let settings = Settings::default().nodes(1).line("disk_check_interval = \"100ms\"");
+    let cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    let directory = tempfile::tempdir()?;
+    let [dump, notes] = ["dump.rdb", "stderr"].map(|name| directory.path().join(name).display().to_string());
+    fs::write(&dump, rdb(&[(b"imported", b"1", None)])?)?;
+    let redis = client.redis(0);
+    redis.execute(["SET", "old", "1"]).await?;
+    expect(&endpoints, &["settings", "set", "disk_free_min=1000TiB"], 0).await?;
+    wait::until("the node to refuse writes", HANG_TIMEOUT, || async {
+        let reply = redis.execute(["APPEND", "old", "1"]).await;
+        ensure!(format!("{reply:?}").contains("READONLY"), "{reply:?}");
+        Ok(())
+    })
+    .await?;
+
+    let arguments = ["import", &dump, "--typed", "--add"];
+    let mut command = kvctl::command(&endpoints, &arguments)?;
+    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(fs::File::create(&notes)?).spawn()?;
+    wait::until("the import to report that it waits", HANG_TIMEOUT, || async {
+        let notes = fs::read_to_string(&notes)?;
+        ensure!(notes.contains("waiting for disk space"), "{notes}");
+        Ok(())
+    })
+    .await?;
+    expect(&endpoints, &["settings", "reset", "disk_free_min"], 0).await?;
+    let status = tokio::time::timeout(HANG_TIMEOUT, import.wait()).await??;
+    ensure!(status.success(), "{}", fs::read_to_string(&notes)?);
+    ensure!(redis.execute(["GET", "imported"]).await? == kv_client::Reply::Bulk("1".into()));
     cluster.finish().await
 }
 
