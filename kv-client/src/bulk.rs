@@ -172,9 +172,9 @@ impl Limiter {
         let mut total = GroupReport::default();
         let mut waiting: VecDeque<(usize, &T)> = writes.iter().enumerate().collect();
         while let Some(&(first, _)) = waiting.front() {
-            let (count, bytes) = first_batch(waiting.iter().map(|(_, write)| size(write)), sender.batch_bytes());
-            let permit = match sender.admit(bytes).await {
-                Ok(permit) => permit,
+            let choose = |bytes_max| first_batch(waiting.iter().map(|(_, write)| size(write)), bytes_max);
+            let (count, permit) = match sender.admit_batch(choose).await {
+                Ok(admitted) => admitted,
                 Err(error) => return GroupReport { failure: Some(GroupFailure { index: first, error }), ..total },
             };
             let sent: Vec<_> = waiting.drain(..count).collect();

@@ -27,8 +27,8 @@ pub const ENTRY_COST_BYTES: usize = 64;
 
 const _: () = assert!(ENTRY_COST_BYTES >= ENTRY_OVERHEAD_BYTES, "a batch within its cost fits into one request");
 
-/// The multiple of the recent latency by which a request's timeout is extended.
-const LATENCIES_PER_TIMEOUT: u32 = 4;
+/// How many times more groups a job keeps in progress if its latency is long and does not depend on size.
+const FIXED_LATENCY_GROUPS_FACTOR: usize = 4;
 
 const TIMEOUT_MAX: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
 
@@ -69,7 +69,7 @@ struct State {
 }
 
 impl Limiter {
-    /// Creates a limiter whose requests have this timeout, extended by four times the recent latency up to a minute.
+    /// Creates a limiter whose requests have this timeout, extended by a multiple of the recent latency up to a minute.
     #[must_use]
     pub fn new(timeout: Duration) -> Self {
         let queue = tokio::sync::Mutex::new(());
@@ -82,6 +82,13 @@ impl Limiter {
     pub fn batch_bytes(&self) -> usize {
         let state = self.0.state.lock();
         state.window.batch_bytes(state.senders + 1)
+    }
+
+    /// Returns how many groups the caller should keep in progress, given the number that keeps a fast cluster busy.
+    #[must_use]
+    pub fn concurrent_groups(&self, usual: usize) -> usize {
+        let is_slow = self.0.state.lock().window.has_long_fixed_latency();
+        if is_slow { usual.saturating_mul(FIXED_LATENCY_GROUPS_FACTOR) } else { usual }
     }
 
     /// Returns how many of the entries with these sizes the caller's next request should hold, and their cost in bytes.
@@ -133,7 +140,7 @@ impl Limiter {
                     return Ok(response);
                 }
                 Err(error) if asked > WINDOW_BYTES_MIN && is_too_slow(&error) => {
-                    self.0.state.lock().window.on_overload();
+                    self.0.state.lock().window.on_timeout();
                 }
                 Err(error) => permit.fail(error).await?,
             }
@@ -189,17 +196,25 @@ pub(super) struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    pub(super) fn batch_bytes(&self) -> usize {
+    fn batch_bytes(&self) -> usize {
         let state = self.shared.state.lock();
         state.window.batch_bytes(state.senders)
     }
 
     /// Waits until the window has room for a request of this size.
-    pub(super) async fn admit(&self, bytes: usize) -> Result<Permit<'_>> {
+    async fn admit(&self, bytes: usize) -> Result<Permit<'_>> {
+        self.admit_batch(|_| (1, bytes)).await.map(|(_, permit)| permit)
+    }
+
+    /// Waits until the window has room for a batch, and returns its number of entries. `choose` gets the size to aim at,
+    /// and returns the number of entries and their cost. It is called again whenever the window may have changed,
+    /// because a size chosen before the wait would be a round trip out of date.
+    pub(super) async fn admit_batch(&self, choose: impl Fn(usize) -> (usize, usize)) -> Result<(usize, Permit<'_>)> {
         let _first = self.shared.queue.lock().await;
         loop {
+            let (count, bytes) = choose(self.batch_bytes());
             if let Some(permit) = self.try_admit(bytes)? {
-                return Ok(permit);
+                return Ok((count, permit));
             }
             self.shared.released.notified().await;
         }
@@ -215,7 +230,7 @@ impl Sender<'_> {
         }
         let ahead = state.in_flight;
         state.in_flight += bytes;
-        let timeout = (self.shared.timeout + state.window.peak_latency() * LATENCIES_PER_TIMEOUT).min(TIMEOUT_MAX);
+        let timeout = (self.shared.timeout + state.window.timeout_extension()).min(TIMEOUT_MAX);
         Ok(Some(Permit { sender: self, bytes, ahead, sent: Instant::now(), timeout }))
     }
 }
@@ -266,9 +281,13 @@ impl Permit<'_> {
         }
         let Sender { shared, began, .. } = *self.sender;
         let mut state = shared.state.lock();
-        state.window.on_overload();
         let stalled = state.last_success.map_or(began, |success| success.max(began)).elapsed();
         let backoff = overload_backoff(error);
+        if backoff.is_some() {
+            state.window.on_refusal();
+        } else {
+            state.window.on_timeout();
+        }
         let backoff = backoff.filter(|backoff| stalled + *backoff < shared.timeout * OVERLOADED_TIMEOUTS_MAX);
         if backoff.is_none() {
             state.failures += 1;
@@ -353,6 +372,34 @@ mod tests {
         };
         assert_eq!(limiter.run(1, write).await, Ok(TIMEOUT));
         assert_eq!(limiter.run(1, write).await, Ok(Duration::from_secs(13)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_groups_are_in_progress_only_with_a_long_fixed_latency() {
+        for (millis, groups) in [([5, 5], 3), ([500, 2000], 3), ([500, 500], 12)] {
+            let limiter = Limiter::new(TIMEOUT);
+            for millis in millis {
+                let write = |_| async move {
+                    sleep(Duration::from_millis(millis)).await;
+                    Ok(())
+                };
+                limiter.run(limiter.batch_bytes(), write).await.unwrap();
+            }
+            assert_eq!(limiter.concurrent_groups(3), groups, "{millis:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_batch_gets_the_size_of_the_window_that_admits_it() {
+        let limiter = &Limiter::new(TIMEOUT);
+        let write = |_| async move {
+            let sender = limiter.sender();
+            let (bytes, permit) = sender.admit_batch(|bytes| (bytes, bytes)).await.unwrap();
+            sleep(Duration::from_secs(2)).await;
+            permit.succeed();
+            bytes >> 10
+        };
+        assert_eq!(join_all((0..3).map(write)).await, [32, 128, 2048]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,9 +12,19 @@ use super::completions::Caller;
 use crate::command::EncodedCommand;
 use crate::transaction::TransactionId;
 
-/// The maximum entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining, except
-/// while a large entry is sent and synced.
+/// The usual limit on entries in flight per replica. Raft's cost is per entry, so batching usually beats pipelining,
+/// except while a large entry is sent and synced.
 const IN_FLIGHT: usize = 2;
+
+/// The highest limit on entries in flight, for slow disks and distant followers.
+const IN_FLIGHT_MAX: usize = 8;
+
+/// The fixed commit latency from which more than [`IN_FLIGHT`] entries are pipelined.
+const SLOW_COMMIT: Duration = Duration::from_millis(250);
+
+/// A commit that takes more than this multiple of the fixed latency was delayed by the bytes ahead of it. Less may be
+/// due to syncs that were already running, such as the four that start a log segment.
+const COMMIT_JITTER: u32 = 6;
 
 /// The bytes in flight from which a second entry is pipelined.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
@@ -55,6 +65,8 @@ pub(super) struct InFlight {
     /// Its position among the queue's entries.
     pub(super) number: u64,
     commands: usize,
+    /// Whether no other entry was in flight when it was proposed.
+    is_first: bool,
     /// Its writes in [`Queue::pending`].
     writes: Vec<TransactionId>,
 }
@@ -68,15 +80,47 @@ fn write_id(command: &EncodedCommand) -> Option<TransactionId> {
     command.session().map(|session| session.transaction())
 }
 
+/// The limit on entries in flight. A slow sync takes as long for many entries as for one, so the limit rises while even
+/// small entries are slow and large ones are not much slower. On a slow link or CPU it stays low, because a command
+/// that waits in the queue can still be refused or dropped.
+#[derive(Default)]
+struct Pipeline {
+    /// The commit latency that does not depend on size: that of the last small entry with none ahead of it, or of a
+    /// faster entry since. The first entry of any size provides the first estimate.
+    fixed_latency: Option<Duration>,
+    /// The entries that are allowed in addition to [`IN_FLIGHT`].
+    extra: usize,
+}
+
+impl Pipeline {
+    fn depth(&self) -> usize {
+        IN_FLIGHT + self.extra
+    }
+
+    fn on_commit(&mut self, entry: &InFlight, taken: Duration) {
+        let is_small = full_entries(entry.bytes, entry.commands) < full_entries(LARGE_BYTES, 0);
+        let earlier = self.fixed_latency.filter(|_| !(is_small && entry.is_first));
+        let fixed_latency = *self.fixed_latency.insert(earlier.map_or(taken, |earlier| earlier.min(taken)));
+        if fixed_latency < SLOW_COMMIT {
+            self.extra = 0;
+        } else if taken > fixed_latency * COMMIT_JITTER {
+            self.extra /= 2;
+        } else if !is_small {
+            self.extra = (self.depth() * 2).min(IN_FLIGHT_MAX) - IN_FLIGHT;
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) waiting: VecDeque<QueuedCommand>,
     pub(super) bytes: usize,
-    /// Tasks that propose entries. Invariant: at most [`IN_FLIGHT`].
+    /// Tasks that propose entries. Invariant: at most [`IN_FLIGHT_MAX`].
     pub(super) in_flight: usize,
+    pipeline: Pipeline,
     /// The total size of the entries in flight.
     in_flight_bytes: usize,
-    /// The writes of the large entries in flight. No entry is proposed beside a small one.
+    /// The writes of the entries in flight, except those of a small entry beside which no other can be proposed.
     pending: HashSet<TransactionId, foldhash::fast::RandomState>,
     /// The number of the newest entry.
     newest_entry: u64,
@@ -135,7 +179,8 @@ impl Queue {
 
     /// Whether an entry may be proposed beside `others` in flight.
     fn may_propose(&self, others: usize) -> bool {
-        let may_pipeline = || others < IN_FLIGHT && self.in_flight_bytes >= LARGE_BYTES && !self.is_next_a_retry();
+        let may_pipeline =
+            || others < self.pipeline.depth() && self.in_flight_bytes >= LARGE_BYTES && !self.is_next_a_retry();
         !self.paused && (others == 0 || may_pipeline())
     }
 
@@ -150,16 +195,21 @@ impl Queue {
     pub(super) fn is_too_long_for(&self, deadline: Option<Deadline>, now: Instant) -> bool {
         let entries = full_entries(self.bytes, self.waiting.len());
         let is_standing = |oldest: &QueuedCommand| now.saturating_duration_since(oldest.since) >= STANDING_AFTER;
-        entries > IN_FLIGHT as f64
+        let depth = self.pipeline.depth() as f64;
+        entries > depth
             && self.waiting.front().is_some_and(is_standing)
             && deadline.is_some_and(|deadline| {
-                let wait = self.full_entry_time.mul_f64(entries / IN_FLIGHT as f64);
+                let wait = self.full_entry_time.mul_f64(entries / depth);
                 wait > deadline.saturating_duration_since(Deadline::now()) / 2
             })
     }
 
     /// Records the end of an entry in flight, with its duration if it was committed.
-    pub(super) fn land(&mut self, InFlight { bytes, commands, writes, .. }: InFlight, taken: Option<Duration>) {
+    pub(super) fn land(&mut self, entry: InFlight, taken: Option<Duration>) {
+        if let Some(taken) = taken {
+            self.pipeline.on_commit(&entry, taken);
+        }
+        let InFlight { bytes, commands, writes, .. } = entry;
         let entries = full_entries(bytes, commands);
         if let Some(taken) = taken.filter(|_| entries >= 0.5) {
             let time = taken.div_f64(entries);
@@ -192,12 +242,13 @@ impl Queue {
             self.in_flight -= 1;
             return None;
         }
+        let is_first = self.in_flight_bytes == 0;
         self.in_flight_bytes += bytes;
-        let tracked = taken.iter().filter(|_| bytes >= LARGE_BYTES);
+        let tracked = taken.iter().filter(|_| self.in_flight_bytes >= LARGE_BYTES);
         let writes: Vec<_> = tracked.filter_map(|queued| write_id(&queued.command)).collect();
         self.pending.extend(&writes);
         self.newest_entry += 1;
-        let in_flight = InFlight { bytes, number: self.newest_entry, commands: taken.len(), writes };
+        let in_flight = InFlight { bytes, number: self.newest_entry, commands: taken.len(), is_first, writes };
         Some((taken, in_flight))
     }
 
@@ -283,6 +334,40 @@ mod tests {
         assert!(queue.next_entry().is_some_and(|(taken, _)| taken.len() == 1));
     }
 
+    /// Commits a small entry, and then keeps the pipeline full on a path with a fixed latency and a rate. Returns the
+    /// number of full entries in flight in each round.
+    fn pipeline_depths(queue: &mut Queue, fixed_ms: u64, bytes_per_second: usize) -> Vec<usize> {
+        let answers = ProposeResults::default();
+        let mut round = |commands: usize, bytes: usize| {
+            (0..commands).for_each(|_| _ = queue.push(waiting(bytes, answers.caller(0, None))));
+            let mut entries = Vec::new();
+            while queue.begin_another() {
+                entries.push(queue.next_entry().unwrap().1);
+            }
+            let depth = entries.len();
+            for (ahead, entry) in entries.into_iter().enumerate() {
+                let millis = fixed_ms + ((ahead + 1) * bytes * 1000 / bytes_per_second) as u64;
+                queue.land(entry, Some(Duration::from_millis(millis)));
+            }
+            queue.drain();
+            queue.in_flight = 0;
+            depth
+        };
+        round(1, 10);
+        (0..4).map(|_| round(2 * IN_FLIGHT_MAX, ENTRY_BYTES_TARGET)).collect()
+    }
+
+    #[test]
+    fn the_pipeline_deepens_on_slow_disks_but_not_on_a_slow_link() {
+        let mut queue = Queue::default();
+        assert_eq!(pipeline_depths(&mut queue, 1, 100 << 20), [2; 4]);
+        assert_eq!(pipeline_depths(&mut queue, 500, 100 << 20), [2, 8, 8, 8]);
+        assert_eq!(pipeline_depths(&mut queue, 20, 500_000), [2; 4]);
+        assert_eq!(pipeline_depths(&mut queue, 500, 100_000), [2; 4], "the link is much slower than the disks");
+        let both = pipeline_depths(&mut queue, 500, 500_000);
+        assert!(both[2..].iter().sum::<usize>() < 2 * IN_FLIGHT_MAX, "{both:?}");
+    }
+
     #[test]
     fn a_retry_is_not_pipelined_beside_its_original() {
         let (mut queue, answers) = (Queue::default(), ProposeResults::default());
@@ -301,6 +386,7 @@ mod tests {
         assert!(queue.begin_another());
         let (taken, other) = queue.next_entry().unwrap();
         assert_eq!(taken.len(), 1, "the entry ends before the retry");
+        assert_eq!(other.writes.len(), 1, "a deeper pipeline could propose the retry of the small entry too");
         queue.land(other, None);
         assert!(queue.next_entry().is_none() && !queue.begin_another());
         queue.land(original, None);

@@ -32,9 +32,9 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 /// check whether the keyspace is encrypted.
 const GROUPED_VALUE_BYTES_MAX: usize = VALUE_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 
-/// Maximum groups in flight: one being sent, one being written, and one whose response is returning. The limiter
-/// decides how much of each is sent at once.
-const GROUPS_MAX: usize = 3;
+/// The usual groups in flight: one being sent, one being written, and one whose response is returning. The limiter
+/// decides how much of each is sent at once, and allows more groups on slow disks.
+const CONCURRENT_GROUPS: usize = 3;
 
 /// Maximum conditional writes in flight per group, well below the limit per client.
 const CONDITIONAL_MAX: usize = 512;
@@ -213,8 +213,10 @@ impl<'a> Loader<'a> {
 
     async fn send(&mut self) -> Result<(), Failure> {
         let group = std::mem::take(&mut self.pending);
+        let limiter = self.limiter.clone();
         let waits = |in_flight: &BTreeMap<u64, (u64, HashSet<Bytes>)>| {
-            in_flight.len() >= GROUPS_MAX || in_flight.values().any(|(_, keys)| !keys.is_disjoint(&group.keys))
+            in_flight.len() >= limiter.concurrent_groups(CONCURRENT_GROUPS)
+                || in_flight.values().any(|(_, keys)| !keys.is_disjoint(&group.keys))
         };
         while waits(&self.in_flight) {
             let Some(sent) = self.sent.next().await else { break };
@@ -226,7 +228,6 @@ impl<'a> Loader<'a> {
         self.groups_sent += 1;
         self.in_flight.insert(number, (position(&records), keys));
         let context = self.context;
-        let limiter = self.limiter.clone();
         let if_absent = self.if_absent;
         self.sent.push(Box::pin(async move {
             let (done, failed) = if if_absent {
