@@ -2,11 +2,12 @@
 //!
 //! Not here: nodes with a data directory (`node`).
 
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
 use anyhow::{Context as _, Result};
 use kv_client::Client;
 use kv_tier::HANG_TIMEOUT;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
@@ -51,5 +52,28 @@ impl DevNode {
     /// Connects a client.
     pub async fn client(&self) -> Result<Client> {
         Ok(Client::builder().endpoints(vec![self.grpc.clone()]).timeout(HANG_TIMEOUT).connect().await?)
+    }
+
+    /// Sends SIGTERM, and waits until the node has exited.
+    pub async fn stop(mut self) -> Result<ExitStatus> {
+        kill_process(self.pid().context("the node has exited")?, Signal::TERM)?;
+        Ok(tokio::time::timeout(HANG_TIMEOUT, self.process.wait()).await??)
+    }
+
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.process.id()?.try_into().ok()?)
+    }
+}
+
+/// Waits for the killed process. It shares the test's standard error, and needs time to release its memory, so the test
+/// runner would otherwise report a leak.
+impl Drop for DevNode {
+    fn drop(&mut self) {
+        if let Some(pid) = self.pid()
+            && self.process.start_kill().is_ok()
+        {
+            // Tokio reaps the process.
+            let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
+        }
     }
 }

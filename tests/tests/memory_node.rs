@@ -83,7 +83,7 @@ async fn a_memory_node_ignores_a_data_directory_and_starts_empty_each_time() -> 
         ensure!(client.get("key").await?.is_none());
         client.put("key", "volatile").await?;
         client.close().await;
-        ensure!(kvctl::stop(node.process).await?.success());
+        ensure!(node.stop().await?.success());
         ensure!(contents(directory.path())? == before, "the memory node changed a file");
     }
     Ok(())
