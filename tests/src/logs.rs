@@ -10,7 +10,8 @@ use anyhow::{Context as _, Result};
 
 /// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow them.
 /// The second wording is that of released builds, which upgrade tests run.
-const OF_A_SLOW_MACHINE: [&str; 2] = ["WARN*the round-trip time to a peer", "WARN*the way to a node"];
+const OF_A_SLOW_MACHINE: [&str; 3] =
+    ["WARN*the round-trip time to a peer", "WARN*the way to a node", "WARN*flushes and compactions cannot keep up"];
 
 /// Lines of WARN and ERROR that match none of the `expected` patterns: parts that must all be there, joined by `*`.
 pub fn unexpected(log: &Path, expected: &[String]) -> Result<Vec<String>> {

@@ -11,12 +11,16 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{BatchWriteRequest, ExpireOperation, RequestHeader, StartWatch, WatchRequest, WriteOperation};
+use kv_proto::pb::v1::{
+    BatchWriteRequest, ExpireOperation, RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse,
+    WriteOperation,
+};
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::{raw, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
+use tonic::Streaming;
 
 use super::fill;
 use crate::combinations::site::{HOUR, Site, events};
@@ -30,8 +34,9 @@ const VALUES_PER_STEP: usize = 16;
 const COMMANDS: usize = 400;
 const ADDED_MIB_MAX: u64 = 160;
 
+/// The tests write many times the size of these nodes' memtables, so flushes may fall behind.
 fn small_nodes(count: usize) -> Settings {
-    Settings::default().nodes(count).shards(1).line("memory_budget = \"128MiB\"")
+    Settings::default().nodes(count).shards(1).line("memory_budget = \"128MiB\"").expect("cannot keep up")
 }
 
 fn large_value() -> Bytes {
@@ -55,6 +60,14 @@ fn peak_mib(node: &NodeProcess) -> Result<u64> {
     Ok((line.trim().trim_end_matches(" kB").parse::<u64>()? << 10) / MIB)
 }
 
+/// Fails unless the node's peak memory is below `limit_mib`.
+fn ensure_peak_below(node: &NodeProcess, limit_mib: u64, when: &str) -> Result<()> {
+    let peak = peak_mib(node)?;
+    println!("{when}, the peak is {peak} MiB, with a limit of {limit_mib}");
+    ensure!(peak < limit_mib, "{when}, the peak is {peak} MiB, not below {limit_mib}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_restart() -> Result<()> {
     const VALUES: usize = 100;
@@ -70,15 +83,13 @@ async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_
     ensure!(deleted.deleted == VALUES as u64 && deleted.atomic, "{deleted:?}");
     // A cross-shard transaction of small puts.
     keys.iter().fold(pinned.batch(), |batch, key| batch.put(key, "small")).await?;
-    let peak = peak_mib(site.cluster.node(1))?;
-    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+    ensure_peak_below(site.cluster.node(1), limit, "after the requests")?;
 
     site.cluster.kill_all().await?;
     site.cluster.start_all().await?;
     ensure!(retained.scan().count().await? == 0);
     ensure!(pinned.get("doc/000").await?.is_some_and(|entry| entry.value == "small"));
-    let peak = peak_mib(site.cluster.node(1))?;
-    ensure!(peak < limit, "after the restart the peak is {peak} MiB, not below {limit}");
+    ensure_peak_below(site.cluster.node(1), limit, "after the restart")?;
     for state in old_states {
         let sizes: Vec<usize> = state.scan().stream().map_ok(|entry| entry.value.len()).try_collect().await?;
         ensure!(sizes == [1 << 20; VALUES], "{sizes:?}");
@@ -94,8 +105,7 @@ async fn concurrent_expiry_changes_of_large_values_take_bounded_memory_also_afte
     let limit = peak_mib(site.cluster.node(1))? + ADDED_MIB_MAX;
     let changes = keys.iter().cycle().take(COMMANDS).map(|key| keyspace.expire(key, HOUR).into_future());
     ensure!(try_join_all(changes).await? == [true; COMMANDS]);
-    let peak = peak_mib(site.cluster.node(1))?;
-    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+    ensure_peak_below(site.cluster.node(1), limit, "after the requests")?;
 
     site.cluster.kill_all().await?;
     site.cluster.start_all().await?;
@@ -103,8 +113,7 @@ async fn concurrent_expiry_changes_of_large_values_take_bounded_memory_also_afte
         let ttl = keyspace.ttl(key).await?;
         ensure!(ttl.is_some_and(|ttl| ttl != TimeToLive::Forever), "{key}: {ttl:?}");
     }
-    let peak = peak_mib(site.cluster.node(1))?;
-    ensure!(peak < limit, "after the restart the peak is {peak} MiB, not below {limit}");
+    ensure_peak_below(site.cluster.node(1), limit, "after the restart")?;
     site.cluster.finish().await
 }
 
@@ -126,8 +135,7 @@ async fn a_batch_that_changes_the_expiry_of_too_many_large_values_is_refused() -
     // The second batch spans two shards.
     for last_key in ["absent", "other"] {
         let response = service.batch_write(persist(COMMANDS, last_key)).await;
-        let peak = peak_mib(node)?;
-        ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+        ensure_peak_below(node, limit, "after the requests")?;
         let error = raw::refusal(response)?;
         let names_limit = error.to_string().contains("at most 32 MiB of values");
         ensure!(matches!(error, ServiceError::Invalid { .. }) && names_limit, "{last_key}: {error}");
@@ -147,8 +155,7 @@ async fn concurrent_failed_conditions_on_large_values_take_bounded_memory() -> R
     for result in try_join_all(keys.iter().cycle().take(COMMANDS).map(create)).await? {
         ensure!(matches!(result, CasResult::Refused { current: Some(current) } if current.value == large_value()));
     }
-    let peak = peak_mib(site.cluster.node(1))?;
-    ensure!(peak < limit, "the peak is {peak} MiB, not below {limit}");
+    ensure_peak_below(site.cluster.node(1), limit, "after the requests")?;
     site.cluster.finish().await
 }
 
@@ -207,9 +214,28 @@ async fn pages_end_by_bytes_read_and_by_tombstones_and_scans_continue() -> Resul
     site.cluster.finish().await
 }
 
+/// Watches the keyspace `docs` with previous values at one node. Also returns the positions at which the watch starts.
+async fn watch_docs(
+    node: &NodeProcess,
+    after: &[WatchPosition],
+) -> Result<(Streaming<WatchResponse>, Vec<WatchPosition>)> {
+    wait::until("a watch to start", HANG_TIMEOUT, || async {
+        let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
+        let start = StartWatch { header, after: after.to_vec(), previous: true, ..StartWatch::default() };
+        let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
+        let requests = stream::iter([start]).chain(stream::pending());
+        let mut watch = raw::kv(&node.address()).await?.watch(requests).await?.into_inner();
+        let first = watch.message().await?.and_then(|message| message.response);
+        let Some(Response::Started(started)) = first else { bail!("the first response is {first:?}") };
+        Ok((watch, started.positions))
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_relays_a_commit_with_large_previous_values_in_bounded_memory() -> Result<()> {
     const VALUES: usize = 80;
+    const RESUMPTIONS_MAX: usize = 5;
     let site = Site::start(small_nodes(2)).await?;
     site.run("keyspace create docs --range --replicas 1 --retention 1h").await?;
     let keyspace = site.client.keyspace("docs");
@@ -217,26 +243,30 @@ async fn a_node_relays_a_commit_with_large_previous_values_in_bounded_memory() -
     let mut watches = Vec::new();
     // One of the two nodes has no replica.
     for node in site.cluster.nodes() {
-        let open = || async {
-            let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
-            let start = StartWatch { header, previous: true, ..StartWatch::default() };
-            let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
-            let requests = stream::iter([start]).chain(stream::pending());
-            let mut watch = raw::kv(&node.address()).await?.watch(requests).await?.into_inner();
-            let first = watch.message().await?.and_then(|message| message.response);
-            ensure!(matches!(first, Some(Response::Started(_))), "{first:?}");
-            Ok(watch)
-        };
-        watches.push((node, wait::until("a watch to start", HANG_TIMEOUT, open).await?));
+        watches.push((node, watch_docs(node, &[]).await?));
     }
     let peaks = || site.cluster.nodes().map(peak_mib).collect::<Result<Vec<_>>>();
     let before = peaks()?;
     ensure!(keyspace.delete_prefix("doc/").await?.atomic);
-    for (node, mut watch) in watches {
+    for (node, (mut watch, start)) in watches {
         let mut sizes = Vec::new();
+        let mut resumptions = 0;
         while sizes.len() < VALUES {
             let message = timeout(HANG_TIMEOUT, watch.message()).await??.and_then(|message| message.response);
-            let Some(Response::Changes(message)) = message else { bail!("the watch ended: {message:?}") };
+            let message = match message {
+                Some(Response::Changes(message)) => message,
+                // The relay ends if the other node misses a ping. A client then discards the partial commit and resumes.
+                Some(Response::Ended(failure)) if resumptions < RESUMPTIONS_MAX => {
+                    let error = ServiceError::from_failure(failure);
+                    ensure!(error.to_string().contains("in the middle of a large commit"), "the watch ended: {error}");
+                    println!("the watch at node {} is resumed", node.number());
+                    resumptions += 1;
+                    sizes.clear();
+                    watch = watch_docs(node, &start).await?.0;
+                    continue;
+                }
+                other => bail!("the watch ended: {other:?}"),
+            };
             sizes.extend(message.changes.iter().map(|change| change.previous.as_ref().map(|old| old.value.len())));
             ensure!(sizes.is_empty() || message.goes_on == (sizes.len() < VALUES), "the commit was divided");
         }
@@ -245,6 +275,7 @@ async fn a_node_relays_a_commit_with_large_previous_values_in_bounded_memory() -
     let after = peaks()?;
     // The node that stores nothing has the lower peak.
     let (before, after) = before.into_iter().zip(after).min().context("a node")?;
+    println!("the peak rose from {before} to {after} MiB");
     ensure!(after < before + VALUES as u64 / 2, "the peak rose from {before} to {after} MiB");
     site.cluster.finish().await
 }
