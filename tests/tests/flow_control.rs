@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Keyspace};
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SetBalanceRequest};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest};
 use kv_tests::admin::patient;
 use kv_tests::bad_disk::BadDisk;
 use kv_tests::cluster::Cluster;
 use kv_tests::network::rules::{Party, Rule};
 use kv_tests::settings::Settings;
 use kv_tests::wait;
-use kv_tier::HANG_TIMEOUT;
+use kv_tier::{HANG_TIMEOUT, choose};
 
 /// A flush of 2 MiB takes this long, while the writers offer many MiB per second.
 const FLUSH_DELAY: Duration = Duration::from_secs(6);
@@ -55,13 +55,6 @@ impl Nodes {
         Ok(Self { cluster, disks, client })
     }
 
-    /// Returns a follower of the default keyspace.
-    async fn follower(&self) -> Result<usize> {
-        let shard = self.cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
-        let follower = shard.replicas.iter().find(|replica| replica.role == "follower").context("no follower")?;
-        Ok(usize::try_from(follower.node_id)?)
-    }
-
     /// Waits until the sum of a metric is above zero.
     async fn await_metric(&self, name: &str) -> Result<()> {
         wait::until(name, HANG_TIMEOUT, || async {
@@ -78,6 +71,15 @@ impl Nodes {
         self.disks.iter().try_for_each(BadDisk::disarm)?;
         self.cluster.finish().await
     }
+}
+
+/// Returns a replica of the default keyspace that has this role. A listing omits the replicas of a node that responds late.
+async fn replica_with_role(cluster: &Cluster, role: &str) -> Result<ReplicaStatus> {
+    wait::until(&format!("a {role}"), HANG_TIMEOUT, || async {
+        let shard = cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
+        shard.replicas.into_iter().find(|replica| replica.role == role).context("none is listed")
+    })
+    .await
 }
 
 async fn write_values(keyspace: &Keyspace, count: usize) -> Result<()> {
@@ -112,7 +114,7 @@ async fn slow_flushes_pace_a_large_writer_and_let_a_small_one_through() -> Resul
 async fn a_slow_follower_paces_only_bulk_writes_and_catches_up() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let nodes = Nodes::start(directory.path()).await?;
-    let follower = nodes.follower().await?;
+    let follower = usize::try_from(replica_with_role(&nodes.cluster, "follower").await?.node_id)?;
     nodes.disks[follower - 1].delay_table_syncs(FLUSH_DELAY)?;
     let keyspace = nodes.client.keyspace("default");
 
@@ -136,20 +138,20 @@ async fn a_slow_follower_paces_only_bulk_writes_and_catches_up() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_that_occupies_the_links_for_seconds_is_sent_once_and_keeps_its_leader() -> Result<()> {
-    const LINK_BYTES_PER_SECOND: u64 = 125_000;
     const BYTES: usize = 1_000_000;
-    let cluster = Cluster::start(Settings::default().shards(1).breakable().production_timeouts()).await?;
+    // In the gate, a node that pauses for seconds must not cause an election. The entry then occupies the links for
+    // 12.5 s, which is still longer than a leader lease and an election timeout together.
+    let settings = Settings::default().shards(1).breakable().expect("WARN*the round-trip time to a peer");
+    let tolerant = settings.clone().line("election_timeout_min = \"4s\"").line("election_timeout_max = \"4500ms\"");
+    let (settings, link_bytes_per_second) = choose((tolerant, 80_000), (settings, 125_000));
+    let cluster = Cluster::start(settings).await?;
     cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).connect().await?;
     client.put("key", "small").await?;
-    let leader = || async {
-        let shard = cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
-        shard.replicas.into_iter().find(|replica| replica.role == "leader").context("no leader")
-    };
-    let before = leader().await?;
+    let before = replica_with_role(&cluster, "leader").await?;
 
     let rules = cluster.network().context("the cluster has no proxies")?.rules();
-    let slow = Rule { link_bytes_per_second: LINK_BYTES_PER_SECOND, ..Rule::default() };
+    let slow = Rule { link_bytes_per_second, ..Rule::default() };
     rules.begin((1..=3).flat_map(|from| (1..=3).map(move |to| (Party::Node(from), Party::Node(to), slow))).collect());
     let sent = || cluster.counted("kv_raft_compression_input_bytes_total");
     let sent_before = sent().await?;
@@ -157,7 +159,7 @@ async fn an_entry_that_occupies_the_links_for_seconds_is_sent_once_and_keeps_its
     let sent = sent().await? - sent_before;
     rules.heal();
 
-    let after = leader().await?;
+    let after = replica_with_role(&cluster, "leader").await?;
     ensure!((after.term, after.last_index) == (before.term, before.last_index + 1), "{before:?} became {after:?}");
     ensure!(sent < 3 * BYTES as u64, "{sent} bytes were sent to two followers");
     cluster.finish().await

@@ -392,7 +392,11 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
 async fn a_shard_hibernates_under_a_leader_of_each_build_and_wakes_for_a_write_or_an_election() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(Settings::default()).await? else { return Ok(()) };
+    // With the default timeouts, a node that pauses for half a second changes the term. As with them, a woken shard stays
+    // awake for longer than a leader lease and an election timeout together, so missing heartbeats cause an election.
+    let timeouts = ["election_timeout_min = \"2500ms\"", "election_timeout_max = \"3s\"", "hibernate_after = \"7s\""];
+    let settings = timeouts.into_iter().fold(Settings::default(), Settings::line);
+    let Some(mut mixed) = MixedCluster::start(settings).await? else { return Ok(()) };
     let shard = mixed.quiet_shard;
     for leader in NODES {
         mixed.lead_all(leader).await?;
