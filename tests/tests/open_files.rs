@@ -133,6 +133,14 @@ async fn an_administrator_gets_in_at_the_connection_limit_and_raises_it() -> Res
         let cluster = Cluster::start(settings.line("handshake_timeout = \"1h\"")).await?;
         let endpoints = cluster.endpoints();
         let node = cluster.node(1);
+        // A connection of the cluster's start that the node closed later would free a permit.
+        let admin = Admin::to(&node.address()).await?;
+        wait::until("the node to have only one client", limit(WITHIN), || async {
+            let open = admin.clone().node_status().await?.resources.context("no resources")?.client_connections;
+            ensure!(open == 1, "it has {open}");
+            Ok(())
+        })
+        .await?;
         // Connections that send nothing count too, and are not refused for lack of TLS.
         let leaked = futures::future::try_join_all((0..150).map(|_| TcpStream::connect(node.address()))).await?;
         wait::until("doctor to name the limit", limit(WITHIN), || async {
@@ -141,8 +149,6 @@ async fn an_administrator_gets_in_at_the_connection_limit_and_raises_it() -> Res
             Ok(())
         })
         .await?;
-        // These take the permits that the connections of the cluster's start have released since.
-        let more = futures::future::try_join_all((0..20).map(|_| TcpStream::connect(node.address()))).await?;
         expect(&endpoints, &["status"], 0).await?;
         expect(&endpoints, &["put", "key", "value"], 0).await?;
         if is_open {
@@ -157,7 +163,7 @@ async fn an_administrator_gets_in_at_the_connection_limit_and_raises_it() -> Res
             cluster.client().await?.get("key").await?.context("the key is missing").map(drop)
         })
         .await?;
-        drop((leaked, more));
+        drop((admin, leaked));
         cluster.finish().await?;
     }
     Ok(())
