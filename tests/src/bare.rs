@@ -8,8 +8,8 @@ use std::future::Future;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use h2::RecvStream;
-use h2::client::SendRequest;
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
 use kv_proto::errors::ServiceError;
 use kv_tier::HANG_TIMEOUT;
 use prost::Message;
@@ -51,17 +51,41 @@ impl Bare {
         if let Some(timeout) = grpc_timeout {
             request = request.header("grpc-timeout", timeout);
         }
-        let encoded = message.encode_to_vec();
-        let mut body = BytesMut::with_capacity(5 + encoded.len());
-        body.put_u8(0);
-        body.put_u32(u32::try_from(encoded.len())?);
-        body.extend_from_slice(&encoded);
+        let body = framed(message)?;
         let mut ready = within(self.requests.clone().ready()).await??;
         let (response, mut stream) = ready.send_request(request.body(())?, false)?;
         // A node that answers by the head alone, as if its time is over, may have ended the stream before; the answer tells.
         _ = stream.send_data(body.freeze(), true);
         Ok(within(response).await??)
     }
+
+    /// Sends all but the last byte of a message. The call stays open while its stream is kept.
+    pub async fn begin_message(
+        &mut self,
+        method: &str,
+        user_agent: &str,
+        message: &impl Message,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>)> {
+        let request = Request::post(format!("http://kv/{method}"))
+            .header("content-type", "application/grpc")
+            .header("user-agent", user_agent);
+        let mut body = framed(message)?;
+        body.truncate(body.len() - 1);
+        let mut ready = within(self.requests.clone().ready()).await??;
+        let (response, mut stream) = ready.send_request(request.body(())?, false)?;
+        stream.send_data(body.freeze(), false)?;
+        Ok((response, stream))
+    }
+}
+
+/// Encodes a message with its gRPC prefix.
+fn framed(message: &impl Message) -> Result<BytesMut> {
+    let encoded = message.encode_to_vec();
+    let mut body = BytesMut::with_capacity(5 + encoded.len());
+    body.put_u8(0);
+    body.put_u32(u32::try_from(encoded.len())?);
+    body.extend_from_slice(&encoded);
+    Ok(body)
 }
 
 /// The setting of a server that says how many bytes may be on their way to it over one stream (RFC 9113).

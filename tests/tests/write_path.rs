@@ -3,20 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use futures::future::select_all;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::{
     Consistency, GetRequest, ListRoutesRequest, PutRequest, ReadOptions, RequestHeader, ShardRoute, WrongNode,
 };
 use kv_proto::slot::Slot;
+use kv_tests::admin::Admin;
+use kv_tests::bare::{self, Bare};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::raw::{self, header, refusal};
+use kv_tests::settings::Settings;
 use kv_tests::wait;
-use kv_tier::{choose, limit};
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_written_is_read_back_in_every_way() -> Result<()> {
@@ -168,5 +172,48 @@ async fn a_follower_serves_stale_reads_itself() -> Result<()> {
         })
         .await?;
     }
+    cluster.finish().await
+}
+
+/// Exhausts a node's budget of 32 MiB for partly received messages, which stays full while the result is kept.
+async fn fill_receive_budget(address: &str, user_agent: &str) -> Result<impl Sized + use<>> {
+    let put = PutRequest { value: vec![0; 7 << 20].into(), ..Default::default() };
+    let mut connection = Bare::connect(address, 1 << 16).await?;
+    let (mut responses, mut streams) = (Vec::new(), Vec::new());
+    for _ in 0..6 {
+        let (response, stream) = connection.begin_message("kv.v1.KvService/Put", user_agent, &put).await?;
+        responses.push(response);
+        streams.push(stream);
+    }
+    let (first, _, others) = select_all(responses).await;
+    let ended = bare::ended(first?).await?;
+    ensure!(ended.as_ref().is_err_and(|error| error.to_string().contains("partly received")), "{ended:?}");
+    Ok((connection, streams, others))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_certificates_forwarded_requests_have_a_receive_budget_of_their_own() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().shards(1).line("request_bytes_max = \"16MiB\"")).await?;
+    wait::until("a large put through a follower while clients fill the leader's budget", HANG_TIMEOUT, || async {
+        let mut admin = cluster.admin().await?;
+        let shard = *admin.shard_ids("default").await?.first().context("no shard yet")?;
+        let leader_id = admin.leader(shard).await?;
+        let mut addresses = Vec::new();
+        for node in cluster.nodes() {
+            let is_leader = Admin::to(&node.address()).await?.node_status().await?.node_id == leader_id;
+            addresses.push((is_leader, node.address()));
+        }
+        addresses.sort();
+        let [(false, follower), _, (true, leader)] = &addresses[..] else { bail!("no node has id {leader_id}") };
+        let _stalled = fill_receive_budget(leader, "application").await?;
+        let header = asking(WrongNode::Forward);
+        let put = PutRequest { header, key: "large".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+        raw::kv(follower).await?.put(put).await?;
+        Ok(())
+    })
+    .await?;
+    let address = cluster.node(1).address();
+    let impostor = || async { fill_receive_budget(&address, "kv-node/1").await.map(drop) };
+    wait::until("a client that claims to be a node to be refused", HANG_TIMEOUT, impostor).await?;
     cluster.finish().await
 }

@@ -96,6 +96,13 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// Returns whether limits treat a request as another node's. Where no certificate is required, any client can claim
+    /// that, so the result must grant no permission and nothing unbounded.
+    #[must_use]
+    pub fn counts_as_node<B>(&self, request: &Request<B>) -> bool {
+        if self.is_asked { self.proven == Some(Holder::Node) } else { is_of_node(request) }
+    }
+
     /// Returns whether the connection crosses the network in plaintext.
     #[must_use]
     pub fn is_remote_plaintext(peer: Option<&Self>) -> bool {
@@ -268,14 +275,14 @@ impl ConnectionPermit {
 pub async fn admit(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let serves = peer.is_none_or(|peer| {
-        peer.permit.serves(|| if peer.is_asked { peer.proven == Some(Holder::Node) } else { is_of_node(&request) })
+        peer.permit.serves(|| peer.counts_as_node(&request))
             || (is_of_administrator(peer.proven.as_ref(), &request) && peer.permit.join_reserve())
             || ADMINISTRATIVE_RPC_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix))
     });
     if serves { next.run(request).await } else { Status::from(errors::overloaded("connections_max")).into_http() }
 }
 
-fn is_of_node(request: &Request) -> bool {
+fn is_of_node<B>(request: &Request<B>) -> bool {
     let agent = request.headers().get(USER_AGENT);
     request.uri().path().starts_with(NODE_RPC_PREFIX)
         || agent.is_some_and(|agent| agent.as_bytes().starts_with(NODE_AGENTS))

@@ -4,8 +4,8 @@
 //!
 //! Invariants:
 //! - a message is refused only if other messages alone exhaust the budget, so some message always completes;
-//! - small messages and the methods that only nodes call are never refused. A forwarded request is exempt only on a
-//!   connection with a node's certificate.
+//! - small messages and the methods that only nodes call are never refused. A forwarded request is exempt on a
+//!   connection with a node's certificate. In a cluster without certificates, it uses a budget apart from the clients'.
 //!
 //! Not here: the budget of decoded requests (`admission`); expanding compressed messages (`decompress`).
 

@@ -65,7 +65,10 @@ pub(super) struct Http2Server {
     connections: JoinSet<()>,
     closing: CancellationToken,
     pacer: Arc<Pacer>,
-    partial_messages: Arc<PartialMessages>,
+    client_messages: Arc<PartialMessages>,
+    /// The budget for nodes without a certificate. It is separate, because a refusal ends the stream that carries all
+    /// requests which a node forwards. It is limited, because a client can claim to be such a node.
+    node_messages: Arc<PartialMessages>,
 }
 
 impl Http2Server {
@@ -90,7 +93,8 @@ impl Http2Server {
             connections: JoinSet::new(),
             closing: CancellationToken::new(),
             pacer: Arc::new(Pacer::new(CONNECTIONS_PER_ROUND)),
-            partial_messages: PartialMessages::new(config.memory().requests),
+            client_messages: PartialMessages::new(config.memory().requests),
+            node_messages: PartialMessages::new(config.memory().requests),
         }
     }
 
@@ -119,7 +123,8 @@ impl Http2Server {
         let ping_interval =
             if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
         let routes = self.routes.clone();
-        let partial_messages = Arc::clone(&self.partial_messages);
+        let client_messages = Arc::clone(&self.client_messages);
+        let node_messages = Arc::clone(&self.node_messages);
         let is_starting = Arc::new(AtomicBool::new(is_paced));
         let awaits_request = Arc::clone(&is_starting);
         let receipts = Arc::new(Receipts::default());
@@ -140,8 +145,8 @@ impl Http2Server {
                 request.extensions_mut().insert(progress.clone());
             }
             let uri = request.uri().clone();
-            // A refusal would end the stream that carries all requests which the other node forwards.
-            let meter = |body| if is_node { Body::new(body) } else { Body::new(partial_messages.meter(uri, body)) };
+            let budget = if peer.counts_as_node(&request) { &node_messages } else { &client_messages };
+            let meter = |body| if is_node { Body::new(body) } else { Body::new(budget.meter(uri, body)) };
             routes.clone().call(request.map(meter))
         });
         let builder = self.builder.keep_alive_interval(ping_interval).clone();
