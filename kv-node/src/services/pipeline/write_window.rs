@@ -4,6 +4,9 @@
 //! time for useful work. The node therefore sends a window with its replies, and the client holds further writes back.
 //! As in TCP, the window shrinks by a factor on a refusal and grows with successes.
 //!
+//! Only a refusal on arrival shrinks it. A later one comes from flow control or from another node, and concerns one
+//! shard or class of writes, while the window would also hold back the stream's small writes to other shards.
+//!
 //! Not here: the decision to refuse (`admission`; kv-raft, `proposal_queue`); the fixed limits of a stream (`pipeline`).
 
 use std::time::Duration;
