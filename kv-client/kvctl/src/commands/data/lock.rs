@@ -133,8 +133,9 @@ impl Context {
                 let lost = "the lock was lost, and the command was terminated";
                 Err(match lock.renewal_error().filter(kv_client::Error::is_unauthenticated) {
                     Some(error) => error.read("renewal").at(lost),
-                    None => Failure::no("LOCK_LOST", lost)
-                        .advise("the cluster received no renewal within the --lease duration"),
+                    None => Failure::no("LOCK_LOST", lost).advise(
+                        "no renewal succeeded in time: if writes are slow, set --lease to 2.5 times the slowest write",
+                    ),
                 })
             }
         }
