@@ -3,7 +3,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     cxx_build::bridge("src/bridge.rs")
-        .files(["src/allocator.cc", "src/file_system.cc", "src/iterator.cc"])
+        .files(["src/allocator.cc", "src/directory_sync.cc", "src/file_system.cc", "src/iterator.cc"])
         .std("c++20")
         .flag("-isystem")
         .flag(&headers)
@@ -11,10 +11,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .opt_level(2)
         .compile("kv-env");
-    for file in
-        ["allocator.cc", "bridge.rs", "file_system.cc", "file_system.h", "iterator.cc", "iterator.h", "scheduler.h"]
-    {
-        println!("cargo:rerun-if-changed=src/{file}");
+    for entry in std::fs::read_dir("src")? {
+        let path = entry?.path();
+        if path.ends_with("bridge.rs") || path.extension().is_some_and(|extension| extension != "rs") {
+            println!("cargo:rerun-if-changed={}", path.display());
+        }
     }
     // For clang-tidy and editors.
     let flags =

@@ -103,6 +103,12 @@ impl BadDisk {
         self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: ".sst", skip: 0, times: u32::MAX }, delay)
     }
 
+    /// Makes a sync of RocksDB's directory hang for an hour, after `skip` others.
+    pub fn block_data_directory_sync(&self, skip: u32) -> Result<()> {
+        let rule = Rule { fault: Fault::Slow, part: "", suffix: "/data/data", skip, times: 1 };
+        self.arm_with_delay(rule, Duration::from_secs(3600))
+    }
+
     fn arm_with_delay(&self, rule: Rule, delay: Duration) -> Result<()> {
         self.disarm()?;
         let mut words = vec![0; PART_BYTES + SUFFIX_BYTES];

@@ -2,19 +2,22 @@
 //!
 //! Not here: disks that fail (bad_disks) or fill up (disk_full).
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kv_client::{Client, Keyspace};
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest,
 };
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
-use kv_tests::admin::patient;
+use kv_tests::admin::{Admin, patient};
 use kv_tests::bad_disk::BadDisk;
 use kv_tests::cluster::Cluster;
+use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::{raw, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
@@ -227,4 +230,72 @@ async fn on_slow_disks_leadership_is_transferred_in_one_election() -> Result<()>
     let after = nodes.leader().await?;
     ensure!((after.node_id, after.term) == (to_node_id, before.term + 1), "{before:?} became {after:?}");
     nodes.finish().await
+}
+
+fn table_files(directory: &Path) -> Result<BTreeSet<PathBuf>> {
+    let paths: BTreeSet<_> = std::fs::read_dir(directory)?.map(|file| Ok(file?.path())).collect::<Result<_>>()?;
+    Ok(paths.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect())
+}
+
+/// A single node that flushes often, with one key.
+struct FlushingNode {
+    node: NodeProcess,
+    disk: BadDisk,
+    client: Client,
+}
+
+impl FlushingNode {
+    async fn start(directory: &Path) -> Result<Self> {
+        let disk = BadDisk::new(&directory.join("disk"))?;
+        let mut node = NodeProcess::new(1, directory, &[])?;
+        node.configure(&["bootstrap = true", "default_shards = 1", "flush_interval = \"200ms\""].map(String::from))?;
+        node.preload(Some(disk.library()));
+        node.start().await?;
+        let client = Client::builder().endpoints([node.address()]).timeout(HANG_TIMEOUT).connect().await?;
+        wait::until("the default keyspace", HANG_TIMEOUT, || async { Ok(client.put("a", "1").await?) }).await?;
+        Ok(Self { node, disk, client })
+    }
+
+    /// Writes a second key until a flush hangs.
+    async fn await_blocked_sync(&self) -> Result<()> {
+        wait::until("a flush to sync the directory", HANG_TIMEOUT, || async {
+            self.client.put("b", "2").await?;
+            ensure!(self.disk.hits()? > 0, "the directory was not synced");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn count_keys(&self) -> Result<usize> {
+        Ok(self.client.scan().stream().try_collect::<Vec<_>>().await?.len())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directory_sync_of_a_flush_blocks_no_request() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut flushing = FlushingNode::start(directory.path()).await?;
+    // RocksDB requests two syncs per flush, and holds its mutex during the second.
+    flushing.disk.block_data_directory_sync(1)?;
+    flushing.await_blocked_sync().await?;
+    ensure!(flushing.count_keys().await? == 2, "the scan missed keys");
+    Admin::to(&flushing.node.address()).await?.node_status().await?;
+    flushing.node.kill().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_manifest_names_new_files_only_after_the_directory_sync() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut flushing = FlushingNode::start(directory.path()).await?;
+    flushing.disk.block_data_directory_sync(0)?;
+    let data = flushing.node.data_dir().join("data");
+    let older_files = table_files(&data)?;
+    flushing.await_blocked_sync().await?;
+    // A power cut would lose the directory entries that were not synced.
+    flushing.node.kill().await?;
+    table_files(&data)?.difference(&older_files).try_for_each(std::fs::remove_file)?;
+    flushing.node.start().await?;
+    ensure!(flushing.count_keys().await? == 2, "keys were lost");
+    ensure!(flushing.node.stop().await?.success(), "the node did not stop cleanly");
+    Ok(())
 }

@@ -5,7 +5,7 @@
 
 #![allow(unsafe_code, unreachable_pub, clippy::panic, reason = "in the code that cxx generates")]
 
-use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes};
+use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes, names_manifest};
 use crate::keys::StorageKeys;
 use crate::manifest::read_limit;
 
@@ -18,6 +18,7 @@ pub(crate) mod ffi {
         fn cipher_for_new_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
         fn cipher_of_file(keys: &StorageKeys, path: &[u8]) -> Result<Box<FileCipher>>;
         fn header_bytes(keys: &StorageKeys, path: &[u8]) -> Result<usize>;
+        fn names_manifest(path: &[u8]) -> bool;
         fn read_limit(cipher: &FileCipher, path: &[u8]) -> Result<u64>;
         fn header(self: &FileCipher) -> Vec<u8>;
         fn apply(self: &FileCipher, offset: u64, data: &mut [u8]) -> Result<()>;

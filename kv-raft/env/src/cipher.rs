@@ -88,6 +88,11 @@ pub(crate) fn is_manifest(path: &Path) -> bool {
     path.file_name().unwrap_or_default().as_bytes().starts_with(b"MANIFEST-")
 }
 
+/// [`is_manifest`] for C++.
+pub(crate) fn names_manifest(path: &[u8]) -> bool {
+    is_manifest(Path::new(OsStr::from_bytes(path)))
+}
+
 /// Returns the storage key that encrypts a file, or `None` for a plaintext file.
 pub(crate) fn key_of(keys: &StorageKeys, path: &Path) -> io::Result<Option<KeyId>> {
     Ok(Header::read(keys, path)?.map(|header| header.key_id))

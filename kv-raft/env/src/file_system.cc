@@ -14,6 +14,7 @@
 #include <stdexcept>
 
 #include "kv-env/src/bridge.rs.h"
+#include "kv-env/src/directory_sync.h"
 #include "rocksdb/env_encryption.h"
 
 namespace kv {
@@ -24,8 +25,6 @@ using rocksdb::IODebugContext;
 using rocksdb::IOOptions;
 using rocksdb::IOStatus;
 using rocksdb::Status;
-
-Bytes bytes(const std::string& text) { return {reinterpret_cast<const uint8_t*>(text.data()), text.size()}; }
 
 std::string text(Bytes data) { return {reinterpret_cast<const char*>(data.data()), data.size()}; }
 
@@ -99,7 +98,9 @@ IOStatus append_header(rocksdb::FSWritableFile& file, const rust::Vec<uint8_t>& 
 class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
  public:
   EncryptingFileSystem(rust::Box<StorageKeys> keys, std::shared_ptr<std::mutex> creating)
-      : FileSystemWrapper(Default()), keys_(std::move(keys)), creating_(std::move(creating)) {}
+      : FileSystemWrapper(with_deferred_directory_syncs(Default())),
+        keys_(std::move(keys)),
+        creating_(std::move(creating)) {}
 
   const char* Name() const override { return "EncryptingFileSystem"; }
 

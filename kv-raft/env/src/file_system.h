@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 #include <mutex>
+#include <string>
 
 #include "kv-env/src/scheduler.h"
 #include "rocksdb/file_system.h"
@@ -20,6 +21,8 @@ namespace kv {
 
 struct StorageKeys;
 using Bytes = rust::Slice<const uint8_t>;
+
+inline Bytes bytes(const std::string& text) { return {reinterpret_cast<const uint8_t*>(text.data()), text.size()}; }
 
 // An open file keeps its file system alive, because a file in memory refers to it.
 struct Reader {
