@@ -115,6 +115,18 @@ pub struct FollowerState {
     pub matched: u64,
     /// Entries behind the leader's last.
     pub lag: u64,
+    /// The approximate size of the committed entries that it lacks, as far as the leader's log still has them.
+    pub lag_bytes: u64,
+}
+
+/// A follower of an idle shard may lack this many bytes and still count as caught up.
+const LAG_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns whether a follower lacks too much data to become a voter or the leader, however few entries hold it. A distant
+/// follower of a busy shard always lacks some, so one second of the shard's traffic is allowed in addition.
+#[must_use]
+pub fn is_backlogged(lag_bytes: u64, shard_bytes_per_second: f64) -> bool {
+    lag_bytes.saturating_sub(LAG_BYTES_MAX) as f64 > shard_bytes_per_second
 }
 
 /// A replica's recent load, as exponential moving averages per second with a time constant of one minute.

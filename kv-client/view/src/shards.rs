@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn the_lag_of_a_dead_replica_that_the_leader_never_heard_is_unknown() {
         let lags = |role: &str, matched_index| {
-            let followers = vec![ReplicaLag { replica_id: 2, matched_index, lag: 28 - matched_index }];
+            let followers = vec![ReplicaLag { replica_id: 2, matched_index, lag: 28 - matched_index, lag_bytes: 0 }];
             let leader = ReplicaStatus { replica_id: 1, role: "leader".into(), followers, ..Default::default() };
             let other = ReplicaStatus { replica_id: 2, role: role.into(), ..Default::default() };
             let listing = ShardListing { replicas: vec![leader, other], ..Default::default() };

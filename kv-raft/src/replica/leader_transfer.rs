@@ -18,6 +18,7 @@ use kv_proto::pb::raft::v1::FrameKind;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::timeout;
 
+use super::membership::is_lagging;
 use super::{MembershipError, Replica};
 use crate::failpoint;
 use crate::timing::sync_allowance;
@@ -118,7 +119,7 @@ impl Replica {
         let is_voter = |replica: ReplicaId| status.voters.iter().any(|(voter, _)| *voter == replica);
         let fit = status.followers.iter().filter(|follower| {
             is_voter(follower.replica)
-                && follower.lag <= TRANSFER_LAG_MAX
+                && !is_lagging(&status, follower, TRANSFER_LAG_MAX)
                 && self.context.transport.has_room(follower.node)
                 && !self.context.transport.is_clock_off(follower.node)
         });

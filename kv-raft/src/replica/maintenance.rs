@@ -48,9 +48,11 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     let mut ticks = ticks::interval(FLUSH_POLL_INTERVAL.min(shared.timing.flush_interval));
     let mut flushed_at = Instant::now();
     let mut flushed_bytes = 0;
+    // Entries that were in the log at the last flush, but not yet applied, need another one.
+    let mut has_leftovers = false;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
-        let due = flushed_at.elapsed() >= shared.timing.flush_interval && written > 0;
+        let due = flushed_at.elapsed() >= shared.timing.flush_interval && (written > 0 || has_leftovers);
         if !due && written < shared.timing.flush_log_bytes {
             continue;
         }
@@ -60,7 +62,12 @@ pub(super) async fn flush(shared: Arc<Shared>) {
             return;
         }
         flushed_at = Instant::now();
+        has_leftovers = shared.replicas().iter().any(|replica| has_unflushed_entries(replica));
     }
+}
+
+fn has_unflushed_entries(replica: &Replica) -> bool {
+    replica.log.bounds().last_log_id.is_some_and(|last| last.index > replica.durable.load(Ordering::Acquire))
 }
 
 /// Makes the applied data durable and notifies openraft, so that the logs can be purged.

@@ -15,7 +15,7 @@ use openraft::raft::ClientWriteResponse;
 
 use super::{MembershipError, ReadError, Replica};
 use crate::failpoint;
-use crate::types::{Member, ReplicaState, ShardRaft};
+use crate::types::{FollowerState, Member, ReplicaState, ShardRaft, is_backlogged};
 
 /// The maximum lag, in entries, for promotion to voter. Such a learner catches up within the time of a request.
 const PROMOTE_LAG_MAX: u64 = 1000;
@@ -86,7 +86,7 @@ impl Replica {
         self.touch_and_wake();
         let index = self.quorum_round().await.map_err(from_read)?;
         self.wait_applied(index).await.map_err(from_read)?;
-        Ok(self.status())
+        Ok(self.standing())
     }
 
     pub(super) fn check_target(
@@ -105,7 +105,7 @@ impl Replica {
         if !self.context.transport.alive(follower.node) {
             return Err(MembershipError::NotAlive { replica, node: follower.node });
         }
-        if follower.lag > lag_max {
+        if is_lagging(status, follower, lag_max) {
             return Err(MembershipError::Lagging { replica, lag: follower.lag });
         }
         Ok(())
@@ -131,6 +131,11 @@ impl Replica {
             }
         }
     }
+}
+
+/// Returns whether a follower lacks more than `entries_max` entries, or too many bytes.
+pub(super) fn is_lagging(status: &ReplicaState, follower: &FollowerState, entries_max: u64) -> bool {
+    follower.lag > entries_max || is_backlogged(follower.lag_bytes, status.load.map_or(0.0, |load| load.bytes))
 }
 
 fn members(status: &ReplicaState) -> impl Iterator<Item = (ReplicaId, NodeId)> + '_ {

@@ -50,13 +50,13 @@ mod retention;
 
 mod membership;
 
+mod status;
+
 mod quorum;
 
 mod load;
 
 mod checks;
-
-mod status;
 
 mod errors;
 

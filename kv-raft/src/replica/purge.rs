@@ -77,7 +77,7 @@ struct RetentionNeed {
 }
 
 impl PurgeCandidates {
-    /// Marks a shard for examination after its durable index has advanced.
+    /// Marks a shard for examination, as after its durable index has advanced.
     pub(super) fn add(&self, shard: ShardId) {
         self.0.lock().entry(shard).or_default();
     }
@@ -88,13 +88,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = ticks::interval(POLL_INTERVAL.min(shared.timing.flush_interval));
     let disk_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.total);
     let room = shared.log.memory_budget().unwrap_or_else(|| disk_bytes() / DISK_SHARE);
+    let mut had_room = true;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
+        let has_room = shared.transport.has_room(shared.transport.node());
+        if std::mem::replace(&mut had_room, has_room) && !has_room {
+            // The normal size has just shrunk.
+            shared.replicas().iter().for_each(|replica| shared.surplus.add(replica.shard));
+        }
         let kept = shared.timing.log_bytes_kept;
-        let (kept, room) = if shared.transport.has_room(shared.transport.node()) {
-            (kept, room)
-        } else {
-            (kept.min(LOW_DISK_BYTES_KEPT), kept.min(room))
-        };
+        let (kept, room) = if has_room { (kept, room) } else { (kept.min(LOW_DISK_BYTES_KEPT), kept.min(room)) };
         poll(&shared, kept, room).await;
     }
 }
@@ -203,9 +205,7 @@ impl Replica {
     }
 
     fn is_worth_purging(&self, first: u64, end: u64) -> bool {
-        let bytes_from = |index: u64| self.context.log.bytes_after(self.shard, index.saturating_sub(1));
-        // Entries may be appended between the two measurements.
-        let bytes = || bytes_from(first).saturating_sub(bytes_from(end));
+        let bytes = || self.log_bytes_between(first.saturating_sub(1), end.saturating_sub(1));
         end > first && (end - first >= PURGE_ENTRIES_MIN || bytes() >= PURGE_BYTES_MIN)
     }
 

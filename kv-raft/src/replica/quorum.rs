@@ -128,8 +128,7 @@ impl Replica {
         let has_asked = is_awake && self.asks_for() >= quorum_timeout;
         // While the shard sends no heartbeats, node liveness substitutes for the voters' responses.
         let membership = metrics.membership_config.membership();
-        let is_heard =
-            |voter| membership.get_node(&voter).is_some_and(|at| self.is_heard(NodeId(at.node), quorum_timeout));
+        let is_heard = |voter| node_of(membership, voter).is_some_and(|node| self.is_heard(node, quorum_timeout));
         has_asked || !has_majority(membership, is_heard)
     }
 

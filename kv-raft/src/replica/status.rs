@@ -11,6 +11,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
 use super::Replica;
+use super::quorum::node_of;
 use crate::types::{FollowerState, LeaderInfo, Membership, ReplicaState, Role, ShardRaft, Vote};
 
 /// Returns openraft's current leader if it is a member and a majority granted its vote. The vote alone is not enough,
@@ -22,7 +23,7 @@ pub(super) fn leader(current: Option<u64>, vote: &Vote, membership: &Membership)
 }
 
 impl Replica {
-    /// Returns the replica's status. Blocking: RocksDB holds the mutex of the size estimate while it syncs its directory.
+    /// Returns the replica's status. The size estimate may read index blocks from disk.
     #[must_use]
     pub fn status(&self) -> ReplicaState {
         // Raft cannot publish its metrics while they are borrowed, so the estimate must not wait under that borrow.
@@ -43,13 +44,15 @@ impl Replica {
         let membership = metrics.membership_config.membership();
         let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index);
         let last = metrics.last_log_index.unwrap_or(0);
-        let node = |replica: &u64| NodeId(membership.get_node(replica).map_or(0, |member| member.node));
+        let node = |replica: &u64| node_of(membership, *replica).unwrap_or(NodeId(0));
         let named = |replica: u64| (ReplicaId(replica), node(&replica));
+        let committed = index(&metrics.local_committed).max(index(&metrics.cluster_committed).min(last));
         let followers = metrics.replication.iter().flatten().filter(|(replica, _)| **replica != self.replica.0);
         let followers = followers.map(|(replica, matched)| {
             let matched = index(matched);
             let replica = ReplicaId(*replica);
-            FollowerState { replica, node: node(&replica.0), matched, lag: last.saturating_sub(matched) }
+            let lag_bytes = self.log_bytes_between(matched, committed);
+            FollowerState { replica, node: node(&replica.0), matched, lag: last.saturating_sub(matched), lag_bytes }
         });
         ReplicaState {
             shard: self.shard,
@@ -60,7 +63,7 @@ impl Replica {
             term: metrics.current_term,
             leader: leader(metrics.current_leader, &metrics.vote, membership),
             last,
-            committed: index(&metrics.local_committed).max(index(&metrics.cluster_committed).min(last)),
+            committed,
             applied: index(&metrics.last_applied),
             durable: self.durable.load(Ordering::Acquire),
             purged: index(&metrics.purged),
@@ -80,6 +83,13 @@ impl Replica {
                 (transaction, Duration::from_millis(age))
             }),
         }
+    }
+
+    /// Returns the approximate size of the entries after `from`, up to and including `to`.
+    pub(super) fn log_bytes_between(&self, from: u64, to: u64) -> u64 {
+        let bytes_after = |index| self.context.log.bytes_after(self.shard, index);
+        // Entries may be appended between the two measurements.
+        if from < to { bytes_after(from).saturating_sub(bytes_after(to)) } else { 0 }
     }
 }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::support::{Cluster, SHARD, awake, eventually, put};
+use crate::support::{Cluster, SHARD, awake, eventually, put, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
-use kv_raft::replica::Replica;
+use kv_raft::replica::{DiskSpace, MembershipError, Replica};
 use kv_raft::timing::Timing;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -92,6 +92,49 @@ async fn one_snapshot_is_enough_however_much_is_written_while_it_is_on_its_way()
     eventually("what was held to be purged", || (purged(&leader) + 2_000 > leader.status().last).then_some(())).await;
     drop(load);
     cluster.converged().await;
+    drop(leader);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_lacks_few_but_large_entries_is_not_promoted() {
+    let mut cluster = Cluster::start(3, stable()).await;
+    let value = random(1 << 20, 0);
+    for _ in 0..8 {
+        cluster.put("large", &value).await;
+    }
+    let leader = cluster.leader().await;
+    // The node is alive but has no replica yet, so the learner receives nothing.
+    cluster.start_node(NodeId(4)).await;
+    let transport = &cluster.nodes[&NodeId(leader.replica().0)].transport;
+    eventually("the new node to be heard", || transport.alive(NodeId(4)).then_some(())).await;
+    leader.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
+    let voters = [1, 2, 3, 4].map(ReplicaId);
+    let refused = leader.change_voters(voters.into()).await;
+    assert!(matches!(refused, Err(MembershipError::Lagging { .. })), "{refused:?}");
+
+    cluster.start_replica(NodeId(4), ReplicaId(4), None).await;
+    eventually("the learner to catch up", || (lag(&leader, ReplicaId(4)) == 0).then_some(())).await;
+    leader.change_voters(voters.into()).await.unwrap();
+    drop(leader);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_of_an_idle_shard_shrinks_when_the_disk_runs_low() {
+    let timing = Timing { log_entries_kept: 1000, log_bytes_kept: 64 << 20, ..forgetful() };
+    let cluster = Cluster::start(1, timing.clone()).await;
+    let value = random(1 << 20, 0);
+    for _ in 0..4 {
+        cluster.put("large", &value).await;
+    }
+    let leader = cluster.leader().await;
+    eventually("a flush", || (leader.status().durable == leader.status().last).then_some(())).await;
+    // Time for the purge to find nothing to do. The test also passes if it takes longer.
+    tokio::time::sleep(timing.flush_interval * 4).await;
+    assert_eq!(purged(&leader), 0);
+    cluster.nodes[&NodeId(1)].context.set_room(DiskSpace::Low);
+    eventually("a purge", || (purged(&leader) > 0).then_some(())).await;
     drop(leader);
     cluster.stop_all().await;
 }

@@ -76,7 +76,7 @@ fn shard(id: u64, leader: u64) -> ShardListing {
 }
 
 fn followers(leader: u64) -> Vec<ReplicaLag> {
-    let lag = |replica_id| ReplicaLag { replica_id, matched_index: 50_000, lag: 0 };
+    let lag = |replica_id| ReplicaLag { replica_id, matched_index: 50_000, lag: 0, lag_bytes: 0 };
     (1..=3).filter(|id| *id != leader).map(lag).collect()
 }
 

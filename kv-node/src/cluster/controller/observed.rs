@@ -11,6 +11,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus};
+use kv_raft::types::is_backlogged;
 
 use super::downtime::Downtimes;
 
@@ -37,6 +38,8 @@ pub struct Group {
     pub last: u64,
     /// Each follower's last durable log index, by replica id.
     pub matched: BTreeMap<u64, u64>,
+    /// The followers that lack much data, however few entries hold it.
+    pub backlogged: BTreeSet<u64>,
     /// The version of the shard's key range.
     pub range_epoch: u64,
     /// The encoded end key of the shard's range.
@@ -167,6 +170,8 @@ impl Observed {
         if replica.role != "leader" || replica.no_quorum || replica.term < known {
             return;
         }
+        let traffic = replica.load.as_ref().map_or(0.0, |load| load.bytes);
+        let backlogged = replica.followers.iter().filter(|lag| is_backlogged(lag.lag_bytes, traffic));
         let group = Group {
             leader_node: node,
             leader: replica.replica_id,
@@ -175,6 +180,7 @@ impl Observed {
             learners: replica.learner_replica_ids.iter().copied().collect(),
             last: replica.last_index,
             matched: replica.followers.iter().map(|lag| (lag.replica_id, lag.matched_index)).collect(),
+            backlogged: backlogged.map(|lag| lag.replica_id).collect(),
             range_epoch: replica.range_epoch,
             range_end: replica.range_end.clone(),
             frozen: replica.frozen,
@@ -215,7 +221,8 @@ impl Group {
     #[must_use]
     pub fn caught_up(&self, replica: u64) -> bool {
         let matched = self.matched.get(&replica).copied().unwrap_or(0);
-        replica == self.leader || (matched > 0 && matched + CAUGHT_UP_ENTRIES >= self.last)
+        let is_near = matched > 0 && matched + CAUGHT_UP_ENTRIES >= self.last;
+        replica == self.leader || (is_near && !self.backlogged.contains(&replica))
     }
 
     /// How much of the leader's log a replica has, 0 to 100.
@@ -228,6 +235,8 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::{ReplicaLag, ReplicaLoad};
+
     use super::*;
 
     fn leader(node_id: u64, term: u64, no_quorum: bool) -> (u64, NodeStatus) {
@@ -254,6 +263,22 @@ mod tests {
         let sizes = status(3, 4096).sizes();
         assert_eq!(status(3, 0).with_sizes(&sizes).bytes, BTreeMap::from([(7, 4096)]));
         assert_eq!(status(4, 0).with_sizes(&sizes).bytes, BTreeMap::new(), "it was cut, and would be cut again");
+    }
+
+    #[test]
+    fn a_follower_that_lacks_few_but_large_entries_has_not_caught_up() {
+        let caught_up = |lag_bytes, bytes_per_second| {
+            let (node, mut status) = leader(1, 1, false);
+            for replica in &mut status.replicas {
+                replica.last_index = 100;
+                replica.followers = vec![ReplicaLag { replica_id: 2, matched_index: 50, lag: 50, lag_bytes }];
+                replica.load = Some(ReplicaLoad { bytes: bytes_per_second, ..ReplicaLoad::default() });
+            }
+            Observed::new(0, &BTreeMap::from([(node, status)])).groups[&7].caught_up(2)
+        };
+        assert!(caught_up(1 << 20, 0.0));
+        assert!(!caught_up(50 << 20, 0.0));
+        assert!(caught_up(50 << 20, 100e6), "that is half a second of this shard's traffic");
     }
 
     fn believed(answers: impl IntoIterator<Item = (u64, NodeStatus)>) -> Option<u64> {

@@ -32,6 +32,7 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         replica_id: follower.replica.0,
         matched_index: follower.matched,
         lag: follower.lag,
+        lag_bytes: follower.lag_bytes,
     };
     let oldest_lock = |(lock, age): &(UnresolvedTransaction, Duration)| OldestLock {
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),

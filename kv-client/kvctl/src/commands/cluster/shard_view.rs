@@ -236,7 +236,7 @@ mod tests {
         };
         let mut leader = status(1, "leader");
         leader.followers = [(2, 0), (3, 900), (4, 12)]
-            .map(|(replica_id, lag)| ReplicaLag { replica_id, matched_index: 1200 - lag, lag })
+            .map(|(replica_id, lag)| ReplicaLag { replica_id, matched_index: 1200 - lag, lag, lag_bytes: 0 })
             .into();
         let replicas = vec![leader, status(2, "follower"), status(3, "down"), status(4, "learner")];
         ShardListing { shard: Some(shard), keyspace: "default".into(), replicas }
