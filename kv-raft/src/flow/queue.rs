@@ -2,7 +2,8 @@
 //!
 //! Every writer gets an equal share of the bytes. A write is ordered by its virtual finish time: the bytes that its
 //! writer will have written with it. A writer that was quiet starts at the current virtual time, so its small write
-//! overtakes all large ones and takes the tokens that they are saving up.
+//! overtakes all large ones and takes the tokens that they are saving up. The retry of a write that was not admitted
+//! keeps the write's place, so it cannot starve.
 //!
 //! Invariants: admitted bytes never exceed the tokens earned; the queue and its table of writers are bounded.
 //!
@@ -28,12 +29,25 @@ pub(crate) struct Ticket {
     arrival: u64,
 }
 
+/// How much a writer has written, in virtual time.
+#[derive(Default)]
+struct Share {
+    /// The finish time of its last write.
+    finish: u64,
+    /// Whether a write was removed since, so that the next one may start before the current virtual time.
+    is_retrying: bool,
+}
+
+struct Waiting<W, T> {
+    writer: W,
+    bytes: u64,
+    item: T,
+}
+
 /// The writes that wait for one rate. `W` identifies a writer, and `T` belongs to one write.
 pub(crate) struct FairQueue<W, T> {
-    /// The size and the item of each waiting write.
-    waiting: BTreeMap<Ticket, (u64, T)>,
-    /// The virtual finish time of each writer's last write.
-    finishes: BTreeMap<W, u64>,
+    waiting: BTreeMap<Ticket, Waiting<W, T>>,
+    shares: BTreeMap<W, Share>,
     /// The highest virtual start time of an admitted write.
     virtual_time: u64,
     arrivals: u64,
@@ -43,30 +57,35 @@ pub(crate) struct FairQueue<W, T> {
     is_saving: bool,
 }
 
-impl<W: Ord, T> FairQueue<W, T> {
+impl<W: Copy + Ord, T> FairQueue<W, T> {
     pub(crate) fn new(now: Instant) -> Self {
-        let (waiting, finishes) = Default::default();
-        Self { waiting, finishes, virtual_time: 0, arrivals: 0, tokens: 0, refilled: now, is_saving: false }
+        let (waiting, shares) = Default::default();
+        Self { waiting, shares, virtual_time: 0, arrivals: 0, tokens: 0, refilled: now, is_saving: false }
     }
 
     pub(crate) fn push(&mut self, writer: W, bytes: u64, item: T) -> Ticket {
-        if self.finishes.len() >= WRITERS_MAX {
-            self.finishes.clear();
+        if self.shares.len() >= WRITERS_MAX {
+            self.shares.clear();
         }
-        let finish = self.finishes.entry(writer).or_default();
-        *finish = (*finish).max(self.virtual_time) + bytes;
+        let share = self.shares.entry(writer).or_default();
+        let start = if share.is_retrying { share.finish } else { share.finish.max(self.virtual_time) };
+        *share = Share { finish: start + bytes, is_retrying: false };
         self.arrivals += 1;
-        let ticket = Ticket { finish: *finish, arrival: self.arrivals };
-        self.waiting.insert(ticket, (bytes, item));
-        if self.waiting.len() > WAITING_MAX {
-            self.waiting.pop_last();
+        let ticket = Ticket { finish: share.finish, arrival: self.arrivals };
+        self.waiting.insert(ticket, Waiting { writer, bytes, item });
+        if let Some((last, _)) = self.waiting.last_key_value().filter(|_| self.waiting.len() > WAITING_MAX) {
+            self.cancel(*last);
         }
         ticket
     }
 
-    /// Removes a write unless it was admitted. The tokens that were saved for it remain for its retry.
+    /// Removes a write unless it was admitted. Its place and the tokens that were saved for it remain for its retry.
     pub(crate) fn cancel(&mut self, ticket: Ticket) {
-        self.waiting.remove(&ticket);
+        if let Some(Waiting { writer, bytes, .. }) = self.waiting.remove(&ticket)
+            && let Some(share) = self.shares.get_mut(&writer)
+        {
+            *share = Share { finish: share.finish.saturating_sub(bytes), is_retrying: true };
+        }
     }
 
     /// Earns the tokens since the last call, and passes each write that they cover to `admit`.
@@ -79,15 +98,15 @@ impl<W: Ord, T> FairQueue<W, T> {
         }
         let tokens_max = if self.is_saving { u64::MAX } else { earned_in(BURST).max(self.tokens) };
         self.tokens = self.tokens.saturating_add(earned).min(tokens_max);
-        while let Some(next) = self.waiting.first_entry().filter(|next| next.get().0 <= self.tokens) {
-            let (ticket, (bytes, item)) = next.remove_entry();
+        while let Some(next) = self.waiting.first_entry().filter(|next| next.get().bytes <= self.tokens) {
+            let (ticket, Waiting { bytes, item, .. }) = next.remove_entry();
             self.tokens -= bytes;
             self.virtual_time = self.virtual_time.max(ticket.finish - bytes);
             admit(item);
         }
         self.is_saving = !self.waiting.is_empty();
         if !self.is_saving {
-            self.finishes.clear();
+            self.shares.clear();
         }
     }
 
@@ -98,7 +117,7 @@ impl<W: Ord, T> FairQueue<W, T> {
     /// Removes all waiting writes.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<W, T> {
         self.is_saving = false;
-        std::mem::take(&mut self.waiting).into_values().map(|(_, item)| item)
+        std::mem::take(&mut self.waiting).into_values().map(|waiting| waiting.item)
     }
 }
 
@@ -172,6 +191,24 @@ mod tests {
             is_admitted
         };
         assert!(matches!((1..10).find(is_admitted), Some(4 | 5)));
+    }
+
+    #[test]
+    fn a_large_write_gets_its_share_beside_busy_small_writers_although_each_attempt_times_out() {
+        let mut clocked = Clocked::new();
+        (1..=9).for_each(|writer| (0..32).for_each(|_| _ = clocked.queue.push(writer, 1 << 10, writer)));
+        // Each attempt lasts two seconds. A tenth of the rate gives the write ten.
+        let is_admitted = |_: &u32| {
+            let ticket = clocked.queue.push(0, MIB, 0);
+            let is_admitted = (0..200).any(|_| {
+                let admitted = clocked.tick();
+                admitted.iter().for_each(|writer| _ = clocked.queue.push(*writer, 1 << 10, *writer));
+                admitted.contains(&0)
+            });
+            clocked.queue.cancel(ticket);
+            is_admitted
+        };
+        assert!(matches!((1..50).find(is_admitted), Some(5 | 6)));
     }
 
     #[test]
