@@ -42,7 +42,8 @@ const RESERVED_BYTES: u64 = MESSAGE_BYTES_MAX as u64;
 pub enum DiskUse {
     /// It deletes keys or pins a snapshot, and needs space only for its log entry.
     Frees,
-    /// It deletes keys whose values are kept as old versions, and so need their space twice until a compaction.
+    /// It deletes keys whose values are kept as old versions, or changes their expiry. The values need their space twice
+    /// until a compaction.
     CopiesToHistory,
     /// It stores values.
     Adds,

@@ -31,12 +31,13 @@ const ORPHANED_BYTES_MIN: u64 = 1 << 20;
 pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let passes = async {
         let mut schedule = Schedule::default();
-        let mut was_full = false;
+        // Unknown, because this job may have been restarted.
+        let mut was_full = None;
         let mut should_flush = false;
         loop {
             ticks::sleep(POLL_INTERVAL).await;
             let is_full = shared.is_read_only() && !shared.config.is_in_memory() && !cfg!(kv_sim);
-            if is_full != std::mem::replace(&mut was_full, is_full) {
+            if was_full.replace(is_full) != Some(is_full) {
                 pause_automatic_compactions(&shared, is_full).await;
                 should_flush = is_full;
             }
@@ -107,9 +108,11 @@ async fn shrink_log(shared: &Arc<NodeShared>, should_flush: bool) {
     }
 }
 
-/// Returns the free disk space at which a compaction gives up. It leaves room for the deletions that go on meanwhile.
+/// Returns the free disk space at which a compaction gives up. It leaves room for the deletions that go on meanwhile,
+/// but gets at least half of the free space, because deletions free nothing without it. Blocking.
 fn compaction_free_min(shared: &NodeShared) -> u64 {
-    2 * floor(shared.disk_free_min())
+    let free = node_space(shared).map_or(u64::MAX, |space| space.free);
+    (2 * floor(shared.disk_free_min())).min(free / 2)
 }
 
 async fn has_orphans(shared: &NodeShared) -> bool {
@@ -117,21 +120,24 @@ async fn has_orphans(shared: &NodeShared) -> bool {
     spawn_blocking(move || data.orphaned_bytes()).await.is_ok_and(|bytes| bytes >= ORPHANED_BYTES_MIN)
 }
 
-async fn compact_orphans(shared: &NodeShared) {
-    let data = shared.host.context().data().clone();
-    let free_min = compaction_free_min(shared);
-    if let Ok(Err(error)) = spawn_blocking(move || data.compact_orphaned(free_min)).await {
+async fn compact_orphans(shared: &Arc<NodeShared>) {
+    let node = Arc::clone(shared);
+    let compact = move || node.host.context().data().compact_orphaned(compaction_free_min(&node));
+    if let Ok(Err(error)) = spawn_blocking(compact).await {
         tracing::debug!(%error, "the rows of deleted replicas were not compacted");
     }
 }
 
-async fn compact(shared: &NodeShared, schedule: &mut Schedule, due: Vec<ShardId>) {
+async fn compact(shared: &Arc<NodeShared>, schedule: &mut Schedule, due: Vec<ShardId>) {
     let start = Instant::now();
     // A memory node reserves the space for compactions. The simulation allows no thread that would watch the disk.
-    let free_min = (!shared.config.is_in_memory() && !cfg!(kv_sim)).then(|| compaction_free_min(shared));
+    let is_guarded = !shared.config.is_in_memory() && !cfg!(kv_sim);
     for shard in due {
-        let data = shared.host.context().data().clone();
-        match spawn_blocking(move || data.compact_while_free(shard, free_min)).await {
+        let node = Arc::clone(shared);
+        let compact = move || {
+            node.host.context().data().compact_while_free(shard, is_guarded.then(|| compaction_free_min(&node)))
+        };
+        match spawn_blocking(compact).await {
             Ok(Ok((churn, true))) => schedule.note_compacted(shard, churn, Instant::now()),
             Ok(Ok((churn, false))) => {
                 if schedule.note_aborted(shard, churn, Instant::now()) {

@@ -125,6 +125,8 @@ struct Inner {
     flushing: Mutex<()>,
     /// Held during a compaction on demand, which closing the engine waits for.
     compacting: Mutex<()>,
+    /// Whether RocksDB's own compactions of the large tables are switched off.
+    compactions_paused: Mutex<bool>,
     /// Drains the write buffers of all replicas.
     background: background::Thread,
     /// Held while a background drain is queued or running. Closed when the engine closes.
@@ -165,6 +167,7 @@ impl ValidatedDataDir {
             roster: Mutex::new(()),
             flushing: Mutex::new(()),
             compacting: Mutex::new(()),
+            compactions_paused: Mutex::new(false),
             background,
             writing_out: Arc::new(tokio::sync::Semaphore::new(1)),
         }));

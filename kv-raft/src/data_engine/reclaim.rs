@@ -66,6 +66,10 @@ impl DataEngine {
     /// Stops or resumes RocksDB's own compactions of the large tables. They cannot be aborted, so on a nearly full disk
     /// they would use up the last space. One that is running continues. Blocking.
     pub fn pause_automatic_compactions(&self, is_paused: bool) {
+        let mut was_paused = self.0.compactions_paused.lock();
+        if std::mem::replace(&mut *was_paused, is_paused) == is_paused {
+            return;
+        }
         for part in COMPACTED {
             self.set_option(part.table(), "disable_auto_compactions", &is_paused.to_string());
         }

@@ -1,0 +1,264 @@
+//! The reserve of a full disk serves deletions, backups and administration, and the space of deleted data returns.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kv_client::{Client, Keyspace, Reply};
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::{DeleteRequest, RequestHeader};
+use kv_tests::admin::Admin;
+use kv_tests::cluster::Cluster;
+use kv_tests::disk::SmallDisk;
+use kv_tests::kvctl::expect;
+use kv_tests::node::NodeProcess;
+use kv_tests::raw::{self, header};
+use kv_tests::settings::Settings;
+use kv_tests::{logs, wait};
+use kv_tier::HANG_TIMEOUT;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
+use tokio::net::TcpStream;
+
+use super::{FREE_MIN, Nodes, WITHIN, lone_node, put, served};
+
+/// Runs a kvctl command that must succeed.
+async fn run(endpoints: &[String], line: &str) -> Result<()> {
+    expect(endpoints, &line.split(' ').collect::<Vec<_>>(), 0).await.map(drop)
+}
+
+/// Writes `old/0`, `old/1` and so on, each with a megabyte that does not compress.
+async fn write_megabytes(keyspace: &Keyspace, count: usize) -> Result<()> {
+    let mut random = SmallRng::seed_from_u64(kv_tier::seed());
+    let value: Vec<u8> = (0..1_000_000).map(|_| random.random()).collect();
+    for number in 0..count {
+        keyspace.put(format!("old/{number}"), value.clone()).timeout(HANG_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+async fn await_read_only(node: &NodeProcess) -> Result<()> {
+    wait::until("the node to be read-only", WITHIN, || async {
+        ensure!(Admin::to(&node.address()).await?.node_status().await?.read_only, "the node is writable");
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until a node refuses a put, and returns the error's text.
+async fn refusal(node: &NodeProcess) -> Result<String> {
+    await_read_only(node).await?;
+    wait::until("writes to be refused", WITHIN, || async {
+        let refused = raw::refusal(raw::kv(&node.address()).await?.put(put(0, 1)).await)?;
+        ensure!(refused.reason() == "READ_ONLY", "{refused:?}");
+        Ok(refused.to_string())
+    })
+    .await
+}
+
+fn directory_bytes(directory: &Path) -> Result<u64> {
+    std::fs::read_dir(directory)?.map(|file| Ok(file?.metadata()?.len())).sum()
+}
+
+/// Only some 17 MiB more make the node writable.
+const JUST_BELOW_MINIMUM_MIB: u64 = 95;
+/// The node stays read-only even if its whole log and a few values are freed.
+const FAR_BELOW_MINIMUM_MIB: u64 = 80;
+
+/// Leaves about `free_mib` on each disk, with a short log and no files beyond `megabytes` of values, and waits until
+/// the nodes are read-only.
+async fn fill_to_reserve(nodes: &[NodeProcess], disks: &[SmallDisk], megabytes: u64, free_mib: u64) -> Result<()> {
+    for (node, disk) in nodes.iter().zip(disks) {
+        let sizes = || -> Result<_> {
+            Ok((directory_bytes(&node.data_dir().join("log"))?, directory_bytes(&node.data_dir().join("data"))?))
+        };
+        wait::until("a full node to flush its data and shrink its log", WITHIN, || async {
+            let (log, data) = sizes()?;
+            let status = Admin::to(&node.address()).await?.node_status().await?;
+            if !(free_mib - 2..free_mib + 2).contains(&(status.disk_free_bytes >> 20)) {
+                disk.leave(free_mib)?;
+                anyhow::bail!("{} bytes were free", status.disk_free_bytes);
+            }
+            ensure!(status.read_only, "the node is writable");
+            ensure!(log <= 17 << 20, "the log has {log} bytes");
+            ensure!((megabytes..megabytes + 4).contains(&(data / 1_000_000)), "the data has {data} bytes");
+            ensure!(sizes()? == (log, data), "the files are changing");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_disks_accept_deletions_backups_and_administration_and_become_writable_again() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let Some(nodes) = Nodes::start(folder.path()).await? else { return Ok(()) };
+    let endpoints: Vec<_> = nodes.nodes.iter().map(NodeProcess::address).collect();
+    run(&endpoints, "keyspace create logs --range --split old/2 --replicas 3").await?;
+    let client = nodes.client().await?;
+    let logs = client.keyspace("logs");
+    write_megabytes(&logs, 30).await?;
+    let lease = logs.lease(Duration::from_secs(600)).await?;
+    logs.batch().put_leased("leased", "x", &lease).put("expiring", "x").await?;
+    fill_to_reserve(&nodes.nodes, &nodes.disks, 30, FAR_BELOW_MINIMUM_MIB).await?;
+    for node in &nodes.nodes {
+        refusal(node).await?;
+    }
+
+    let files = folder.path().display();
+    // A snapshot of the large keyspace would keep its deleted values.
+    run(&endpoints, &format!("export {files}/default.jsonl")).await?;
+    run(&endpoints, &format!("backup create {files}/backups --only default")).await?;
+    run(&endpoints, "settings set slow_request=1s").await?;
+    logs.expire("expiring", Duration::from_millis(1)).await?;
+    lease.revoke().await?;
+    logs.delete("old/0").await?;
+    ensure!(logs.batch().delete("old/1").delete("old/3").await?.applied(), "a batch across shards was refused");
+    refusal(&nodes.nodes[0]).await?;
+
+    // The three deleted values may still be in the files.
+    fill_to_reserve(&nodes.nodes, &nodes.disks, 27, JUST_BELOW_MINIMUM_MIB).await?;
+    run(&endpoints, "-k logs del --prefix old/ --yes").await?;
+    for node in &nodes.nodes {
+        wait::until("the deleted values to free their space", WITHIN, || async {
+            ensure!(!Admin::to(&node.address()).await?.node_status().await?.read_only, "the node is read-only");
+            Ok(())
+        })
+        .await?;
+    }
+    nodes.written("after").await?;
+    nodes.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_their_space() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
+    let Some((mut node, disk)) = lone_node(folder.path(), 400, &lines).await? else { return Ok(()) };
+    let endpoints = [node.address()];
+    let client = Client::builder().endpoints(endpoints.clone()).timeout(WITHIN).connect().await?;
+    run(&endpoints, "keyspace create kept --shards 1 --retention 1h").await?;
+    run(&endpoints, "keyspace create dropped --shards 1").await?;
+    // Their old versions exceed the half of the reserve that they may use.
+    let count = 60;
+    write_megabytes(&client.keyspace("kept"), count).await?;
+    write_megabytes(&client.keyspace("dropped"), 25).await?;
+    fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 85, JUST_BELOW_MINIMUM_MIB).await?;
+
+    // Whether a compaction fits between the deletions depends on how the values lie in RocksDB's files.
+    let mut kv = raw::kv(&node.address()).await?;
+    let mut deleted = 0;
+    while deleted < count {
+        let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
+        let response = kv.delete(DeleteRequest { header, key: format!("old/{deleted}").into() }).await;
+        if response.is_err() {
+            let refused = raw::refusal(response)?;
+            ensure!(deleted > 0 && matches!(refused, ServiceError::ReadOnly { .. }), "{deleted}: {refused}");
+            break;
+        }
+        deleted += 1;
+    }
+    let advice = "keyspace update NAME --retention 0s";
+    let refused = refusal(&node).await?;
+    ensure!(refused.contains(advice), "{refused}");
+    run(&endpoints, &advice.replace("NAME", "kept")).await?;
+    for number in deleted..count {
+        client.keyspace("kept").delete(format!("old/{number}")).await?;
+    }
+    served(&node, 1).await?;
+    wait::until("all old versions to be dropped", WITHIN, || async {
+        let status = Admin::to(&node.address()).await?.node_status().await?;
+        let bytes: u64 = status.replicas.iter().map(|replica| replica.data_bytes).sum();
+        ensure!(bytes < 30_000_000, "the replicas have {bytes} bytes");
+        Ok(())
+    })
+    .await?;
+
+    fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 25, JUST_BELOW_MINIMUM_MIB).await?;
+    run(&endpoints, "keyspace delete dropped --yes").await?;
+    served(&node, 2).await?;
+    ensure!(!logs::contains(&node.log(), "used up its reserve")?, "the deletions filled the disk");
+    ensure!(node.stop().await?.success(), "it did not stop well");
+    Ok(())
+}
+
+/// The floor is 12.5 MiB, and compactions normally leave twice as much.
+#[tokio::test(flavor = "multi_thread")]
+async fn deletions_free_their_space_just_above_the_floor() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
+    let Some((mut node, disk)) = lone_node(folder.path(), 300, &lines).await? else { return Ok(()) };
+    let endpoints = [node.address()];
+    let client = Client::builder().endpoints(endpoints.clone()).timeout(WITHIN).connect().await?;
+    write_megabytes(&client.keyspace("default"), 30).await?;
+    let (nodes, disks) = (std::slice::from_ref(&node), std::slice::from_ref(&disk));
+    fill_to_reserve(nodes, disks, 30, FAR_BELOW_MINIMUM_MIB).await?;
+    fill_to_reserve(nodes, disks, 30, 22).await?;
+
+    run(&endpoints, "del --prefix old/ --yes").await?;
+    wait::until("the deleted values to free their space", WITHIN, || async {
+        let data = directory_bytes(&node.data_dir().join("data"))?;
+        ensure!(data < 4_000_000, "the data has {data} bytes");
+        Ok(())
+    })
+    .await?;
+    ensure!(node.stop().await?.success(), "the node did not stop cleanly");
+    Ok(())
+}
+
+/// Also shows that no value of `disk_free_min` prevents its own reset.
+#[tokio::test(flavor = "multi_thread")]
+async fn far_below_a_live_minimum_redis_values_shrink_and_an_import_waits_for_its_reset() -> Result<()> {
+    let settings = Settings::default().line("disk_check_interval = \"100ms\"");
+    let mut cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
+    let redis_ports = cluster.enable_redis_ports().await?;
+    let endpoints = cluster.endpoints();
+    let client = cluster.client().await?;
+    client.put("expiring", "x").await?;
+    let redis = client.redis(0);
+    for line in ["RPUSH list a b", "HSET hash a 1 b 2", "MSET a 1 b 2 c 3 d 4"] {
+        redis.execute(line.split(' ')).await?;
+    }
+    run(&endpoints, "settings set disk_free_min=1000TiB").await?;
+    for node in cluster.nodes() {
+        refusal(node).await?;
+    }
+
+    let expired = client.expire("expiring", Duration::from_secs(600)).timeout(Duration::from_secs(2)).await;
+    ensure!(expired.is_err(), "a change of the expiry copied a value into the last of the reserve");
+    ensure!(client.delete("expiring").await?.existed, "the key was not deleted");
+
+    let (grown, popped) = tokio::join!(redis.execute(["RPUSH", "list", "c"]), redis.execute(["LPOP", "list"]));
+    ensure!(format!("{grown:?}").contains("READONLY"), "{grown:?}");
+    ensure!(popped? == Reply::Bulk("a".into()));
+    for (line, count) in [("HDEL hash a", 1), ("DEL a b", 2), ("UNLINK c", 1), ("LLEN list", 1)] {
+        ensure!(redis.execute(line.split(' ')).await? == Reply::Integer(count), "{line}");
+    }
+    let mut connection = BufStream::new(TcpStream::connect(&redis_ports[0]).await?);
+    connection.write_all(b"FLUSHALL\r\n").await?;
+    connection.flush().await?;
+    let reply = connection.lines().next_line().await?;
+    ensure!(reply.as_deref() == Some("+OK"), "{reply:?}");
+    ensure!(redis.execute(["DBSIZE"]).await? == Reply::Integer(0));
+
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("keys.jsonl").display().to_string();
+    std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#)?;
+    let arguments = ["--timeout", "5s", "import", &file];
+    let mut command = kv_tests::kvctl::command(&endpoints, &arguments)?;
+    let notes = folder.path().join("stderr");
+    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(std::fs::File::create(&notes)?).spawn()?;
+    wait::until("the import to report that it waits", WITHIN, || async {
+        let notes = std::fs::read_to_string(&notes)?;
+        ensure!(notes.contains("waiting for disk space"), "{notes}");
+        Ok(())
+    })
+    .await?;
+    run(&endpoints, "settings reset disk_free_min").await?;
+    ensure!(tokio::time::timeout(WITHIN, import.wait()).await??.success(), "{}", std::fs::read_to_string(&notes)?);
+    ensure!(client.get("imported").await?.is_some(), "the key was not imported");
+    cluster.finish().await
+}
