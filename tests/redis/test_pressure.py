@@ -10,7 +10,7 @@ from pathlib import Path
 from containers import Node
 from doors import OK, cluster, connect, create_database, lead
 from large_workloads import MIB, expect, number
-from tiers import long_tier
+from tiers import HANG_SECONDS, long_tier
 from wire import Connection, Reply, Word
 
 # 1.25 times the default budget of these clusters.
@@ -81,4 +81,14 @@ class Pressure(unittest.TestCase):
                 while os.clock() < 0.4 do end
                 return #held"""
             self.assertEqual(ask_together(clients, "EVAL", script, 0), [number(100)] * len(clients))
+            self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)
+
+    @long_tier("one command adds three million elements")
+    def test_a_command_with_millions_of_small_elements_stays_within_the_budget(self) -> None:
+        with cluster() as nodes, connect(nodes[0]) as server:
+            create_database(server)
+            lead(nodes, nodes[0])
+            server.socket.settimeout(5 * HANG_SECONDS)
+            elements = [f"{index:020}" for index in range(3_000_000)]
+            expect(server, ["RPUSH", "k", *elements], number(len(elements)))
             self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)

@@ -22,9 +22,10 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the resident size above which memory is released. A node that really uses more than three quarters of its
-/// budget releases again only after it has grown.
+/// budget releases again only after it has grown, and sooner if it exceeds the budget.
 fn threshold(budget: u64, after_last_release: u64) -> u64 {
-    (budget / 4 * 3).max(after_last_release + budget / 16)
+    let growth = if after_last_release > budget { budget / 64 } else { budget / 16 };
+    (budget / 4 * 3).max(after_last_release + growth)
 }
 
 /// Returns the time in which the node cannot outgrow its budget.
@@ -56,7 +57,7 @@ mod tests {
 
     #[test]
     fn memory_is_released_near_the_budget_and_not_again_without_growth() {
-        assert_eq!([40, 88, 140].map(|after| threshold(128 * MIB, after * MIB) / MIB), [96, 96, 148]);
+        assert_eq!([40, 88, 120, 140].map(|after| threshold(128 * MIB, after * MIB) / MIB), [96, 96, 128, 142]);
     }
 
     #[test]

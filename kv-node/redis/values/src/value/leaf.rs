@@ -1,7 +1,8 @@
 //! A leaf of the B+ tree that stores Redis collections.
 //!
 //! A command usually needs one entry of a page. Stored entries therefore stay encoded, and are copied in runs when the
-//! page is written again.
+//! page is written again. A new entry costs over 100 bytes beyond its size, so a large command packs its new entries
+//! into the same encoding as it goes.
 //!
 //! Not here: when leaves are split or merged (`node`).
 
@@ -17,13 +18,20 @@ pub type Entry = (Bytes, Bytes);
 /// The memory overhead per entry of a loaded leaf.
 pub(super) const ITEM_MEMORY_BYTES: usize = size_of::<Item>();
 
+/// A leaf is packed once 1/N of its entries are new, so packing takes amortised constant time.
+const NEW_ENTRIES_DIVISOR: usize = 4;
+
+/// A leaf with more content is not packed. Its entries are large, and a copy would cost more memory than it saves.
+const PACKED_BYTES_MAX: usize = 2 << 10;
+
 #[derive(Default)]
 pub(super) struct Leaf {
-    /// The encoded entries, as they were read.
+    /// The encoded entries, as they were read or packed.
     stored: Bytes,
     items: Vec<Item>,
     /// The total size of all keys and values.
     content_bytes: usize,
+    is_packed: bool,
 }
 
 enum Item {
@@ -107,7 +115,35 @@ impl Leaf {
         let items = self.items.split_off(index);
         let content_bytes = items.iter().map(Item::content_bytes).sum();
         self.content_bytes -= content_bytes;
-        Self { stored: self.stored.clone(), items, content_bytes }
+        let mut right = Self { stored: self.stored.clone(), items, content_bytes, is_packed: false };
+        if self.is_packed {
+            // Otherwise a half that gets no further entries would keep the bytes of both.
+            self.pack();
+            right.pack();
+        }
+        right
+    }
+
+    /// Packs the leaf if enough of its entries are new.
+    pub(super) fn pack_if_due(&mut self) {
+        let new_entries = self.items.iter().filter(|item| matches!(item, Item::New(_))).count();
+        if new_entries > self.len() / NEW_ENTRIES_DIVISOR {
+            self.pack();
+        }
+    }
+
+    /// Replaces the entries with their encoding, in one allocation.
+    fn pack(&mut self) {
+        if self.content_bytes > PACKED_BYTES_MAX {
+            return;
+        }
+        let mut encoded = Vec::with_capacity(2 * PACKED_BYTES_MAX);
+        self.encode(&mut encoded);
+        let mut reader = Reader(Bytes::copy_from_slice(&encoded));
+        *self = Self::decode(&mut reader, self.len()).expect("the entries were just encoded");
+        self.is_packed = true;
+        // Room for the insertions until the next packing, so that the vector does not double.
+        self.items.reserve_exact(self.items.len() / (NEW_ENTRIES_DIVISOR - 1) + 1);
     }
 
     pub(super) fn append(&mut self, right: &Self) {
@@ -132,7 +168,7 @@ impl Leaf {
             content_bytes += key.len() + value.len();
             items.push(Item::Stored { start: std::mem::replace(&mut end, value.end), key, value });
         }
-        Some(Self { stored: reader.0.split_to(end as usize), items, content_bytes })
+        Some(Self { stored: reader.0.split_to(end as usize), items, content_bytes, is_packed: false })
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {

@@ -299,6 +299,8 @@ impl Node {
         Ok(Self::Inner(height, children))
     }
 
+    /// Encodes the node and writes its changed descendants. It frees each of them at once, so that a large tree and its
+    /// pages are never both in memory. The node must not be used afterwards.
     pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
         out.reserve(self.bytes());
         put_number(out, self.height());
@@ -307,8 +309,8 @@ impl Node {
             Self::Leaf(entries) => entries.encode(out),
             Self::Inner(_, children) => {
                 for child in children {
-                    let stored = match &mut child.node {
-                        Some(node) if child.is_changed => {
+                    let stored = match child.node.take() {
+                        Some(mut node) if child.is_changed => {
                             writer.write(child.stored, |out, writer| node.encode(out, writer))
                         }
                         Some(_) | None => child.stored.expect("an unchanged child has a stored page"),

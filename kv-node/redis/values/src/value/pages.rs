@@ -287,7 +287,8 @@ impl Writer<'_> {
     }
 
     fn put(&mut self, page: u64, row: Vec<u8>) -> PagePointer {
-        self.edits.push(Edit::put(self.pages.id.get().key(Sort::Page, Some(page)), row));
+        // The row stays in memory until the commit, and up to half of its capacity is unused.
+        self.edits.push(Edit::put(self.pages.id.get().key(Sort::Page, Some(page)), row.into_boxed_slice()));
         PagePointer { page, stamp: self.stamp }
     }
 }

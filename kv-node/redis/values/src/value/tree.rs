@@ -18,7 +18,7 @@ use super::leaf::Leaf;
 use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek, Separator};
 use super::pages::{Pages, Writer};
 use crate::errors::{CommandError, Result, needs_upgrade};
-use crate::limits::ENTRY_BYTES_MAX;
+use crate::limits::{ENTRY_BYTES_MAX, LARGE_ROUND_BYTES};
 
 /// The largest key and value that fit a page without overflow pages.
 const INLINE_ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
@@ -132,10 +132,14 @@ impl Tree {
             return Err(CommandError::Abort(needs_upgrade("an element of 1 MiB or more")));
         }
         self.is_changed = true;
+        let is_large_round = self.pages.source.held() > LARGE_ROUND_BYTES;
         let replaced_bytes = self.root.change(seek, &self.pages, |leaf, position| {
             let (Ok(at) | Err(at)) = position;
             let replaced_bytes = (replaces && position.is_ok()).then(|| leaf.remove(at..at + 1));
             leaf.insert(at, entry);
+            if is_large_round {
+                leaf.pack_if_due();
+            }
             replaced_bytes
         })?;
         let growth = replaced_bytes.map_or(bytes + ENTRY_MEMORY_BYTES, |replaced| bytes.saturating_sub(replaced));
@@ -175,6 +179,7 @@ impl Tree {
         Ok(Self { root: Node::decode(reader)?, pages: Rc::clone(pages), is_hashed, is_changed: false })
     }
 
+    /// Encodes the root, and writes the changed pages. The tree must not be used afterwards.
     pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
         put_number(out, self.is_hashed.into());
         self.root.encode(out, writer);

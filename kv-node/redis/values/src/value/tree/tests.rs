@@ -97,3 +97,23 @@ fn a_page_of_a_later_version_is_not_taken_for_that_of_an_earlier_head() {
     assert_eq!(earlier.main.at(0), Err(CommandError::Torn));
     assert_eq!(earlier.main.at(499), Ok(Some((Bytes::new(), "old".into()))));
 }
+
+#[test]
+fn a_large_round_packs_small_entries_and_shares_large_ones() {
+    let memory = Memory::default();
+    let (mut value, mut map) = (new(&memory), BTreeMap::new());
+    value.main.pages.source.hold(LARGE_ROUND_BYTES).unwrap();
+    let (small, large) = (Bytes::from(vec![1; 10]), Bytes::from(vec![2; 5000]));
+    // Scattered keys, of which a third are written twice.
+    for number in 0..9000_u32 {
+        let key = Bytes::from((number * 7919 % 6000).to_string());
+        let bytes = if number % 1000 == 999 { &large } else { &small };
+        assert_eq!(value.main.put(key.clone(), bytes.clone()), Ok(map.insert(key, bytes.clone())));
+    }
+    let entries = value.main.range(0..u64::MAX).unwrap();
+    assert_eq!(entries, Vec::from_iter(map));
+    let shared = |of: &Bytes| entries.iter().filter(|(_, bytes)| bytes.as_ptr() == of.as_ptr()).count();
+    assert!(shared(&small) < entries.len() / 4, "{} entries are not packed", shared(&small));
+    assert_eq!(shared(&large), entries.iter().filter(|(_, bytes)| *bytes == large).count());
+    assert_eq!(stored(value, &memory).main.range(0..u64::MAX).unwrap(), entries);
+}
