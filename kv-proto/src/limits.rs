@@ -103,6 +103,13 @@ pub const KEYSPACE_SHARDS_MAX: u32 = 1024;
 /// replicas may arrive at once and shards grow.
 pub const REPLICAS_ROOM: u64 = 4;
 
+/// Returns the free disk space at which a node leaves the state that it entered below `threshold`, such as refusing
+/// writes. The extra eighth keeps the state from flapping.
+#[must_use]
+pub const fn disk_resume_level(threshold: u64) -> u64 {
+    threshold.saturating_add(threshold / 8)
+}
+
 /// How often a request may be forwarded: once for a stale route, and once for a leader change.
 pub const HOPS_MAX: u32 = 2;
 

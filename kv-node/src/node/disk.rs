@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_proto::limits::disk_resume_level;
 use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
 use kv_raft::ticks;
@@ -82,7 +83,7 @@ pub fn node_space(node: &NodeShared) -> std::io::Result<Space> {
 /// left only at an eighth above its threshold.
 #[must_use]
 fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace {
-    let is_below = |min: u64, level: DiskSpace| free < if was >= level { min.saturating_add(min / 8) } else { min };
+    let is_below = |min: u64, level: DiskSpace| free < if was >= level { disk_resume_level(min) } else { min };
     // Unflushed data raises the floor only so far, because a running flush counts twice: in memory and on the disk.
     if is_below((floor(free_min) + unflushed).min(free_min / 4), DiskSpace::None) {
         DiskSpace::None
@@ -131,8 +132,7 @@ fn scarcity(space: Space, free_min: u64, files: DiskSpace, folder: &Path) -> Str
             format!("{left} more files can be created under {folder} (inodes), {FILES_MIN} are needed")
         }
         Some(_) | None => {
-            // Writes resume only an eighth above the minimum.
-            let needed = free_min.saturating_add(free_min / 8);
+            let needed = disk_resume_level(free_min);
             format!("{} MiB of disk are free under {folder}, {} MiB are needed", space.free >> 20, needed >> 20)
         }
     }
