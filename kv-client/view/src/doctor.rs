@@ -6,6 +6,7 @@
 //! - every finding suggests a command;
 //! - each cause is reported once: replicas on a dead node belong to that node's finding, and shards or nodes with a
 //!   common cause share one finding;
+//! - a suggested command works in this cluster, or follows the step that it needs;
 //! - no suggestion makes things worse: doctor never suggests removing a node that a quorum needs.
 //!
 //! Not here: gathering facts and printing findings (kvctl, kv-web).
@@ -13,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState,
@@ -23,6 +25,7 @@ use crate::document::document;
 use crate::human;
 use crate::shards::leader_of;
 
+mod actions;
 pub mod alerts;
 mod backups;
 mod disks;
@@ -31,6 +34,7 @@ mod few_replicas;
 mod leaders;
 mod memory;
 mod nodes;
+mod old_versions;
 pub mod redis_keyspaces;
 pub mod redis_values;
 pub mod restores;
@@ -39,6 +43,7 @@ mod shards;
 mod unreachable;
 mod standbys;
 mod storage;
+mod drain;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -52,8 +57,6 @@ const ADDRESS_PLACEHOLDER: &str = "HOST:PORT";
 
 /// The most member addresses in a suggested `--join`. One reachable member is enough.
 const JOIN_ADDRESSES_MAX: usize = 5;
-/// An action is reported once it has run this long. Moving a large shard takes minutes.
-const ACTION_SLOW_MS: u64 = 10 * 60 * 1000;
 
 /// The observations of a cluster from which [`diagnose`] works.
 #[derive(Clone, Debug, Default)]
@@ -149,6 +152,9 @@ pub struct Finding {
     pub what: String,
     /// Suggested remedies, the most likely first.
     pub help: Vec<Help>,
+    /// The same finding for each subject that programs track separately: each node, or the catalog and the other
+    /// shards. Empty if there is only one such subject.
+    pub parts: Vec<Finding>,
 }
 
 /// A command, and when to use it.
@@ -168,11 +174,11 @@ document! {
     }
 
     /// A problem or note for the operator.
-    FindingView(finding: &Finding, subject: String) {
+    FindingView(finding: &Finding) {
         /// critical, warning or note.
         severity: &'static str = finding.severity.name(),
         problem: &'static str = finding.problem,
-        subject: String = subject,
+        subject: String = finding.subject.clone(),
         what: String = finding.what.clone(),
         help: Vec<Help> = finding.help.clone(),
     }
@@ -183,15 +189,37 @@ fn help(when: impl Into<String>, command: impl Into<String>) -> Help {
 }
 
 fn finding(severity: Severity, problem: &'static str, subject: impl Into<String>, what: impl Into<String>) -> Finding {
-    Finding { severity, problem, subject: subject.into(), nodes: Vec::new(), what: what.into(), help: Vec::new() }
+    Finding {
+        severity,
+        problem,
+        subject: subject.into(),
+        nodes: Vec::new(),
+        what: what.into(),
+        help: Vec::new(),
+        parts: Vec::new(),
+    }
+}
+
+/// Returns one finding for nodes with a common cause. `describe` words it for all of them, and for each one alone.
+fn shared_finding(ids: &[u64], describe: impl Fn(&[u64]) -> Finding) -> Finding {
+    let of = |ids: &[u64]| describe(ids).of_nodes(ids);
+    let parts = if ids.len() > 1 { ids.chunks(1).map(of).collect() } else { Vec::new() };
+    Finding { parts, ..of(ids) }
 }
 
 impl Finding {
     /// Returns the finding's JSON documents: one per node, because programs look up a node by the subject.
     pub fn views(&self) -> Vec<FindingView> {
-        let each = self.nodes.iter().map(|node| format!("node {node}"));
-        let subjects: Vec<_> = if self.nodes.is_empty() { vec![self.subject.clone()] } else { each.collect() };
-        subjects.into_iter().map(|subject| FindingView::of(self, subject)).collect()
+        if self.nodes.is_empty() {
+            vec![FindingView::of(self)]
+        } else {
+            self.split().iter().map(FindingView::of).collect()
+        }
+    }
+
+    /// Returns the parts, or the finding itself if it has none.
+    fn split(&self) -> &[Self] {
+        if self.parts.is_empty() { std::slice::from_ref(self) } else { &self.parts }
     }
 
     /// Whether the finding reports that shards serve no requests.
@@ -205,6 +233,11 @@ impl Finding {
 
     fn help(mut self, when: impl Into<String>, command: impl Into<String>) -> Self {
         self.help.push(help(when, command));
+        self
+    }
+
+    fn help_all(mut self, steps: Vec<Help>) -> Self {
+        self.help.extend(steps);
         self
     }
 
@@ -233,7 +266,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
         findings.extend(leaders::finding_of(&cluster));
-        findings.extend(actions(&cluster));
+        findings.extend(actions::findings(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
         findings.extend(tenants::unexported_keys(&facts.tenants));
         findings.extend(redis_keyspaces::findings(facts));
@@ -334,6 +367,16 @@ impl<'a> ClusterState<'a> {
         candidates.into_iter().map(|(_, id)| id).collect()
     }
 
+    /// Returns whether the placement controller finds a node for another replica of a shard. That node needs space for
+    /// several replicas of this size.
+    fn has_target(&self, listing: &ShardListing) -> bool {
+        let bytes = listing.replicas.iter().map(|replica| replica.data_bytes).max().unwrap_or_default();
+        let mut candidates = self.candidates(listing).into_iter().filter_map(|node| self.status(node));
+        candidates.any(|status| {
+            status.disk_free_bytes.saturating_sub(status.disk_free_min_bytes) >= bytes.saturating_mul(REPLICAS_ROOM)
+        })
+    }
+
     /// Returns whether every shard keeps its quorum without this node, and a majority of all nodes is reachable.
     fn is_dispensable(&self, node: u64) -> bool {
         self.is_majority_reachable() && self.facts.shards.iter().all(|listing| self.keeps_quorum(listing, node))
@@ -364,6 +407,11 @@ impl<'a> ClusterState<'a> {
     /// Returns the status of the cluster's only node if that is a memory node.
     fn memory_node(&self) -> Option<&'a NodeStatus> {
         self.nodes.values().filter_map(|(_, status)| *status).find(|status| status.in_memory)
+    }
+
+    /// Returns whether the cluster is at this feature level, or about to reach it.
+    fn has_level(&self, level: u32) -> bool {
+        self.nodes.values().filter_map(|(_, status)| *status).all(|status| status.noted_feature_level >= level)
     }
 
     fn has_running_action(&self, shard: u64) -> bool {
@@ -456,32 +504,4 @@ fn catalog(cluster: &ClusterState<'_>) -> Option<Finding> {
         .help("see which nodes have joined", "kvctl node list")
         .help("or create one", "kvctl keyspace create NAME");
     Some(found)
-}
-
-fn actions(cluster: &ClusterState<'_>) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for action in &cluster.running {
-        let age_ms = cluster.facts.now_ms.saturating_sub(action.started_ms);
-        let waits_for = (action.to_node_id != 0 && !cluster.is_alive(action.to_node_id)).then_some(action.to_node_id);
-        let why = match waits_for {
-            Some(node) => format!("waits for {}, which does not answer", cluster.name(node)),
-            None if age_ms >= ACTION_SLOW_MS => {
-                format!("has been running for {}", human::age(cluster.facts.now_ms, action.started_ms))
-            }
-            None => continue,
-        };
-        let id = action.action_id;
-        let what = format!(
-            "action {id} ({} of shard {}) {why}; it is at {} % ({})",
-            crate::actions::kind_name(action.kind()),
-            action.shard_id,
-            action.percent,
-            if action.progress.is_empty() { "no progress reported" } else { &action.progress },
-        );
-        let found = finding(Severity::Warning, "action-stuck", format!("action {id}"), what)
-            .help("watch it", format!("kvctl action wait {id}"))
-            .help("cancel it", format!("kvctl action cancel {id}"));
-        findings.push(found);
-    }
-    findings
 }

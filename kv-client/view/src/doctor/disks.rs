@@ -2,9 +2,10 @@
 //!
 //! Not here: other rules for reachable nodes (`nodes`).
 
+use kv_proto::limits::disk_resume_level;
 use kv_proto::pb::admin::v1::NodeStatus;
 
-use super::{ClusterState, Finding, Severity, finding};
+use super::{ClusterState, Finding, Severity, drain, finding, old_versions, shared_finding};
 use crate::human;
 
 /// Doctor warns when free space is below this multiple of the minimum that a node needs to accept writes.
@@ -48,7 +49,6 @@ struct LowDisk<'a> {
     host: &'a str,
     status: &'a NodeStatus,
     ids: Vec<u64>,
-    directories: Vec<&'a str>,
 }
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
@@ -61,14 +61,11 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
             (disk.shortage, disk.host) == (shortage, host) && is_one_disk(disk.status, status)
         };
         match all.iter_mut().find(is_same) {
-            Some(disk) => {
-                disk.ids.push(id);
-                disk.directories.push(&status.data_dir);
-            }
-            None => all.push(LowDisk { shortage, host, status, ids: vec![id], directories: vec![&status.data_dir] }),
+            Some(disk) => disk.ids.push(id),
+            None => all.push(LowDisk { shortage, host, status, ids: vec![id] }),
         }
     }
-    all.iter().map(|disk| finding_of(cluster, disk)).collect()
+    all.iter().map(|disk| shared_finding(&disk.ids, |ids| finding_of(cluster, disk, ids))).collect()
 }
 
 /// Reports disks that are forecast to be full soon.
@@ -91,17 +88,18 @@ fn is_one_disk(one: &NodeStatus, other: &NodeStatus) -> bool {
     total == other.disk_total_bytes && one.disk_free_bytes.abs_diff(other.disk_free_bytes) <= total / SAME_FRACTION
 }
 
-fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, directories, .. }: &LowDisk<'_>) -> Finding {
+/// Describes the shortage of `ids`, which are all or one of the disk's nodes.
+fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Finding {
+    let statuses = || ids.iter().filter_map(|id| cluster.status(*id));
+    let status = statuses().next().unwrap_or(disk.status);
+    let directories: Vec<&str> = statuses().map(|status| status.data_dir.as_str()).collect();
     let is_alone = ids.len() == 1;
     let directory = if status.data_dir.is_empty() { "its data directory" } else { &status.data_dir };
     let location = if is_alone { format!(" in {directory}") } else { String::new() };
     // The minimum is 0 if the node has none or does not report it. Nothing then suggests that it will refuse writes.
     let needed = match status.disk_free_min_bytes {
         0 => String::new(),
-        // A node that refuses writes resumes only an eighth above its minimum.
-        min if matches!(shortage, Shortage::Refuses) => {
-            format!("; writes need {}", human::size(min.saturating_add(min / 8)))
-        }
+        min if disk.shortage == Shortage::Refuses => format!("; writes need {}", human::size(disk_resume_level(min))),
         needed => format!("; writes need {}", human::size(needed)),
     };
     let free = human::size(status.disk_free_bytes);
@@ -111,13 +109,12 @@ fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, direc
     // List every directory: disks of equal size and usage may still be different disks.
     let df_command =
         format!("df -h {}", if directories.contains(&"") { ".".to_owned() } else { directories.join(" ") });
-    let found = match shortage {
+    let found = match disk.shortage {
         Shortage::Refuses => {
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };
             finding(Severity::Critical, "disk-full", "", format!("{names} {refuse} disk is full: {space}"))
                 .help("free disk space on its machine; writes resume automatically", df_command)
                 .help("or delete keys or a keyspace; see which are the largest", "kvctl shard list")
-                .help("or drop the old versions of a keyspace", "kvctl keyspace update NAME --retention 0s")
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");
@@ -125,14 +122,13 @@ fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, direc
         }
         Shortage::MostlyUsed => {
             let what = format!("the disk of {names} is mostly used: {space}");
-            return finding(Severity::Note, "disk-low", "", what)
-                .of_nodes(ids)
-                .help("check the disk usage", df_command);
+            return finding(Severity::Note, "disk-low", "", what).help("check the disk usage", df_command);
         }
     };
-    let found = found.of_nodes(ids);
-    match ids.as_slice() {
-        [only] => found.help("or move its replicas to other nodes", format!("kvctl node drain {only}")),
+    let found = old_versions::explain(cluster, ids, found);
+    // On a shared disk, the replicas might move to a node with the same shortage.
+    match disk.ids.as_slice() {
+        [only] => found.help_all(drain::steps(cluster, *only, "or")),
         _ => found,
     }
 }

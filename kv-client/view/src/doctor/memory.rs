@@ -1,6 +1,6 @@
 //! Doctor rules for a memory node. They replace the rules for disks, since such a node has no disk and no peers.
 
-use super::{ClusterState, Finding, Severity, finding};
+use super::{ClusterState, Finding, Severity, finding, old_versions};
 use crate::nodes::memory_use;
 
 /// Returns the one finding about a memory node; `None` in a durable cluster.
@@ -9,8 +9,10 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>) -> Option<Finding> {
     let name = cluster.name(status.node_id);
     let used = memory_use(status);
     let found = if status.read_only {
-        finding(Severity::Critical, "memory-full", "", format!("{name} is a memory node and refuses writes: {used}"))
-            .help("if it stays full, delete keys or a keyspace", "kvctl keyspace delete NAME")
+        let what = format!("{name} is a memory node and refuses writes: {used}");
+        let found = finding(Severity::Critical, "memory-full", "", what)
+            .help("if it stays full, delete keys or a keyspace", "kvctl keyspace delete NAME");
+        old_versions::explain(cluster, &[status.node_id], found)
             .help("or start an empty node with more memory", "kv-node --dev --memory-budget SIZE")
     } else {
         finding(

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_proto::levels::LIVE_LIMITS;
 use kv_proto::pb::admin::v1::{NodeState, NodeStatus, RefusedProcess};
 
-use super::{ADDRESS_PLACEHOLDER, ClusterState, Finding, Severity, finding, unreachable};
+use super::{ADDRESS_PLACEHOLDER, ClusterState, Finding, Severity, finding, shared_finding, unreachable};
 use crate::human;
 
 /// Time services keep clocks within a few milliseconds, so even half of this offset means that one is not working.
@@ -81,10 +82,15 @@ fn connection_limits<'a>(cluster: &'a ClusterState<'_>) -> impl Iterator<Item = 
             if open >= limit { (Severity::Critical, "refuses") } else { (Severity::Warning, "will soon refuse") };
         let what =
             format!("{} {state} new clients: {open} connections are open, and its limit is {limit}", cluster.name(id));
-        let raise = format!("kvctl settings set connections_max={}", open.max(limit).saturating_mul(2));
+        let higher = open.max(limit).saturating_mul(2);
+        let (how, raise) = if cluster.has_level(LIVE_LIMITS) {
+            ("raise the limit", format!("kvctl settings set connections_max={higher}"))
+        } else {
+            ("restart it with a higher limit", format!("export KV_CONNECTIONS_MAX={higher}"))
+        };
         let found = finding(severity, "connection-limit", format!("node {id}"), what)
             .help("on its machine, look for an application that leaks connections", "ss -tn state established")
-            .help("or raise the limit, as far as the limit on open files allows", raise);
+            .help(format!("or {how}, as far as the limit on open files allows"), raise);
         Some(found)
     })
 }
@@ -98,14 +104,14 @@ fn leading(cluster: &ClusterState<'_>) -> Vec<Finding> {
             by_reason.entry(&status.may_not_lead_reason).or_default().push(*id);
         }
     }
-    let found = |(reason, ids): (&str, Vec<u64>)| {
+    let describe = |reason: &str, ids: &[u64]| {
         let reason = if reason.is_empty() { "no reason given" } else { reason };
         let refuse = if ids.len() == 1 { "refuses" } else { "refuse" };
-        let what = format!("{} {refuse} to lead shards: {reason}", cluster.names(&ids));
-        let found = finding(Severity::Warning, "may-not-lead", "", what).of_nodes(&ids);
+        let what = format!("{} {refuse} to lead shards: {reason}", cluster.names(ids));
+        let found = finding(Severity::Warning, "may-not-lead", "", what);
         ids.iter().fold(found, |found, id| found.help("see the node's status", format!("kvctl node status {id}")))
     };
-    by_reason.into_iter().map(found).collect()
+    by_reason.into_iter().map(|(reason, ids)| shared_finding(&ids, |ids| describe(reason, ids))).collect()
 }
 
 fn is_off(status: &NodeStatus) -> bool {
@@ -209,9 +215,23 @@ fn versions(cluster: &ClusterState<'_>) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::levels::LIVE_LIMITS;
     use kv_proto::pb::admin::v1::RefusedProcess;
 
     use super::super::tests::{healthy, kill, names, node, status, text};
+
+    #[test]
+    fn the_connection_limit_is_raised_with_a_restart_until_the_cluster_is_upgraded() {
+        let mut facts = healthy();
+        let resources = status(&mut facts, 1).resources.get_or_insert_default();
+        resources.client_connections = 20;
+        resources.connection_limit = 20;
+        assert_eq!(text(&facts, "connection-limit").1[1], "export KV_CONNECTIONS_MAX=40");
+        for node in 1..=3 {
+            status(&mut facts, node).noted_feature_level = LIVE_LIMITS;
+        }
+        assert_eq!(text(&facts, "connection-limit").1[1], "kvctl settings set connections_max=40");
+    }
 
     #[test]
     fn a_process_that_is_not_its_node_is_named_whether_the_node_lives_or_not() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
 
-use super::{ClusterState, Finding, Severity, finding, leader_of};
+use super::{ClusterState, Finding, Severity, drain, finding, leader_of};
 use crate::human;
 
 /// In log entries. A follower under full load is a few hundred behind; this many take noticeable time to catch up.
@@ -50,10 +50,8 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         wrong.extend(wrong_replicas(cluster, listing, shard));
         wrong.extend(old_lock(listing, shard));
     }
-    let mut explained: Vec<(Finding, usize)> = problems
-        .iter()
-        .map(|(problem, shards)| (explain(cluster, problem, &AffectedShards::new(shards)), shards.len()))
-        .collect();
+    let mut explained: Vec<(Finding, usize)> =
+        problems.iter().map(|(problem, shards)| (explain_in_parts(cluster, problem, shards), shards.len())).collect();
     // The console's overview shows only the first finding, so the largest outage comes first.
     explained.sort_by_key(|(finding, shards)| Reverse(finding.is_outage().then_some(*shards)));
     let mut findings: Vec<Finding> = explained.into_iter().map(|(finding, _)| finding).collect();
@@ -178,6 +176,22 @@ fn down_replicas(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Sha
     unreachable.map(|replica| ShardProblem::ReplicaDown { node: replica.node_id }).collect()
 }
 
+/// Explains a problem. In an outage, the catalog and the other shards each get a part.
+fn explain_in_parts(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &[&ShardListing]) -> Finding {
+    let of = |shards: &[&ShardListing]| explain(cluster, problem, &AffectedShards::new(shards));
+    let whole = of(shards);
+    let (catalog, others): (Vec<&ShardListing>, Vec<&ShardListing>) =
+        shards.iter().copied().partition(|listing| is_catalog(listing));
+    if !whole.is_outage() || catalog.is_empty() || others.is_empty() {
+        return whole;
+    }
+    Finding { parts: vec![of(&catalog), of(&others)], ..whole }
+}
+
+pub(super) fn is_catalog(listing: &ShardListing) -> bool {
+    listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
+}
+
 fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &AffectedShards) -> Finding {
     match problem {
         ShardProblem::NoQuorum { missing, needed } => no_quorum(cluster, shards, missing, *needed),
@@ -290,9 +304,7 @@ fn wrong_replicas(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Sh
         );
         finding(Severity::Warning, "replica-wrong", format!("shard {id}"), what)
             .help("watch it being replaced", "kvctl action list --running")
-            .help("if it happens again on that node, its disk or memory is bad", {
-                format!("kvctl node drain {}", status.node_id)
-            })
+            .help_all(drain::steps(cluster, status.node_id, "if it happens again, that node's disk or memory is bad:"))
     });
     findings.collect()
 }

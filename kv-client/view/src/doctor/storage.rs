@@ -2,9 +2,10 @@
 //!
 //! Not here: disk space (`disks`).
 
+use kv_proto::levels::CALLER_RATE_LIMITS;
 use kv_proto::pb::admin::v1::StorageStatus;
 
-use super::{ClusterState, Finding, Severity, finding};
+use super::{ClusterState, Finding, Severity, drain, finding};
 use crate::human;
 
 /// A write waits for one or two syncs, and a healthy disk needs a few milliseconds for each.
@@ -14,25 +15,25 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (&id, &(_, status)) in &cluster.nodes {
         let Some(storage) = status.and_then(|status| status.storage.as_ref()) else { continue };
-        let name = cluster.name(id);
-        let found = slow_disk(id, &name, storage).into_iter().chain(compaction_behind(&name, storage));
+        let found = slow_disk(cluster, id, storage).into_iter().chain(compaction_behind(cluster, id, storage));
         findings.extend(found.map(|found| found.of_nodes(&[id])));
     }
     findings
 }
 
-fn slow_disk(id: u64, name: &str, storage: &StorageStatus) -> Option<Finding> {
+fn slow_disk(cluster: &ClusterState<'_>, id: u64, storage: &StorageStatus) -> Option<Finding> {
     (storage.log_sync_us >= SLOW_SYNC_US).then(|| {
+        let name = cluster.name(id);
         let time = human::micros(storage.log_sync_us);
         let what =
             format!("the disk of {name} takes {time} to sync the log, which delays the writes that need this node");
         finding(Severity::Warning, "disk-slow", "", what)
             .help("on its machine, look for throttling or another user of the disk", "iostat -x 1")
-            .help("or move its replicas to other nodes", format!("kvctl node drain {id}"))
+            .help_all(drain::steps(cluster, id, "or"))
     })
 }
 
-fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
+fn compaction_behind(cluster: &ClusterState<'_>, id: u64, storage: &StorageStatus) -> Option<Finding> {
     let (severity, problem) = if storage.is_stalled {
         (Severity::Critical, "writes-stalled")
     } else if storage.paced_bytes_per_second > 0 {
@@ -42,10 +43,13 @@ fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
     } else {
         return None;
     };
+    // Only authenticated clients can be told apart.
+    let can_limit = cluster.has_level(CALLER_RATE_LIMITS) && cluster.status(id).is_some_and(|status| status.is_secured);
+    let name = cluster.name(id);
     let what = format!("the flushes or compactions of {name} are behind: {}", crate::nodes::compactions(storage));
     let found = finding(severity, problem, "", what)
         .help("this ends by itself after a bulk load; otherwise find the busiest shards", "kvctl shard top")
-        .help("limit a client that writes too much", "kvctl user update NAME --ops N")
+        .help_if(can_limit, "limit a client that writes too much", "kvctl user update NAME --ops N")
         .help("if the load is normal, see what the cluster lacks", "kvctl capacity");
     Some(found)
 }
@@ -54,6 +58,7 @@ fn compaction_behind(name: &str, storage: &StorageStatus) -> Option<Finding> {
 mod tests {
     use kv_proto::pb::admin::v1::{Node, NodeListing, NodeStatus};
 
+    use super::super::tests::{healthy, status, text};
     use super::super::{Facts, diagnose};
     use super::*;
 
@@ -76,6 +81,21 @@ mod tests {
             ..Default::default()
         };
         assert!(found(None).is_empty() && found(Some(busy)).is_empty());
+    }
+
+    #[test]
+    fn a_rate_limit_is_suggested_only_to_a_cluster_that_has_them() {
+        let is_suggested = |is_secured, level| {
+            let mut facts = healthy();
+            for node in 1..=3 {
+                status(&mut facts, node).is_secured = is_secured;
+                status(&mut facts, node).noted_feature_level = level;
+            }
+            status(&mut facts, 1).storage = Some(StorageStatus { is_stalled: true, ..Default::default() });
+            text(&facts, "writes-stalled").1.iter().any(|command| command.contains("--ops"))
+        };
+        assert!(is_suggested(true, CALLER_RATE_LIMITS));
+        assert!(!is_suggested(false, CALLER_RATE_LIMITS) && !is_suggested(true, CALLER_RATE_LIMITS - 1));
     }
 
     #[test]

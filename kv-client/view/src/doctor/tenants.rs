@@ -7,6 +7,9 @@ use kv_proto::words::short_list;
 use super::{Finding, Severity, finding};
 use crate::human;
 
+/// The problem of the one finding for all tenants whose keys were never exported.
+pub(super) const KEY_NOT_EXPORTED: &str = "tenant-key-not-exported";
+
 /// The most tenants that one finding names.
 const TENANTS_NAMED_MAX: usize = 10;
 
@@ -40,7 +43,7 @@ pub(super) fn unexported_keys(tenants: &[Tenant]) -> Option<Finding> {
          backups that need them cannot be restored"
     );
     let export = format!("kvctl tenant keys export {exported} FILE");
-    let found = finding(Severity::Warning, "tenant-key-not-exported", subject, what)
+    let found = finding(Severity::Warning, KEY_NOT_EXPORTED, subject, what)
         .help("export the keys, and store the file apart from the backups", export)
         .help_if(names.len() > TENANTS_NAMED_MAX, "see which tenants' keys are exported", "kvctl tenant list -o json");
     Some(found)

@@ -153,10 +153,7 @@ fn a_dead_node_and_a_lagging_replica_and_a_full_disk_are_each_named_with_a_comma
         "node 2 (127.0.0.1:7002) refuses writes, because its disk is full: 102.4 MiB of 100.0 GiB free in /data/2; \
          writes need 288.0 MiB"
     );
-    assert_eq!(
-        commands,
-        ["df -h /data/2", "kvctl shard list", "kvctl keyspace update NAME --retention 0s", "kvctl node drain 2"]
-    );
+    assert_eq!(commands, ["df -h /data/2", "kvctl shard list", "scripts/cluster add-node", "kvctl node drain 2"]);
     let (what, commands) = text(&facts, "replica-lagging");
     assert_eq!(what, "a replica on node 1 (127.0.0.1:7001) lags behind the leader: shard 4 by 12,345 entries");
     assert_eq!(commands, ["kvctl shard describe 4", "kvctl node status 1"]);

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::admin::v1::{NodeSilence, NodeState, ReplicaRole, ShardListing};
 
 use super::shards::is_unavailable;
@@ -100,14 +99,6 @@ fn voted_on<'a>(cluster: &ClusterState<'a>, id: u64) -> Vec<&'a ShardListing> {
     cluster.facts.shards.iter().filter(votes).collect()
 }
 
-/// Applies the placement controller's rule: a node gets a replica only if it has space for several of that size.
-fn has_space(cluster: &ClusterState<'_>, node: u64, listing: &ShardListing) -> bool {
-    let bytes = listing.replicas.iter().map(|replica| replica.data_bytes).max().unwrap_or_default();
-    let free =
-        cluster.status(node).map_or(0, |status| status.disk_free_bytes.saturating_sub(status.disk_free_min_bytes));
-    free >= bytes.saturating_mul(REPLICAS_ROOM)
-}
-
 /// Describes when the cluster will replace the node's replicas, or why it will not.
 fn outlook(cluster: &ClusterState<'_>, id: u64, shards: &[&ShardListing], silence: NodeSilence) -> Option<String> {
     if shards.is_empty() {
@@ -121,8 +112,7 @@ fn outlook(cluster: &ClusterState<'_>, id: u64, shards: &[&ShardListing], silenc
         return Some(format!("{never} while half of the nodes or more are unreachable"));
     }
     let safe = shards.iter().filter(|listing| cluster.keeps_quorum(listing, id));
-    let (taken, left): (Vec<&ShardListing>, Vec<&ShardListing>) =
-        safe.partition(|listing| cluster.candidates(listing).iter().any(|node| has_space(cluster, *node, listing)));
+    let (taken, left): (Vec<&ShardListing>, Vec<&ShardListing>) = safe.partition(|listing| cluster.has_target(listing));
     if taken.is_empty() {
         let why = if left.is_empty() {
             "no majority of their voters answers"

@@ -216,6 +216,7 @@ mod tests {
             nodes: vec![],
             what: "node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards have one replica fewer than wanted".into(),
             help: vec![Help { when: "start kv-node there again".into(), command: "scripts/cluster start 3".into() }],
+            parts: vec![],
         };
         let expected = "\
 critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
@@ -236,6 +237,7 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
             nodes: nodes.to_vec(),
             what: String::new(),
             help: vec![],
+            parts: vec![],
         };
         let subjects = |finding: Finding| {
             finding
@@ -247,7 +249,8 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
                 .map(|json| json["subject"].clone())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(subjects(finding(&[1, 2], "nodes 1 and 2")), ["node 1", "node 2"]);
+        let parts = vec![finding(&[1], "node 1"), finding(&[2], "node 2")];
+        assert_eq!(subjects(Finding { parts, ..finding(&[1, 2], "nodes 1 and 2") }), ["node 1", "node 2"]);
         assert_eq!(subjects(finding(&[], "shards 2 and 3")), ["shards 2 and 3"]);
     }
 

@@ -18,7 +18,7 @@ fn a_disk_is_a_problem_only_once_its_node_is_about_to_act() {
         "node 1 (127.0.0.1:7001) will soon refuse writes for lack of disk space: 512.0 MiB of 100.0 GiB free in \
          /data/1; writes need 256.0 MiB"
     );
-    assert_eq!(commands, ["df -h /data/1", "kvctl node drain 1"]);
+    assert_eq!(commands, ["df -h /data/1", "scripts/cluster add-node", "kvctl node drain 1"]);
 }
 
 #[test]
