@@ -234,6 +234,14 @@ impl Failure {
         [NOT_A_NODE_HINT, OLDER_BUILD_HINT].contains(&&*self.advice)
     }
 
+    /// Explains a call that a node of an earlier release lacks: `what`, in the plural, need this feature level.
+    pub(crate) fn needing_level(self, what: &str, level: u32) -> Self {
+        if self.advice != OLDER_BUILD_HINT {
+            return self;
+        }
+        Self::no("REFUSED", upgrade_needed(what, level)).doing(self.doing)
+    }
+
     /// Includes the underlying cause, if the node sent one.
     fn because(mut self, explained: &Explained) -> Self {
         if !explained.cause.is_empty() {
@@ -312,6 +320,11 @@ impl Failure {
         }
         document(json!({ "error": error }))
     }
+}
+
+/// Returns the message for features, `what` in the plural, that the cluster gets only with an upgrade.
+pub(crate) fn upgrade_needed(what: &str, level: u32) -> String {
+    format!("{what} require feature level {level}: upgrade every node, and run `kvctl upgrade finish`")
 }
 
 /// Converts client errors to command failures. `doing` names the failed operation.

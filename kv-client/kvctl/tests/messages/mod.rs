@@ -31,3 +31,20 @@ async fn a_bundle_refuses_the_name_of_an_archive() {
         assert!(ran.code == 2 && ran.err.contains("not an archive"), "{ran:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_webhooks_or_rate_limits_gets_the_advice_to_upgrade() {
+    // Like a node of an earlier release, the fake node does not know these calls.
+    let fake = Fake::start().await;
+    for command in [
+        "webhook set http://127.0.0.1:1/",
+        "webhook show",
+        "webhook test",
+        "webhook delete",
+        "api-key update k --ops 0",
+    ] {
+        let ran = run(&fake, &command.split(' ').collect::<Vec<_>>()).await;
+        let advice = "require feature level 17: upgrade every node, and run `kvctl upgrade finish`";
+        assert!(ran.code == 1 && ran.err.contains(advice), "{command}: {ran:?}");
+    }
+}

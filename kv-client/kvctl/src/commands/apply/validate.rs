@@ -4,6 +4,7 @@
 
 use kv_client::Admin;
 use kv_client::latest::{Latest, ServiceError};
+use kv_proto::levels::CALLER_RATE_LIMITS;
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
 use kv_proto::timestamp::now_ms;
 
@@ -14,8 +15,8 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
-use crate::commands::security::user::RATE_LIMITS_NEED_UPGRADE;
-use crate::io::exit::{Explain as _, Failure};
+use crate::commands::security::user::RATE_LIMITS;
+use crate::io::exit::{Explain as _, Failure, upgrade_needed};
 
 /// Rewrites the file's settings as the cluster would store them, since only nodes know their types.
 pub(super) async fn canonicalize_settings(
@@ -65,7 +66,7 @@ pub(super) async fn rehearse(
                 error.filter(|error| !(frees_schedule && is_conflict(error)))
             }
             (Kind::User, _) if !state.has_caller_rate_limits && change.changed.number("ops").unwrap_or(0) > 0 => {
-                problems.push(manifest.problem(&change.id, "ops", RATE_LIMITS_NEED_UPGRADE.to_owned()));
+                problems.push(manifest.problem(&change.id, "ops", upgrade_needed(RATE_LIMITS, CALLER_RATE_LIMITS)));
                 None
             }
             _ => None,

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use kv_proto::levels::ALERT_WEBHOOK;
 use kv_proto::pb::admin::v1::{
     DeleteAlertWebhookRequest, GetAlertWebhookRequest, SetAlertWebhookRequest, TestAlertWebhookRequest,
 };
@@ -81,6 +82,10 @@ fn read(path: Option<&Path>) -> Result<String, Failure> {
 impl Context {
     /// Runs `webhook`.
     pub(crate) async fn webhook(&self, command: &WebhookCommand) -> Result<Exit, Failure> {
+        self.run_webhook(command).await.map_err(|failure| failure.needing_level("alert webhooks", ALERT_WEBHOOK))
+    }
+
+    async fn run_webhook(&self, command: &WebhookCommand) -> Result<Exit, Failure> {
         let admin = self.admin();
         match command {
             WebhookCommand::Show => {

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kv_client::latest::access::{CreateKeyRequest, DeleteKeyRequest, Key, UpdateKeyRequest, User};
+use kv_proto::levels::CALLER_RATE_LIMITS;
 use kv_view::access::{ApiKeyView, rate_limit};
 use kv_view::human;
 use serde_json::json;
 
 use crate::commands::security::cluster_secret::write_secret;
 use crate::commands::security::login::time_until;
+use crate::commands::security::user::RATE_LIMITS;
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
@@ -118,7 +120,8 @@ impl Context {
     async fn limit_api_key(&self, id: &str, ops: u64) -> Result<(), Failure> {
         self.check_rate_limit(Some(ops)).await?;
         let request = UpdateKeyRequest { key_id: id.to_owned(), operations_per_second: Some(ops) };
-        let updated = self.write(&format!("change API key {id}"), self.admin().update_key(request)).await?;
+        let updated = self.write(&format!("change API key {id}"), self.admin().update_key(request)).await;
+        let updated = updated.map_err(|failure| failure.needing_level(RATE_LIMITS, CALLER_RATE_LIMITS))?;
         self.note_unreached(&updated.unreached_node_ids);
         let user = updated.user.unwrap_or_default();
         let key = user.keys.iter().find(|key| key.key_id == id).map(|key| ApiKeyView::of(&user, key));

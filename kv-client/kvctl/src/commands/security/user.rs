@@ -4,19 +4,19 @@ use std::io::IsTerminal as _;
 
 use clap::Subcommand;
 use kv_client::latest::access::{DeleteUserRequest, ListTenantsRequest, ListUsersRequest, SaveUserRequest, User};
+use kv_proto::levels::CALLER_RATE_LIMITS;
 use kv_view::access::{UserView, rate_limit};
 use kv_view::human;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::context::trust;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Explain as _, Failure, upgrade_needed};
 use crate::io::output::{Grid, Text};
 use crate::io::password;
 
-/// Why a cluster that is not fully upgraded takes no rate limit.
-pub(crate) const RATE_LIMITS_NEED_UPGRADE: &str =
-    "rate limits of users and API keys require feature level 17: upgrade every node, and run `kvctl upgrade finish`";
+/// The feature's name in the error of a cluster that is not fully upgraded.
+pub(crate) const RATE_LIMITS: &str = "rate limits of users and API keys";
 
 /// Subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
@@ -131,7 +131,7 @@ impl Context {
         if listed.map_err(|error| error.read("read the feature level"))?.has_caller_rate_limits() {
             return Ok(());
         }
-        Err(Failure::no("REFUSED", RATE_LIMITS_NEED_UPGRADE))
+        Err(Failure::no("REFUSED", upgrade_needed(RATE_LIMITS, CALLER_RATE_LIMITS)))
     }
 
     async fn save_user(&self, doing: &str, request: SaveUserRequest, done: &str) -> Result<(), Failure> {
