@@ -206,3 +206,29 @@ pub(crate) async fn decrypted(decryptor: Option<&Decryptor>, name: &str, part: P
         (None, Some(_)) => Err(damaged("is encrypted, but the files of its keyspace are not")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_client::Client;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_node_gets_a_minute_to_create_or_open_a_data_key() {
+        // The kernel accepts the connections, and nothing responds.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let admin = || Client::builder().endpoints([address.clone()]).build_lazy().unwrap().admin().latest();
+        // The client gives up slightly early if the pause before another attempt would pass the deadline.
+        let expected = 55..=60;
+
+        let start = Instant::now();
+        let error = WriteKeys::create(&admin(), Some("acme")).await.err().unwrap();
+        assert!(expected.contains(&start.elapsed().as_secs()), "after {:?}: {error}", start.elapsed());
+
+        let start = Instant::now();
+        let error = Decryptor::new(admin(), None).key(&Bytes::from_static(b"wrapped")).await.err().unwrap();
+        assert!(expected.contains(&start.elapsed().as_secs()), "after {:?}: {error}", start.elapsed());
+    }
+}
