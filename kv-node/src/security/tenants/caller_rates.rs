@@ -32,22 +32,22 @@ struct Account {
 #[derive(Debug, Default)]
 pub struct CallerRates(Mutex<BTreeMap<LimitOwner, Account>>);
 
-impl CallerRates {
-    fn with<T>(&self, owner: LimitOwner, now: Instant, run: impl FnOnce(&mut Account) -> T) -> T {
-        let mut accounts = self.0.lock();
-        let new = || Account { bucket: TokenBucket::new(now), used: now, others: BTreeMap::new() };
-        let account = accounts.entry(owner).or_insert_with(new);
-        account.used = now;
-        run(account)
-    }
+/// Returns the owner's account, which may be new, and marks it as used.
+fn use_account(accounts: &mut BTreeMap<LimitOwner, Account>, owner: LimitOwner, now: Instant) -> &mut Account {
+    let new = || Account { bucket: TokenBucket::new(now), used: now, others: BTreeMap::new() };
+    let account = accounts.entry(owner).or_insert_with(new);
+    account.used = now;
+    account
+}
 
+impl CallerRates {
     /// Takes one token from the owner's bucket. `limit` is in operations per second.
     pub fn spend(&self, owner: LimitOwner, limit: u64, now: Instant) -> RateDecision {
-        self.with(owner, now, |account| {
-            let current = account.others.values().filter(|(at, _)| now.duration_since(*at) < REPORT_TTL);
-            let elsewhere = current.map(|(_, operations)| *operations).fold(0, u64::saturating_add);
-            account.bucket.take(limit, elsewhere, now)
-        })
+        let mut accounts = self.0.lock();
+        let account = use_account(&mut accounts, owner, now);
+        let current = account.others.values().filter(|(at, _)| now.duration_since(*at) < REPORT_TTL);
+        let elsewhere = current.map(|(_, operations)| *operations).fold(0, u64::saturating_add);
+        account.bucket.take(limit, elsewhere, now)
     }
 
     /// Starts the next one-second measurement window. Forgets idle owners, whose buckets are full again.
@@ -71,11 +71,15 @@ impl CallerRates {
         active.map(report).collect()
     }
 
-    /// Stores a peer's report.
+    /// Replaces a peer's report. An owner that is missing from it has no demand on that peer.
     pub fn learn(&self, node: u64, used: &[CallerUse], now: Instant) {
+        let mut accounts = self.0.lock();
+        for account in accounts.values_mut() {
+            account.others.remove(&node);
+        }
         for CallerUse { user_id, key_id, operations } in used {
             let owner = LimitOwner { user_id: *user_id, key_id: key_id.clone() };
-            self.with(owner, now, |account| _ = account.others.insert(node, (now, *operations)));
+            use_account(&mut accounts, owner, now).others.insert(node, (now, *operations));
         }
     }
 }
@@ -110,6 +114,15 @@ mod tests {
             }
         }
         assert!((850..=950).contains(&served), "{served} in ten seconds");
+    }
+
+    #[test]
+    fn a_client_that_has_left_a_node_gets_its_whole_limit_on_another() {
+        let rates = CallerRates::default();
+        let now = Instant::now();
+        rates.learn(2, &[CallerUse { user_id: 7, key_id: "k".to_owned(), operations: 1000 }], now);
+        rates.learn(2, &[], now);
+        assert_eq!((0..200).filter(|_| rates.spend(owner("k"), 100, now) == RateDecision::Allowed).count(), 100);
     }
 
     #[test]
