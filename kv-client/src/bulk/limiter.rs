@@ -62,7 +62,8 @@ struct State {
     senders: usize,
     /// The size of the last response to a read, which predicts the next one.
     read_bytes: Option<usize>,
-    last_success: Option<Instant>,
+    /// The last success, or the end of the last pause for disk space. A stall counts from here.
+    stall_start: Option<Instant>,
     /// The number of requests that have finally failed for lack of time, and the error of the last one.
     failures: u64,
     failure: Option<Error>,
@@ -261,12 +262,13 @@ impl Permit<'_> {
         let now = Instant::now();
         let mut state = self.sender.shared.state.lock();
         state.window.on_response(self.ahead + bytes, now - self.sent);
-        state.last_success = Some(now);
+        state.stall_start = Some(now);
     }
 
     /// Records a failure. Returns after a pause if the request should be repeated, and otherwise returns the error.
     pub(super) async fn fail(self, error: Error) -> Result<()> {
         if pause_for_disk_space(&error).await {
+            self.sender.shared.state.lock().stall_start = Some(Instant::now());
             return Ok(());
         }
         let Some(backoff) = self.backoff(&error) else { return Err(error) };
@@ -281,7 +283,7 @@ impl Permit<'_> {
         }
         let Sender { shared, began, .. } = *self.sender;
         let mut state = shared.state.lock();
-        let stalled = state.last_success.map_or(began, |success| success.max(began)).elapsed();
+        let stalled = state.stall_start.map_or(began, |start| start.max(began)).elapsed();
         let backoff = overload_backoff(error);
         if backoff.is_some() {
             state.window.on_refusal();
@@ -311,6 +313,7 @@ mod tests {
     use futures::future::join_all;
 
     use super::*;
+    use crate::maintenance::waiting_for_disk_space;
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -332,6 +335,23 @@ mod tests {
             let request =
                 |_| async move { if Instant::now() < ends { Err(overloaded(Outcome::NotApplied)) } else { Ok(()) } };
             assert_eq!(Limiter::new(TIMEOUT).run(1, request).await.is_ok(), succeeds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_disk_space_does_not_count_as_a_stall() {
+        for (overload_seconds, succeeds) in [(50, true), (70, false)] {
+            let freed = Instant::now() + Duration::from_secs(600);
+            let ends = freed + Duration::from_secs(overload_seconds);
+            let request = |_| async move {
+                if Instant::now() < freed {
+                    let error = ServiceError::ReadOnly { why: "the disk is full".to_owned(), retry_after: TIMEOUT };
+                    return Err(Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 });
+                }
+                if Instant::now() < ends { Err(overloaded(Outcome::NotApplied)) } else { Ok(()) }
+            };
+            let limiter = Limiter::new(TIMEOUT);
+            assert_eq!(waiting_for_disk_space(|_| {}, limiter.run(1, request)).await.is_ok(), succeeds);
         }
     }
 
