@@ -11,6 +11,7 @@ use kv_proto::pb::admin::v1::{
     GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StorageStatus,
 };
 use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Listing, Replica};
 use kv_raft::transport::{PeerState, Refused};
 
@@ -20,6 +21,7 @@ use super::shared::NodeShared;
 use crate::cluster::host::distance::too_far;
 use crate::cluster::host::report::replica_status;
 use crate::config::Config;
+use crate::time::now_ms;
 use crate::version::VERSION;
 
 /// A peer's clock sample is ignored once it is this old.
@@ -110,11 +112,14 @@ fn replica_statuses(shared: &NodeShared, replicas: &[Arc<Replica>], sizes: bool)
     let view = shared.view.load();
     let epoch = |shard| view.shard(shard).map_or(Epoch(0), |info| info.epoch());
     let transport = shared.host.context().transport();
+    let data = shared.host.context().data();
+    let now = Timestamp::from_millis(now_ms());
     let status = |replica: &Arc<Replica>| {
         let mut state = if sizes { replica.status() } else { replica.standing() };
         // A follower's progress is invalid once its node was restored from an older copy.
         state.followers.retain(|follower| !transport.is_refused(follower.node));
-        replica_status(&state, shared.node().0, epoch(replica.shard()))
+        let keeps_history = sizes && data.keeps_history(replica.shard(), now);
+        ReplicaStatus { keeps_history, ..replica_status(&state, shared.node().0, epoch(replica.shard())) }
     };
     replicas.iter().map(status).collect()
 }

@@ -1,10 +1,12 @@
 //! What a node reports about its resources and its disk, for doctor and the console's charts.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{GetActivityRequest, ListNodesRequest};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
-use kv_tests::{http, wait};
+use kv_tests::{http, kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,5 +28,26 @@ async fn the_status_has_the_sync_time_and_the_console_charts_resources() -> Resu
     let (_, page) = http::get(&cluster.node(1).http_address(), "/console/nodes").await?;
     let chart = page.split("<figure").find(|chart| chart.contains("Resident memory")).context("the chart of memory")?;
     ensure!(chart.contains("node 1") && chart.contains("h0"), "the chart has no line: {chart}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_names_the_pinned_snapshot_and_the_retention_that_keep_deleted_values() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("WARN").expect("ERROR*disk")).await?;
+    let endpoints = cluster.endpoints();
+    kvctl::expect(&endpoints, &["keyspace", "create", "shop", "--retention", "1h"], 0).await?;
+    kvctl::expect(&endpoints, &["keyspace", "create", "plain"], 0).await?;
+    cluster.client().await?.snapshot().keep(Duration::from_secs(3600)).timeout(HANG_TIMEOUT).await?;
+    kvctl::expect(&endpoints, &["settings", "set", "disk_free_min=1000TiB"], 0).await?;
+    wait::until("doctor to name both keyspaces", HANG_TIMEOUT, || async {
+        let report = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
+        ensure!(report.contains("keyspace default has a pinned snapshot"), "{report}");
+        ensure!(
+            report.contains("kvctl keyspace update shop --retention 0s") && !report.contains("keyspace plain"),
+            "{report}"
+        );
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
