@@ -44,7 +44,7 @@ pub enum DiskUse {
     Frees,
     /// It deletes keys whose values are kept as old versions, or changes their expiry. The values need their space twice
     /// until a compaction.
-    CopiesToHistory,
+    Copies,
     /// It stores values.
     Adds,
 }
@@ -292,9 +292,9 @@ mod tests {
     fn a_read_only_node_refuses_writes_with_the_reason_and_takes_them_again() {
         let admission = Admission::new(1, 1);
         assert!(admission.admit_write(|| DiskUse::Adds).is_ok());
-        admission.set_read_only(Some(ReadOnly { why: "disk".to_owned(), refuses_from: DiskUse::CopiesToHistory }));
+        admission.set_read_only(Some(ReadOnly { why: "disk".to_owned(), refuses_from: DiskUse::Copies }));
         assert!(admission.admit_write(|| DiskUse::Frees).is_ok());
-        assert!(admission.admit_write(|| DiskUse::CopiesToHistory).is_err());
+        assert!(admission.admit_write(|| DiskUse::Copies).is_err());
         let refused = admission.admit_write(|| DiskUse::Adds).unwrap_err();
         assert_eq!((refused.reason(), refused.to_string().as_str()), ("READ_ONLY", "the node is read-only: disk"));
         admission.set_read_only(None);

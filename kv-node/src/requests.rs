@@ -23,8 +23,9 @@ pub mod increment;
 pub mod scan;
 
 pub mod encryption;
-pub mod lease_access;
 pub mod reserve;
+pub mod copies;
+pub mod lease_access;
 pub mod local;
 pub mod max_age;
 pub mod observations;

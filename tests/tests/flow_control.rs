@@ -111,6 +111,25 @@ async fn slow_flushes_pace_a_large_writer_and_let_a_small_one_through() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn small_commands_that_copy_large_values_are_paced_by_the_size_of_the_copies() -> Result<()> {
+    const KEYS: usize = 8;
+    let directory = tempfile::tempdir()?;
+    let nodes = Nodes::start(directory.path()).await?;
+    let keyspace = &nodes.client.keyspace("default");
+    write_values(keyspace, KEYS).await?;
+    nodes.disks.iter().try_for_each(|disk| disk.delay_table_syncs(FLUSH_DELAY))?;
+
+    let expire =
+        |number: usize| async move { keyspace.expire(format!("large/{}", number % KEYS), HANG_TIMEOUT * 10).await };
+    let expiries = stream::iter(0..VALUES_MAX).map(expire).buffer_unordered(WRITERS).try_for_each(|_| async { Ok(()) });
+    tokio::select! {
+        expired = expiries => anyhow::bail!("the writer ended: {expired:?}"),
+        rejected = nodes.await_metric("kv_flow_rejected_writes_total") => rejected?,
+    }
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slow_follower_paces_only_bulk_writes_and_catches_up() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let nodes = Nodes::start(directory.path()).await?;

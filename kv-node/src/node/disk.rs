@@ -6,7 +6,7 @@
 //! | free space | accepted |
 //! |---|---|
 //! | below `disk_free_min` | deletions, snapshots and the catalog's changes |
-//! | below half of it | the same, except deletions that keep old versions |
+//! | below half of it | the same, except changes of the expiry and deletions that keep old versions |
 //! | below the [`floor`] | nothing |
 //!
 //! Invariants: the thresholds have hysteresis, so the state does not flap; the disk is polled again before writes could
@@ -106,7 +106,7 @@ fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Meas
         (DiskUse::Adds, format!("delete keys or a keyspace, add a node, or grow the disk. {RETENTION_ADVICE}"))
     } else {
         let advice = "delete a keyspace, or keys that keep no old versions, or grow the disk";
-        (DiskUse::CopiesToHistory, format!("{advice}. {RETENTION_ADVICE}"))
+        (DiskUse::Copies, format!("{advice}. {RETENTION_ADVICE}"))
     };
     ReadOnly { why: format!("{scarcity}: {advice}"), refuses_from }
 }
@@ -237,8 +237,8 @@ mod tests {
             restriction(room, measured, "").refuses_from
         };
         assert_eq!(refused(DiskSpace::Low, 700, 300), DiskUse::Adds);
-        assert_eq!(refused(DiskSpace::Low, 700, 301), DiskUse::CopiesToHistory);
-        assert_eq!(refused(DiskSpace::Critical, 399, 0), DiskUse::CopiesToHistory);
+        assert_eq!(refused(DiskSpace::Low, 700, 301), DiskUse::Copies);
+        assert_eq!(refused(DiskSpace::Critical, 399, 0), DiskUse::Copies);
         assert_eq!(refused(DiskSpace::None, 99, 0), DiskUse::Frees);
     }
 

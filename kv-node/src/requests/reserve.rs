@@ -11,8 +11,9 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
 
+use super::copies::copied_values;
 use super::local::Call;
-use super::{changes_keys, header, header_mut, key_writes, kind};
+use super::{header, header_mut, kind};
 use crate::admission::DiskUse;
 
 /// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
@@ -49,14 +50,12 @@ fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {
     let stores_values = kind(request).write().is_some_and(|write| write.stores_values(&keyspace.name));
     let data = call.shared.host.context().data();
     let now = call.shared.clock.stamp().unwrap_or_else(|| call.replica.last_commit());
-    // A change of the expiry stores the value again. Lease renewals must go on, or their locks would be lost.
-    let rewrites_values = key_writes(request).any(|write| write.value_bytes.is_none() && !write.is_lease());
+    let keeps_history = data.keeps_history(call.shard.id(), now);
     let uses_reserve = header(request).uses_disk_reserve;
     if stores_values && !uses_reserve {
         DiskUse::Adds
-    } else if (rewrites_values && !uses_reserve) || (changes_keys(request) && data.keeps_history(call.shard.id(), now))
-    {
-        DiskUse::CopiesToHistory
+    } else if (keeps_history || !uses_reserve) && copied_values(request, keeps_history) > 0 {
+        DiskUse::Copies
     } else {
         DiskUse::Frees
     }

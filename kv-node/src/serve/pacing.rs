@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::{LocalTarget, Server};
 use crate::requests;
+use crate::requests::copies::copied_values;
 use crate::requests::validate::session_tag;
 
 /// The delay before a client repeats a write that has waited in vain.
@@ -41,10 +42,13 @@ impl Server {
     ) -> Result<(), ServiceError> {
         let (bytes, now) = (requests::cost(request), Instant::now());
         let may_wait = bytes <= SMALL_WRITE_BYTES || !self.shared.admission.is_half_full();
+        let time = self.shared.clock.stamp().unwrap_or_else(|| target.replica.last_commit());
+        let keeps_history = self.shared.host.context().data().keeps_history(target.replica.shard(), time);
         let write = PacedWrite {
             class: class(request),
             client: session_tag(requests::header(request)).map(|session| session.client),
             bytes,
+            copied_values: copied_values(request, keeps_history) as u64,
             wait_until: if may_wait { now + deadline.saturating_duration_since(now) / 2 } else { now },
         };
         target.replica.pace(write).await.map_err(|node| ServiceError::Overloaded {

@@ -15,6 +15,7 @@ mod cache_stats;
 mod changes;
 pub(crate) mod checksum;
 mod compaction;
+mod copies;
 mod error;
 mod expired;
 mod interface;
@@ -43,6 +44,7 @@ mod write_buffer;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use kv_proto::ids::{ReplicaId, ShardId};
@@ -66,6 +68,7 @@ pub use self::changes::buffer::{Change, ChangeSubscription, Changes, Gap};
 pub(crate) use self::changes::idle_periods::IdlePeriods;
 pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::compaction::{CompactionStats, LevelStats};
+pub(crate) use self::copies::Copies;
 pub use self::error::{CreateError, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
 pub(crate) use self::interface::Batch;
@@ -127,6 +130,8 @@ struct Inner {
     compacting: Mutex<()>,
     /// Whether RocksDB's own compactions of the large tables are switched off.
     compactions_paused: Mutex<bool>,
+    /// The size of all values that commands have copied (`copies`).
+    copied_bytes: AtomicU64,
     /// Drains the write buffers of all replicas.
     background: background::Thread,
     /// Held while a background drain is queued or running. Closed when the engine closes.
@@ -168,6 +173,7 @@ impl ValidatedDataDir {
             flushing: Mutex::new(()),
             compacting: Mutex::new(()),
             compactions_paused: Mutex::new(false),
+            copied_bytes: AtomicU64::new(0),
             background,
             writing_out: Arc::new(tokio::sync::Semaphore::new(1)),
         }));

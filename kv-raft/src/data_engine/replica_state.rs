@@ -164,6 +164,8 @@ pub(crate) struct LocalReplicaState {
     pub(crate) write_buffer: WriteBuffer,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
     pub(super) deletions: AtomicU64,
+    /// The size of the values that commands have recently copied (`copies`).
+    pub(super) bytes_per_copy: AtomicU64,
     /// Recent changes, buffered while there are watchers.
     pub(crate) change_buffer: Arc<ChangeBuffer>,
     writer: Mutex<Writer>,
@@ -194,6 +196,7 @@ impl LocalReplicaState {
             locks: Arc::default(),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
+            bytes_per_copy: AtomicU64::new(0),
             change_buffer: Arc::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }

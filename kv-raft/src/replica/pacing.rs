@@ -29,7 +29,7 @@ use crate::types::Membership;
 /// How often the backlog is measured while it can change quickly.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The backlog is measured after this many bytes of log, and after fewer once per [`LIGHT_MEASURE_INTERVAL`].
+/// The backlog is measured after this many bytes of log and copies, and after fewer once per [`LIGHT_MEASURE_INTERVAL`].
 const MEASURE_BYTES: u64 = 256 << 10;
 const LIGHT_MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,6 +41,9 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The bytes that a write costs besides its keys and values.
 const WRITE_OVERHEAD_BYTES: u64 = 64;
+
+/// The most that a write is charged for copies. Their size is an estimate, which only admitted writes can correct.
+const COPIED_BYTES_MAX: u64 = 8 << 20;
 
 /// An overwhelmed follower still accepts appends below this size, so that it serves quiet shards.
 const REFUSED_APPEND_BYTES: usize = 64 << 10;
@@ -54,6 +57,8 @@ pub struct PacedWrite {
     pub client: Option<ClientId>,
     /// The size of its keys and values.
     pub bytes: u64,
+    /// The number of stored values that it may copy.
+    pub copied_values: u64,
     /// The time at which it is rejected if it is still waiting.
     pub wait_until: Deadline,
 }
@@ -127,7 +132,8 @@ impl Replica {
         let Some((rate, node)) = bottleneck(membership.membership(), self.replica.0, write.class, rates) else {
             return Ok(());
         };
-        let bytes = write.bytes.saturating_add(WRITE_OVERHEAD_BYTES);
+        let copied_bytes = self.context.data.bytes_per_copy(self.shard).saturating_mul(write.copied_values);
+        let bytes = write.bytes.saturating_add(copied_bytes.min(COPIED_BYTES_MAX) + WRITE_OVERHEAD_BYTES);
         let writer = Writer { shard: self.shard, client: write.client, size_class: bytes.ilog2() / 2 };
         let (pacer, lane) = (&self.context.pacer, (node, write.class));
         let (admit, mut admitted) = oneshot::channel();
@@ -207,7 +213,8 @@ pub(super) async fn measure(shared: Arc<Shared>) {
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());
     let mut ticks = ticks::interval(MEASURE_INTERVAL);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let written = shared.log_bytes() - measured_bytes;
+        let log_bytes = shared.log_bytes();
+        let written = log_bytes + shared.data.copied_bytes() - measured_bytes;
         let may_have_changed = written > 0 || controller.is_busy() || warning.is_active;
         let is_due = may_have_changed && measured_at.elapsed() >= LIGHT_MEASURE_INTERVAL;
         if !(is_due || written >= MEASURE_BYTES || pressure.is_urgent) {
@@ -218,7 +225,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         (measured_bytes, measured_at) = (measured_bytes + written, Instant::now());
         pressure = controller.update(backlog, measured_at);
         shared.transport.set_write_rates(pressure.rates);
-        let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (measured_bytes + bytes).max(1));
+        let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));
         shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
         shared.data.set_urgent(pressure.is_urgent);
         if warning.update(pressure.rates.regular.is_some(), measured_at) {

@@ -26,8 +26,8 @@ use crate::admin_command::AdminCommand;
 use crate::command::{Command, Expected, LEASED, Lifetime, Operation, Replies, Reply};
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{
-    Areas, ChunkChanges, ChunkWrites, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind, Store,
-    Table, TransactionRecord, keys, rows,
+    Areas, ChunkChanges, ChunkWrites, Copies, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind,
+    Store, Table, TransactionRecord, keys, rows,
 };
 use crate::transaction::{Step, is_staged};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -197,7 +197,7 @@ impl Core {
         let mut overlay = Overlay::new(&store, &replica_state, &areas, state, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
         let mut history = HistoryWriter::new(&store, &replica_state, &areas);
-        let mut written_bytes = 0;
+        let (mut written_bytes, mut copies) = (0, Copies::default());
         let mut changed = ChunkWrites::default();
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
@@ -249,7 +249,7 @@ impl Core {
                             None => (decide(&overlay, commit, command)?, commit),
                         };
                         if overlay.keeps_history() {
-                            history.keep(&overlay, &edits, written, &mut changed)?;
+                            history.keep(&overlay, &edits, written, &mut changed, &mut copies)?;
                         }
                         if Some(log_id) == last_entry && answers.len() + 1 == commands.len() {
                             overlay.end_reads();
@@ -260,6 +260,9 @@ impl Core {
                         let before = changed.latest.len();
                         let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
                         written_bytes += put_bytes;
+                        if chunk.reads {
+                            copies.add(bounds::rewrites(command), put_bytes);
+                        }
                         value_bytes += put_bytes + reply.returned_bytes();
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
@@ -292,6 +295,7 @@ impl Core {
             replica_state.change_buffer.push(noted, last_commit);
         }
         self.transactions.release()?;
+        self.engine.record_copies(&replica_state, copies);
         first_expiry.into_iter().for_each(|expires| replica_state.expiries.came(expires));
         self.engine.lease_ends().record(&leased);
         replica_state.leased.came(leased);

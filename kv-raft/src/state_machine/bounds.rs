@@ -33,17 +33,21 @@ pub(super) fn ends_before<V: View>(
         return Ok(true);
     }
     let bytes_max = (rewrite_mib_max as usize).saturating_mul(1 << 20);
-    let rewrites = command.operations.iter().filter(|operation| matches!(operation, Operation::Expire { .. }));
     let is_new = |tag: SessionTag| {
         view.sessions().admit(&tag) == Admission::Fresh && view.transactions().txn_record(tag.transaction()).is_none()
     };
-    if rewrites.count() <= bytes_max / VALUE_BYTES_MAX || !command.session.is_none_or(is_new) {
+    if rewrites(command) <= bytes_max / VALUE_BYTES_MAX || !command.session.is_none_or(is_new) {
         return Ok(false);
     }
     // A prepare does not know which branch will commit. Its locks keep the sizes unchanged until then.
     let (then, otherwise) = command.either();
     Ok(rewrites_more(view, commit, then, bytes_max)?
         || rewrites_more(view, commit, otherwise.unwrap_or_default(), bytes_max)?)
+}
+
+/// Returns the number of values whose expiry a command changes.
+pub(super) fn rewrites(command: &Command<'_>) -> usize {
+    command.operations.iter().filter(|operation| matches!(operation, Operation::Expire { .. })).count()
 }
 
 /// Returns whether `operations` change the expiry of more than `bytes_max` of values. It holds one value at a time.

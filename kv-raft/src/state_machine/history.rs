@@ -15,7 +15,7 @@ use kv_proto::timestamp::Timestamp;
 
 use super::decide::{Edit, Version, View as _};
 use super::overlay::Overlay;
-use crate::data_engine::{Areas, Batch, ChunkWrites, DataError, LocalReplicaState, Store, Table, keys, rows};
+use crate::data_engine::{Areas, Batch, ChunkWrites, Copies, DataError, LocalReplicaState, Store, Table, keys, rows};
 
 /// The size of old versions at which a chunk writes them ahead.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
@@ -42,11 +42,13 @@ impl<'s> HistoryWriter<'s> {
         edits: &[Edit<'_>],
         commit: Timestamp,
         changed: &mut ChunkWrites,
+        copies: &mut Copies,
     ) -> Result<(), DataError> {
         for edit in edits {
             let Edit::Keep { key } = edit else { continue };
             let Some(Version { stamp, value }) = overlay.version(key)? else { continue };
             let (key, row) = (keys::history(self.areas.of(key), key, commit), rows::version(stamp, &value));
+            copies.add(1, row.len());
             self.collected_bytes += key.len() + row.len();
             changed.once.push((Table::History, key, Some(row)));
             if self.collected_bytes >= COLLECTED_BYTES_MAX {

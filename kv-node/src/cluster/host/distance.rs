@@ -28,7 +28,8 @@ pub fn too_far(config: &Config, round_trip: Duration) -> Option<String> {
     let longest = (millis + millis / 4).next_multiple_of(STEP_MS);
     Some(format!(
         "leaders lose their quorum between heartbeats, and writes wait, with election_timeout_max at {max:?}: set \
-         election_timeout_min to {millis}ms and election_timeout_max to {longest}ms on all nodes, one after the other"
+         election_timeout_min to {millis}ms and election_timeout_max to {longest}ms on all nodes, one after the other, \
+         unless large writes only congest the link for a while"
     ))
 }
 
