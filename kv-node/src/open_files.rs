@@ -16,8 +16,9 @@ struct Share {
     max: u64,
 }
 
-/// For the data engine's table files, up to the number that a few terabytes need.
+/// For the data engine's table files, which get the larger of two shares. 16,384 files hold a terabyte.
 const TABLES: Share = Share { divisor: 4, max: 4096 };
+const MANY_TABLES: Share = Share { divisor: 16, max: 1 << 18 };
 
 /// For connections between nodes: three in each direction per peer.
 const NODES: Share = Share { divisor: 8, max: 1024 };
@@ -54,7 +55,8 @@ impl OpenFiles {
 
     fn of(limit: u64) -> Self {
         let share = |Share { divisor, max }| (limit / divisor).clamp(1, max);
-        let [tables, nodes, probes, administrators] = [TABLES, NODES, PROBES, ADMINISTRATORS].map(share);
+        let tables = share(TABLES).max(share(MANY_TABLES));
+        let [nodes, probes, administrators] = [NODES, PROBES, ADMINISTRATORS].map(share);
         let clients = limit.saturating_sub(RESERVED + tables + nodes + probes + administrators).max(1);
         let [tables, nodes, probes, administrators, clients] =
             [tables, nodes.div_ceil(2), probes, administrators, clients]
@@ -97,6 +99,12 @@ mod tests {
             assert!([tables, nodes, probes, administrators, clients].iter().all(|share| *share > 0), "{limit}");
         }
         assert_eq!(OpenFiles::of(1024).clients, 432);
+    }
+
+    #[test]
+    fn open_tables_follow_the_limit() {
+        let tables = [1024, 20_000, 65_536, 524_288, u64::MAX].map(|limit| OpenFiles::of(limit).tables);
+        assert_eq!(tables, [256, 4096, 4096, 32_768, 262_144]);
     }
 
     #[test]
