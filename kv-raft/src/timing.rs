@@ -21,6 +21,9 @@ pub(crate) fn sync_allowance(sync_time: Duration) -> Duration {
     sync_time.min(SYNC_TIME_MAX) * SYNCS_AWAITED
 }
 
+/// The growth of the log that triggers a flush on a node with little memory or disk space.
+pub const FLUSH_BYTES_DEFAULT: u64 = 64 << 20;
+
 /// The timeouts, intervals and size limits of a node's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -63,7 +66,7 @@ impl Default for Timing {
             election_max: Duration::from_millis(450),
             hibernate_after: Some(Duration::from_secs(1)),
             flush_interval: Duration::from_secs(30),
-            flush_log_bytes: 64 << 20,
+            flush_log_bytes: FLUSH_BYTES_DEFAULT,
             log_entries_kept: 10_000,
             log_bytes_kept: 64 << 20,
             log_bytes_held: 8 << 30,

@@ -5,7 +5,7 @@
 use rocksdb::properties::{self, PropName};
 
 use super::DataEngine;
-use super::options::{TABLE_FILE_BYTES, Table, table_memtable_bytes, urgent_threads};
+use super::options::{Table, flush_bytes_max, table_memtable_bytes, urgent_threads};
 use super::store::Store;
 use crate::flow::backlog::Backlog;
 
@@ -72,7 +72,7 @@ impl DataEngine {
         Table::ALL.into_iter().fold(Backlog::default(), |most, table| {
             let level0 = store.lsm_levels(table).first().copied().unwrap_or_default();
             // RocksDB may merge files within level 0, which does not reduce the work.
-            let level0_files = level0.files.max(level0.bytes / TABLE_FILE_BYTES);
+            let level0_files = level0.files.max(level0.bytes / flush_bytes_max(store.options()));
             let number = |property| store.number_property(table, property);
             Backlog {
                 memtables: most.memtables.max(number(properties::NUM_IMMUTABLE_MEM_TABLE)),
@@ -84,7 +84,8 @@ impl DataEngine {
 
     /// Returns the amount of writes that one flush holds.
     pub(crate) fn memtable_bytes(&self) -> u64 {
-        table_memtable_bytes(self.store().options()) as u64
+        let options = self.store().options();
+        flush_bytes_max(options).min(table_memtable_bytes(options) as u64)
     }
 
     /// Sets whether new flushes and compactions run at the priority of the calling thread, or at a low one.

@@ -15,6 +15,7 @@ use super::keys;
 use super::mvcc::gc::{CollectorFactory, EndTimestampFn, Safepoints};
 use crate::background;
 use crate::flow::backlog;
+use crate::timing::FLUSH_BYTES_DEFAULT;
 
 /// The data engine's resource limits.
 #[derive(Clone, Debug)]
@@ -23,6 +24,8 @@ pub struct DataOptions {
     pub cache_bytes: usize,
     /// The memory for unflushed writes, in bytes.
     pub write_buffer_bytes: usize,
+    /// The most writes that one flush holds, in bytes. The sizes of the levels follow from it.
+    pub flush_bytes: u64,
     /// Threads for flushes and compactions.
     pub background_threads: u16,
     /// Bytes per second that flushes and compactions may write together; 0 is unlimited.
@@ -40,6 +43,7 @@ impl Default for DataOptions {
         Self {
             cache_bytes: 128 << 20,
             write_buffer_bytes: 64 << 20,
+            flush_bytes: FLUSH_BYTES_DEFAULT,
             background_threads: 2,
             background_bytes_per_second: 0,
             open_files: 512,
@@ -87,6 +91,20 @@ const READAHEAD_BYTES_MAX: usize = 2 << 20;
 /// level, so twice the default halves that cost. Point reads only check more in-memory filters.
 pub(super) const FIRST_LEVEL_FILES: i32 = 8;
 
+/// The level below level 0 holds this many flushes, which is about the size of level 0 after compression.
+const BASE_LEVEL_FLUSHES: u64 = 4;
+
+/// The ratio of the sizes of adjacent levels. Each merge into the bottom level compresses about this multiple of its new
+/// data again. At RocksDB's default of 10, that takes most of the CPU time of a load. The price is that the upper levels
+/// may hold a fifth of the data instead of a tenth.
+const LEVEL_MULTIPLIER: f64 = 5.0;
+
+/// The fastest regular level of zstd. On blocks of [`BLOCK_BYTES`], the default level of 3 saves almost no more space.
+const ZSTD_LEVEL: i32 = 1;
+/// RocksDB's defaults for options that only zlib uses.
+const ZLIB_WINDOW_BITS: i32 = -14;
+const ZLIB_STRATEGY: i32 = 0;
+
 /// Below this a flush makes files so small that compaction cannot keep up.
 const MEMTABLE_BYTES_MIN: usize = 2 << 20;
 
@@ -97,7 +115,7 @@ const BLOCK_BYTES: usize = 8 << 10;
 const FILTER_BITS: f64 = 10.0;
 
 /// The target SST file size, which gives 16,384 files per terabyte. Recently read files stay open.
-pub(super) const TABLE_FILE_BYTES: u64 = 64 << 20;
+const TABLE_FILE_BYTES: u64 = 64 << 20;
 
 /// Dirty pages are written back in steps of this length, so that a sync at the end has little left to wait for.
 const BYTES_PER_SYNC: u64 = 1 << 20;
@@ -232,11 +250,14 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     out.set_block_based_table_factory(&blocks);
     out.set_write_buffer_size(table_memtable_bytes(options));
     out.set_max_write_buffer_number(MEMTABLES_STOP);
-    // lz4 is nearly free in the levels that are rewritten often. The bottom level holds nine tenths of the data, and
+    // lz4 is nearly free in the levels that are rewritten often. The bottom level holds most of the data, and
     // zstd halves it again.
     out.set_compression_type(DBCompressionType::Lz4);
     out.set_bottommost_compression_type(DBCompressionType::Zstd);
+    out.set_bottommost_compression_options(ZLIB_WINDOW_BITS, ZSTD_LEVEL, ZLIB_STRATEGY, 0, true);
     out.set_target_file_size_base(TABLE_FILE_BYTES);
+    out.set_max_bytes_for_level_base(flush_bytes_max(options) * BASE_LEVEL_FLUSHES);
+    out.set_max_bytes_for_level_multiplier(LEVEL_MULTIPLIER);
     out.set_level_zero_file_num_compaction_trigger(FIRST_LEVEL_FILES);
     out.set_level_zero_slowdown_writes_trigger(LEVEL0_FILES_DELAY);
     out.set_level_zero_stop_writes_trigger(LEVEL0_FILES_STOP);
@@ -305,6 +326,11 @@ pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
 fn memtable_bytes(options: &DataOptions) -> usize {
     let left = options.write_buffer_bytes - replica_buffers_bytes(options);
     left.max(MEMTABLE_BYTES_MIN * MEMTABLES)
+}
+
+/// Returns the size of a large flush, in which the levels are measured. Smaller flushes do not shrink the levels.
+pub(super) fn flush_bytes_max(options: &DataOptions) -> u64 {
+    options.flush_bytes.max(FLUSH_BYTES_DEFAULT)
 }
 
 /// Returns the size at which a memtable is flushed.

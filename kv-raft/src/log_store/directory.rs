@@ -23,8 +23,8 @@ use super::segment::{self, ActiveSegment, SealedSegment, Segment};
 use crate::encryption::KeyId;
 use crate::storage::Storage;
 
-/// The maximum files kept for reuse. A purge frees several after each data flush, which happens every 64 MiB of
-/// entries.
+/// The maximum files kept for reuse. A purge frees several after each data flush, which happens every 64 to 256 MiB
+/// of entries.
 pub(super) const SPARES_MAX: usize = 12;
 
 /// The log's directory. In memory, its path is only a name.

@@ -15,10 +15,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::Replica;
 use super::checks::paced_interval;
 use super::context::Shared;
-use crate::{failpoint, ticks};
+use crate::timing::FLUSH_BYTES_DEFAULT;
+use crate::{disk_space, failpoint, ticks};
 
 /// How often to check whether a flush is due.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A flush above the default size takes at most 1/N of the free disk space.
+const FLUSH_DISK_DIVISOR: u64 = 8;
 
 /// How often to check for expired keys. Read results do not depend on it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,7 +57,8 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
         let due = flushed_at.elapsed() >= shared.timing.flush_interval && (written > 0 || has_leftovers);
-        if !due && written < shared.timing.flush_log_bytes {
+        let free_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.free);
+        if !due && !is_flush_full(written, shared.timing.flush_log_bytes, free_bytes) {
             continue;
         }
         flushed_bytes = shared.log_bytes();
@@ -64,6 +69,12 @@ pub(super) async fn flush(shared: Arc<Shared>) {
         flushed_at = Instant::now();
         has_leftovers = shared.replicas().iter().any(|replica| has_unflushed_entries(replica));
     }
+}
+
+/// Returns whether `written` bytes of log call for a flush. On a disk that is filling up, flushes return to the default
+/// size, which the disk's reserve covers.
+fn is_flush_full(written: u64, flush_bytes: u64, free_bytes: impl FnOnce() -> u64) -> bool {
+    written >= flush_bytes || (written >= FLUSH_BYTES_DEFAULT && written >= free_bytes() / FLUSH_DISK_DIVISOR)
 }
 
 fn has_unflushed_entries(replica: &Replica) -> bool {
@@ -182,5 +193,19 @@ pub(super) async fn follow_nodes(shared: Arc<Shared>) {
         for replica in shared.replicas() {
             replica.nodes_changed(&now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_flushes_shrink_to_the_default_on_a_full_disk() {
+        let first_full_mib = |flush_mib: u64, free_mib: u64| {
+            (0..1024).find(|written| is_flush_full(written << 20, flush_mib << 20, || free_mib << 20))
+        };
+        assert_eq!([10_000, 1000, 0].map(|free_mib| first_full_mib(256, free_mib)), [256, 125, 64].map(Some));
+        assert_eq!(first_full_mib(4, 10_000), Some(4));
     }
 }
