@@ -32,6 +32,9 @@ const ENTRY_ESTIMATE: usize = 4 << 10;
 /// The longest time for which a page is read, however distant its deadline. Other reads may wait for the thread.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// A smaller page reads so few blocks that it needs those of the previous page in the cache, above all the index.
+const BULK_PAGE_ENTRIES_MIN: usize = 2000;
+
 impl Kind for ScanRequest {
     fn check(&self, violations: &mut Violations) {
         check(self, "", violations);
@@ -93,6 +96,11 @@ pub fn entries_max(scan: &ScanRequest) -> usize {
 fn bytes_max(scan: &ScanRequest) -> usize {
     let asked = scan.page_bytes.filter(|bytes| *bytes > 0).and_then(|bytes| usize::try_from(bytes).ok());
     asked.map_or(PAGE_BYTES_MAX, |bytes| bytes.min(PAGE_BYTES_MAX))
+}
+
+/// Returns whether a page belongs to a single pass over a snapshot, as in a fast backup or an export.
+fn is_bulk_page(scan: &ScanRequest, at: Option<Timestamp>) -> bool {
+    validate::header_of(&scan.header).maintenance && at.is_some() && entries_max(scan) >= BULK_PAGE_ENTRIES_MIN
 }
 
 /// Returns the feature level from which every node understands the scan's options.
@@ -191,6 +199,7 @@ async fn read_page(
             deadline: (now + page_time).into_std(),
         };
         let clock = call.shared.clock.clone();
+        let view = if is_bulk_page(scan, at) { view.without_caching() } else { view };
         let (view, _cancel_on_drop) = view.cancellable();
         match call.blocking(move || job.run(&view, &clock)).await? {
             Err(DataError::Locked(transactions)) => _first = Some(call.released(&transactions).await?),

@@ -41,6 +41,8 @@ pub struct ReadView {
     progress: Arc<Progress>,
     /// Whether multi-key reads fail on keys that a prepared transaction has locked for writing.
     heeds_locks: bool,
+    /// Whether scans add the blocks that they read to the block cache.
+    fills_cache: bool,
     /// The time against which expiry is evaluated.
     now: Timestamp,
     /// Stops the reads of many keys.
@@ -50,7 +52,8 @@ pub struct ReadView {
 impl ReadView {
     pub(crate) fn new(store: Arc<Store>, replica_state: Arc<LocalReplicaState>) -> Self {
         let progress = replica_state.progress();
-        Self { store, replica_state, now: progress.last_commit, progress, heeds_locks: false, cancellation: None }
+        let now = progress.last_commit;
+        Self { store, replica_state, now, progress, heeds_locks: false, fills_cache: true, cancellation: None }
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be
@@ -65,6 +68,17 @@ impl ReadView {
     #[must_use]
     pub fn heeding_locks(self) -> Self {
         Self { heeds_locks: true, ..self }
+    }
+
+    /// Makes scans leave the block cache as it is. For a single pass over much data, which would evict the blocks that
+    /// other requests need.
+    #[must_use]
+    pub fn without_caching(self) -> Self {
+        Self { fills_cache: false, ..self }
+    }
+
+    pub(super) fn fills_cache(&self) -> bool {
+        self.fills_cache
     }
 
     /// Ties the view's reads of many keys to a guard: once it is dropped, they fail with [`DataError::Cancelled`] at

@@ -134,7 +134,7 @@ impl ReadView {
                 ControlFlow::Continue(Move::Add) => {
                     let version = row.map(read_version).transpose()?;
                     if let Some((stamp, value)) = version.filter(|(stamp, _)| stamp.is_alive(self.now())) {
-                        page.add(key, stamp, value);
+                        page.add(key, stamp, page.copy(value));
                     }
                     rows.step()?;
                 }
@@ -163,8 +163,13 @@ impl ReadView {
             let ended = old.key().map(|key| keys::decode_history(key).ok_or_else(|| damaged("old key")));
             let newest = newest.transpose()?;
             let ended = ended.transpose()?.map(|(key, _)| Bytes::from(key));
-            let Some(key) = nearer(newest.clone(), ended.clone(), reverse) else { return Ok(()) };
-            let (is_in_latest, is_in_history) = (newest.as_ref() == Some(&key), ended.as_ref() == Some(&key));
+            let (key, is_in_latest, is_in_history) = match (newest, ended) {
+                (None, None) => return Ok(()),
+                (Some(newest), Some(ended)) if newest == ended => (newest, true, true),
+                (Some(newest), Some(ended)) if (newest < ended) == reverse => (ended, false, true),
+                (Some(newest), _) => (newest, true, false),
+                (None, Some(ended)) => (ended, false, true),
+            };
             page.visited += usize::from(is_in_latest && latest.row().is_some() || is_in_history && old.row().is_some());
             let takes = match page.turn(&key, &[&latest, &old]) {
                 ControlFlow::Continue(Move::Add) => true,
@@ -179,7 +184,7 @@ impl ReadView {
             let mut seen = None;
             if is_in_latest {
                 let version = latest.row().map(read_version).transpose()?.filter(|(stamp, _)| stamp.commit <= at);
-                seen = version.map(|(stamp, value)| (stamp, Bytes::copy_from_slice(value)));
+                seen = version.map(|(stamp, value)| (stamp, page.copy(value)));
                 latest.step()?;
             }
             if is_in_history {
@@ -187,7 +192,7 @@ impl ReadView {
                 seen = seen.or(found);
             }
             if let Some((stamp, value)) = seen.filter(|(stamp, _)| takes && stamp.is_alive(at)) {
-                page.add(key, stamp, &value);
+                page.add(key, stamp, value);
             }
         }
     }
@@ -277,16 +282,14 @@ impl Page<'_> {
         entries > 0 && (entries >= self.spec.limit_entries || self.bytes >= self.spec.limit_bytes)
     }
 
-    fn add(&mut self, key: Bytes, VersionHeader { commit, ends }: VersionHeader, value: &[u8]) {
-        let value = if self.spec.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) };
+    /// Copies a value out of an iterator, unless the page has no values.
+    fn copy(&self, value: &[u8]) -> Bytes {
+        if self.spec.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) }
+    }
+
+    fn add(&mut self, key: Bytes, VersionHeader { commit, ends }: VersionHeader, value: Bytes) {
+        let value = if self.spec.keys_only { Bytes::new() } else { value };
         self.bytes += key.len() + value.len();
         self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, ends } });
-    }
-}
-
-fn nearer(left: Option<Bytes>, right: Option<Bytes>, reverse: bool) -> Option<Bytes> {
-    match (left, right) {
-        (Some(left), Some(right)) => Some(if reverse { left.max(right) } else { left.min(right) }),
-        (left, right) => left.or(right),
     }
 }

@@ -17,7 +17,6 @@ use super::error::DataError;
 use super::keys;
 use super::options::Table;
 use super::read::ReadView;
-use super::store::Store;
 
 /// Each skipped row may be a deleted value of the largest size, so this is small. It must exceed the 20 or so versions
 /// of one key that RocksDB passes before it seeks, or a move might not leave that key.
@@ -31,7 +30,7 @@ struct Stop<'s> {
 
 /// An iterator over a key range of one table.
 pub(super) struct Cursor<'s> {
-    store: &'s Store,
+    view: &'s ReadView,
     snapshot: &'s Snapshot<'s>,
     table: Table,
     reverse: bool,
@@ -61,10 +60,9 @@ impl<'s> Cursor<'s> {
             left.reverse();
         }
         let here = left.pop().expect("a subrange of the replica has an extent");
-        let store = view.store();
-        let rows = open_iterator((store, snapshot, table), &here, reverse);
+        let rows = open_iterator((view, snapshot, table), &here, reverse);
         let mut cursor =
-            Self { store, snapshot, table, reverse, rows, stop: None, here, left, read_bytes: 0, skipped: 0 };
+            Self { view, snapshot, table, reverse, rows, stop: None, here, left, read_bytes: 0, skipped: 0 };
         cursor.finish_move()?;
         cursor.leave_exhausted_extents()?;
         Ok(cursor)
@@ -129,7 +127,7 @@ impl<'s> Cursor<'s> {
     }
 
     fn enter(&mut self, there: (ExtentId, KeyRange)) -> Result<(), DataError> {
-        self.rows = open_iterator((self.store, self.snapshot, self.table), &there, self.reverse);
+        self.rows = open_iterator((self.view, self.snapshot, self.table), &there, self.reverse);
         self.here = there;
         self.finish_move()
     }
@@ -151,7 +149,7 @@ impl<'s> Cursor<'s> {
             self.read_bytes += key.len() + row.len();
             return Ok(());
         }
-        let (store, snapshot) = (self.store, self.snapshot);
+        let (store, snapshot) = (self.view.store(), self.snapshot);
         let failed = |error| store.fail(format!("{}: {error}", store.dir().display()));
         if let Some(key) = self.rows.stop_key().map_err(failed)? {
             let row = store.checked(snapshot.get_pinned_cf(store.table(self.table), &key))?;
@@ -165,7 +163,7 @@ impl<'s> Cursor<'s> {
 
 /// Returns an iterator over a range in one extent, after its first move in scan order.
 fn open_iterator<'s>(
-    (store, snapshot, table): (&'s Store, &'s Snapshot<'s>, Table),
+    (view, snapshot, table): (&'s ReadView, &'s Snapshot<'s>, Table),
     (extent, range): &(ExtentId, KeyRange),
     reverse: bool,
 ) -> BoundedIterator<'s> {
@@ -177,6 +175,8 @@ fn open_iterator<'s>(
     options.set_iterate_lower_bound(start.clone());
     options.set_iterate_upper_bound(end.clone());
     options.set_max_skippable_internal_keys(SKIPPED_PER_MOVE_MAX as u64);
+    options.fill_cache(view.fills_cache());
+    let store = view.store();
     let mut rows = BoundedIterator::new(store.db(), snapshot, store.table(table), options);
     if reverse {
         rows.seek_before(&end);

@@ -6,7 +6,7 @@ use super::crash::copy_folder;
 use super::reads::{rest, spec};
 use super::*;
 use crate::command::Reply;
-use crate::data_engine::{DataError, ReadView, ScanAction, ScanSpec, ScanWork};
+use crate::data_engine::{DataError, ReadView, ScanAction, ScanSpec, ScanWork, Table};
 
 const MIB: usize = 1 << 20;
 const LARGE_KEYS: usize = 24;
@@ -242,4 +242,22 @@ async fn a_scan_at_a_timestamp_reads_few_of_the_many_versions_of_a_key() {
         assert_eq!(found, expected, "at {index}, reverse {reverse}");
         assert!(most.bytes < 20_000, "{most:?}");
     }
+}
+
+#[tokio::test]
+async fn a_scan_without_caching_adds_no_blocks_to_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    let (keys, value) = (names(512), vec![7; 1024]);
+    apply(&mut machine, &[entry(1, keys.iter().map(|key| Operation::Put { key, value: &value }).collect())]).await;
+    engine.flush().await.unwrap();
+    let store = engine.store();
+    let cached_after = |view: ReadView| {
+        assert_eq!(value_sizes(&view, Some(view.last_commit())), [1024; 512]);
+        let usage = rocksdb::properties::BLOCK_CACHE_USAGE;
+        store.raw_db().property_int_value_cf(store.raw_table(Table::Latest), usage).unwrap().unwrap()
+    };
+    let without = cached_after(engine.view(SHARD).unwrap().without_caching());
+    let with = cached_after(engine.view(SHARD).unwrap());
+    assert!(with >= without + (256 << 10), "{without} bytes are cached, and {with} after an ordinary scan");
 }
