@@ -207,6 +207,33 @@ async fn a_later_backup_holds_what_changed_and_both_together_everything() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_with_a_high_rate_reads_larger_pages_and_has_the_same_content() -> Result<()> {
+    const GROUPS: u64 = 40;
+    const GROUP_KEYS: u64 = 500;
+    let dir = tempfile::tempdir()?;
+    let target = dir.path().display().to_string();
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    for group in 0..GROUPS {
+        let batch = (0..GROUP_KEYS).fold(client.batch(), |batch, key| batch.put(format!("{group}/{key}"), "value"));
+        for part in batch.spread().await? {
+            part.result?;
+        }
+    }
+    let scans = || cluster.counted("kv_requests_served_total{call=\"scan\"}");
+    let before = scans().await?;
+    let gentle = create(&endpoints, &target, &[]).await?;
+    let between = scans().await?;
+    let fast = create(&endpoints, &target, &["--rate", "10GiB"]).await?;
+    let (gentle_pages, fast_pages) = (between - before, scans().await? - between);
+    ensure!(gentle_pages >= GROUPS && fast_pages < GROUPS * 3 / 4, "{gentle_pages} and {fast_pages} pages");
+    ensure!(fast["entries"] == GROUPS * GROUP_KEYS, "{fast}");
+    ensure!(digest(&fast, "default")? == digest(&gentle, "default")?, "{fast} and {gentle}");
+    kvctl::expect(&endpoints, &["backup", "verify", &target], 0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_store_like_s3_takes_and_gives_backups_whatever_goes_wrong_on_the_way() -> Result<()> {
     let bucket = Bucket::serve().await?;
     let variables = bucket.variables();

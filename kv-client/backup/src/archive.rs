@@ -180,7 +180,7 @@ impl Archive {
                     for change in changes {
                         let entry = change.entry.unwrap_or_default();
                         newest = newest.max(Timestamp(entry.commit_timestamp));
-                        writer.push(&Entry { deleted: change.deleted, ..stored_entry(&entry, now_ms) });
+                        writer.push(&Entry { deleted: change.deleted, ..stored_entry(entry, now_ms) });
                     }
                 });
                 polled.await.doing(|| self.doing())?;

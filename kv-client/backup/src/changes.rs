@@ -10,13 +10,14 @@ use bytes::Bytes;
 use kv_client::WatchPosition;
 use kv_client::latest::bulk::KeyReader;
 use kv_client::latest::changefeed::ChangeFeed;
+use kv_client::latest::data::KeyValue;
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
-use crate::copy::{CopiedPart, KeyspaceCopier, PAGE_ENTRIES, listed, stored_entry};
+use crate::copy::{KeyspaceCopier, PAGE_ENTRIES, stored_entry};
 use crate::error::{ErrorContext as _, Result};
-use crate::listing::file;
-use crate::part::{Entry, PartWriter};
+use crate::part::Entry;
+use crate::pipeline::{CopiedPart, Next};
 
 /// How often the backup checks whether the feed has caught up.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -38,46 +39,32 @@ impl KeyspaceCopier<'_> {
             keys => keys.doing(|| format!("read the changes of keyspace {}", self.planned.name))?,
         };
         let Some(keys) = keys else { return Ok(None) };
-        let mut copied = Vec::new();
-        let mut writer = self.writer(&self.changes_name(0));
         let keys: Vec<Bytes> = keys.into_iter().collect();
         let mut reader = KeyReader::new(self.limiter.clone(), PAGE_ENTRIES);
         let mut unread = keys.as_slice();
-        while !unread.is_empty() {
-            let begun = Instant::now();
-            let read = reader.read_some(unread, |keys| self.snapshot().batch_get(keys)).await;
-            let entries = read.map_err(|error| self.failed(error))?;
-            let (keys, rest) = unread.split_at(entries.len());
+        let read = async || -> Result<(Vec<Entry>, Next)> {
+            if unread.is_empty() {
+                return Ok((Vec::new(), Next::End));
+            }
+            let found = reader.read_some(unread, |keys| self.snapshot().batch_get(keys)).await;
+            let found = found.map_err(|error| self.failed(error))?;
+            let (keys, rest) = unread.split_at(found.len());
             unread = rest;
             let now_ms = now_ms();
-            let mut bytes = 0;
-            for (key, entry) in keys.iter().zip(&entries) {
-                let deleted = || Entry { key: key.clone(), deleted: true, ..Entry::default() };
-                let entry = entry.as_ref().map_or_else(deleted, |entry| stored_entry(entry, now_ms));
-                bytes += entry.bytes() as u64;
-                self.push(&mut writer, &entry);
-            }
-            self.progress.add(keys.len() as u64, bytes);
-            self.progress.rest(bytes, begun).await;
-            if writer.is_full() {
-                let next = self.writer(&self.changes_name(copied.len() + 1));
-                copied.push(self.write(copied.len(), std::mem::replace(&mut writer, next)).await?);
-            }
-        }
-        copied.push(self.write(copied.len(), writer).await?);
-        Ok(Some(copied))
+            let stored = |(key, entry): (&Bytes, Option<KeyValue>)| match entry {
+                Some(entry) => stored_entry(entry, now_ms),
+                None => Entry { key: key.clone(), deleted: true, ..Entry::default() },
+            };
+            let entries: Vec<Entry> = keys.iter().zip(found).map(stored).collect();
+            self.count_user_keys(&entries);
+            Ok((entries, if rest.is_empty() { Next::End } else { Next::Page(None) }))
+        };
+        self.pipeline(1).run(read, |number| self.changes_name(number)).await.map(Some)
     }
 
     /// Names a file apart from those of a full copy, to which a resumed backup may have to fall back.
     fn changes_name(&self, number: usize) -> String {
         format!("changes/{}/{number:06}", self.planned.keyspace_id)
-    }
-
-    async fn write(&self, number: usize, writer: PartWriter) -> Result<CopiedPart> {
-        let (bytes, end) = writer.finish(Bytes::new());
-        let name = self.changes_name(number);
-        self.target.write(&file(&self.plan.id, &name), bytes).await?;
-        Ok((listed(&name, &end), end))
     }
 
     /// Returns every key that changed between `since` and the backup's timestamp, and possibly some that changed later.

@@ -1,33 +1,39 @@
 //! Full backups: scans the key ranges of a snapshot in parallel, and writes each range to a sequence of files. A
 //! resumed backup continues from the cursor in the footer of each range's last file.
 //!
-//! Not here: choosing the ranges (`create`); incremental backups (`changes`).
+//! Not here: choosing the ranges (`create`); incremental backups (`changes`); compressing and writing (`pipeline`).
 
 use std::cell::Cell;
 
-use bytes::Bytes;
-use futures::future::try_join;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, Snapshot};
 use kv_proto::key_range::KeyRange;
+use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::redis_rows::database;
 use kv_proto::timestamp::now_ms;
-use tokio::time::Instant;
 
 use crate::encryption::WriteKeys;
 use crate::error::{BackupError, Result};
 use crate::key_counts::is_user_key;
 use crate::listing::file;
-use crate::manifest::PartListing;
-use crate::part::{Entry, Footer, IS_LEASE, PartWriter};
+use crate::part::{Entry, IS_LEASE};
+use crate::pipeline::{CopiedPart, Next, Pipeline, listed};
 use crate::plan::{Plan, PlannedKeyspace};
 use crate::progress::Progress;
 use crate::target::Target;
 
 /// Ranges lie on different nodes, and one range's file is written while others are read.
 const CONCURRENT_RANGES: usize = 4;
+
+/// The batches that may wait to be compressed, divided among the concurrent ranges. Each holds up to about 3 MiB.
+const QUEUED_BATCHES: usize = 4;
+
+const _: () = assert!(QUEUED_BATCHES >= CONCURRENT_RANGES, "each range can queue a batch");
+
+/// A page has one entry for each this many bytes per second of the rate limit: 20 ms of entries of 1 KiB.
+const RATE_PER_PAGE_ENTRY: u64 = 50 << 10;
 
 /// Reading a page takes about as much CPU time as a write lasts, so a write that waits for one is barely delayed.
 pub(crate) const PAGE_ENTRIES: usize = 500;
@@ -44,9 +50,6 @@ pub(crate) struct KeyspaceCopier<'a> {
     /// The users' keys that were copied. None after a resume, because files record only their number of rows.
     pub(crate) user_keys: Cell<Option<u64>>,
 }
-
-/// A written file's manifest entry and footer.
-pub(crate) type CopiedPart = (PartListing, Footer);
 
 impl KeyspaceCopier<'_> {
     /// Copies all keys as of the backup's timestamp.
@@ -68,26 +71,26 @@ impl KeyspaceCopier<'_> {
 
     async fn range(&self, number: usize, range: KeyRange) -> Result<Vec<CopiedPart>> {
         let mut copied = self.copied(number).await?;
-        let mut cursor = copied.last().map(|(_, end)| end.next.clone());
-        if cursor.as_ref().is_some_and(Bytes::is_empty) {
-            return Ok(copied);
-        }
-        let mut name = self.name(number, copied.len());
-        let mut part = self.read(&name, &range, cursor.take()).await?;
-        loop {
-            let (bytes, end) = part;
-            let next = end.next.clone();
-            copied.push((listed(&name, &end), end));
-            let next_name = self.name(number, copied.len());
-            let whole_name = file(&self.plan.id, &name);
-            let write = self.target.write(&whole_name, bytes);
-            if next.is_empty() {
-                write.await?;
-                return Ok(copied);
-            }
-            part = try_join(write, self.read(&next_name, &range, Some(next))).await?.1;
-            name = next_name;
-        }
+        let mut cursor = match copied.last() {
+            Some((_, end)) if end.next.is_empty() => return Ok(copied),
+            Some((_, end)) => Some(Cursor::from_bytes(self.keys.key_names.decrypt(&end.next)?)),
+            None => None,
+        };
+        let scan = self.snapshot().scan().within(range);
+        let entries_max = page_entries(self.progress.bytes_per_second());
+        let read = async || -> Result<(Vec<Entry>, Next)> {
+            let page = self.limiter.read_page(&scan, entries_max, cursor.take()).await;
+            let (entries, next) = page.map_err(|error| self.failed(error))?;
+            let now_ms = now_ms();
+            let entries: Vec<Entry> = entries.into_iter().map(|entry| stored_entry(entry, now_ms)).collect();
+            self.count_user_keys(&entries);
+            cursor.clone_from(&next);
+            Ok((entries, if next.is_some() { Next::Page(next) } else { Next::End }))
+        };
+        let first = copied.len();
+        let pipeline = self.pipeline(self.planned.ranges.len());
+        copied.extend(pipeline.run(read, |part| self.name(number, first + part)).await?);
+        Ok(copied)
     }
 
     /// Returns the files of a range that an earlier attempt has written.
@@ -103,44 +106,22 @@ impl KeyspaceCopier<'_> {
         }
     }
 
-    /// Creates the writer for a file of this backup.
-    pub(crate) fn writer(&self, name: &str) -> PartWriter {
-        PartWriter::named(&file(&self.plan.id, name), self.keys.data_key.as_ref())
+    /// Creates the pipeline for one of the keyspace's sequences of files.
+    pub(crate) fn pipeline(&self, sequences: usize) -> Pipeline<'_> {
+        Pipeline {
+            target: self.target,
+            backup_id: &self.plan.id,
+            data_key: self.keys.data_key.as_ref(),
+            key_names: &self.keys.key_names,
+            progress: self.progress,
+            queued_batches: QUEUED_BATCHES / sequences.clamp(1, CONCURRENT_RANGES),
+        }
     }
 
-    /// Adds an entry to a file, and counts it if it is a user's key.
-    pub(crate) fn push(&self, writer: &mut PartWriter, entry: &Entry) {
-        if is_user_key(entry, database(&self.planned.name).is_some()) {
-            self.user_keys.set(self.user_keys.get().map(|keys| keys + 1));
-        }
-        writer.push(entry);
-    }
-
-    async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, Footer)> {
-        let mut writer = self.writer(name);
-        let mut cursor = cursor.map(|stored| self.keys.key_names.decrypt(&stored)).transpose()?.map(Cursor::from_bytes);
-        let scan = self.snapshot().scan().within(range.clone());
-        loop {
-            let begun = Instant::now();
-            let page = self.limiter.read_page(&scan, PAGE_ENTRIES, cursor).await;
-            let (entries, next) = page.map_err(|error| self.failed(error))?;
-            let now_ms = now_ms();
-            let mut bytes = 0;
-            for entry in &entries {
-                let entry = stored_entry(entry, now_ms);
-                bytes += entry.bytes() as u64;
-                self.push(&mut writer, &entry);
-            }
-            self.progress.add(entries.len() as u64, bytes);
-            self.progress.rest(bytes, begun).await;
-            match next {
-                Some(next) if !writer.is_full() => cursor = Some(next),
-                next => {
-                    let next = next.map_or_else(Bytes::new, |next| self.keys.key_names.encrypt(next.as_bytes()));
-                    return Ok(writer.finish(next));
-                }
-            }
-        }
+    pub(crate) fn count_user_keys(&self, entries: &[Entry]) {
+        let is_redis = database(&self.planned.name).is_some();
+        let added = entries.iter().filter(|entry| is_user_key(entry, is_redis)).count() as u64;
+        self.user_keys.set(self.user_keys.get().map(|keys| keys + added));
     }
 
     pub(crate) fn failed(&self, error: kv_client::Error) -> BackupError {
@@ -151,18 +132,31 @@ impl KeyspaceCopier<'_> {
     }
 }
 
-pub(crate) fn listed(name: &str, end: &Footer) -> PartListing {
-    PartListing { file: name.to_owned(), entries: end.entries, checksum: end.checksum }
+/// Returns the most entries of a page. A high rate limit asks for speed, and large pages save round trips and seeks.
+fn page_entries(bytes_per_second: Option<u64>) -> usize {
+    let entries = bytes_per_second.unwrap_or(0) / RATE_PER_PAGE_ENTRY;
+    usize::try_from(entries).unwrap_or(usize::MAX).clamp(PAGE_ENTRIES, PAGE_ENTRIES_MAX)
 }
 
 /// Converts an entry to its stored form. The expiry is absolute, so it does not depend on when the entry is restored.
-pub(crate) fn stored_entry(entry: &KeyValue, now_ms: u64) -> Entry {
+pub(crate) fn stored_entry(entry: KeyValue, now_ms: u64) -> Entry {
     Entry {
-        key: entry.key.clone(),
-        value: entry.value.clone(),
         version: entry.commit_timestamp,
         expires_ms: entry.expiry_time_ms(now_ms).unwrap_or(0),
         lease_id: if entry.lease_owner.is_some() { IS_LEASE } else { entry.lease_id },
         deleted: false,
+        key: entry.key,
+        value: entry.value,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_high_rate_limit_gives_large_pages() {
+        let rates = [None, Some(20 << 20), Some(100 << 20), Some(10 << 30)];
+        assert_eq!(rates.map(page_entries), [PAGE_ENTRIES, PAGE_ENTRIES, 2048, PAGE_ENTRIES_MAX]);
     }
 }

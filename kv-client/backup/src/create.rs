@@ -15,7 +15,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
 use kv_proto::timestamp::now_ms;
 
-use crate::copy::{CopiedPart, KeyspaceCopier};
+use crate::copy::KeyspaceCopier;
 use crate::digest::Digest;
 use crate::encryption::{WriteKeys, encrypting_tenant};
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -23,6 +23,7 @@ use crate::key_counts::KeyCounts;
 use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
 use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
+use crate::pipeline::CopiedPart;
 use crate::plan::{Plan, PlannedKeyspace, Range, id, position, to_text};
 use crate::progress::Progress;
 use crate::snapshot::{keep_pinned, pin_snapshot};

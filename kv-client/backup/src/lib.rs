@@ -40,6 +40,7 @@ pub mod write;
 pub mod redis_values;
 mod changes;
 mod copy;
+mod pipeline;
 mod encryption;
 mod snapshot;
 pub mod key_counts;

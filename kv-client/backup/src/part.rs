@@ -32,10 +32,14 @@ const FRAME_BYTES: usize = 13;
 const TRAILER_BYTES: usize = 4;
 
 /// The unit of compression: large enough to contain repetitions, small enough to read at once.
-const BLOCK_BYTES: usize = 256 << 10;
+pub(crate) const BLOCK_BYTES: usize = 256 << 10;
 
 /// A part is finished once it has this size, because it is uploaded and downloaded in one piece.
 pub(crate) const PART_BYTES: usize = 16 << 20;
+
+/// A file that reaches the first size gets the second as its capacity. Growing in steps would copy it several times.
+const LARGE_PART_BYTES: usize = 1 << 20;
+const LARGE_PART_CAPACITY: usize = PART_BYTES + (4 << 20);
 
 /// An upper bound for a block, whose last entry may have the maximum key and value size.
 const UNCOMPRESSED_BYTES_MAX: usize = 64 << 20;
@@ -72,6 +76,12 @@ impl Entry {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
+    }
+
+    /// Returns the size in an uncompressed block.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        let length = self.encoded_len();
+        prost::length_delimiter_len(length) + length
     }
 
     fn is_lasting(&self) -> bool {
@@ -116,14 +126,60 @@ impl Footer {
     }
 }
 
+/// Consecutive entries in compressed blocks, which do not belong to a file yet.
+#[derive(Default)]
+pub(crate) struct Blocks {
+    /// Each block's uncompressed length and its compressed bytes.
+    closed: Vec<(usize, Vec<u8>)>,
+    /// The encoded entries of the next block.
+    open: BytesMut,
+    entries: u64,
+    bytes: u64,
+    digest: Digest,
+}
+
+impl Blocks {
+    /// Compresses entries into blocks of about equal size, since a short last block would compress badly.
+    pub(crate) fn compress(entries: &[Entry], is_encrypted: bool) -> Self {
+        let total: usize = entries.iter().map(Entry::encoded_bytes).sum();
+        let block_bytes = total.div_ceil((total / BLOCK_BYTES).max(1));
+        let mut blocks = Self { open: BytesMut::with_capacity(block_bytes + block_bytes / 4), ..Self::default() };
+        for entry in entries {
+            blocks.push(entry, block_bytes, is_encrypted);
+        }
+        blocks.close();
+        Self { open: BytesMut::new(), ..blocks }
+    }
+
+    fn push(&mut self, entry: &Entry, block_bytes: usize, is_encrypted: bool) {
+        self.entries += 1;
+        self.bytes += entry.bytes() as u64;
+        // An encrypted file has no digest.
+        if !is_encrypted && entry.is_lasting() && !entry.deleted {
+            self.digest.add(&entry.key, &entry.value);
+        }
+        // This cannot fail, since the buffer grows.
+        let _ = entry.encode_length_delimited(&mut self.open);
+        if self.open.len() >= block_bytes {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        if !self.open.is_empty() {
+            self.closed.push((self.open.len(), lz4_flex::block::compress(&self.open)));
+            self.open.clear();
+        }
+    }
+}
+
 /// Writes one file.
 pub(crate) struct PartWriter {
     file: BytesMut,
-    block: BytesMut,
-    end: Footer,
-    digest: Digest,
+    /// The totals of all entries, and the block that is not in `file` yet.
+    content: Blocks,
     cipher: Option<FileCipher>,
-    /// The number of finished blocks.
+    /// The number of blocks in `file`.
     blocks: u64,
 }
 
@@ -131,10 +187,7 @@ impl PartWriter {
     pub(crate) fn new() -> Self {
         let mut file = BytesMut::from(MAGIC.as_slice());
         file.put_slice(&[FORMAT, 0, 0, 0]);
-        let block = BytesMut::new();
-        let end = Footer::default();
-        let digest = Digest::default();
-        Self { file, block, end, digest, cipher: None, blocks: 0 }
+        Self { file, content: Blocks::default(), cipher: None, blocks: 0 }
     }
 
     /// Creates the writer for a named file, which is encrypted if there is a key.
@@ -152,37 +205,38 @@ impl PartWriter {
     }
 
     pub(crate) fn push(&mut self, entry: &Entry) {
-        self.end.entries += 1;
-        self.end.bytes += entry.bytes() as u64;
-        if entry.is_lasting() && !entry.deleted {
-            self.digest.add(&entry.key, &entry.value);
-        }
-        let length = entry.encoded_len();
-        self.block.reserve(length + 10);
-        // This cannot fail, since the capacity was just reserved.
-        let _ = entry.encode_length_delimited(&mut self.block);
-        if self.block.len() >= BLOCK_BYTES {
-            self.close_block();
-        }
+        self.content.push(entry, BLOCK_BYTES, self.cipher.is_some());
+        self.write_blocks();
+    }
+
+    /// Adds the result of [`Blocks::compress`].
+    pub(crate) fn append(&mut self, blocks: Blocks) {
+        self.content.close();
+        self.content.closed.extend(blocks.closed);
+        self.content.entries += blocks.entries;
+        self.content.bytes += blocks.bytes;
+        self.content.digest = self.content.digest.with(blocks.digest);
+        self.write_blocks();
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.end.entries == 0
+        self.content.entries == 0
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.file.len() + self.block.len() >= PART_BYTES
+        self.file.len() + self.content.open.len() >= PART_BYTES
     }
 
-    fn close_block(&mut self) {
-        let block = self.block.split();
-        if !block.is_empty() {
-            let mut compressed = lz4_flex::block::compress(&block);
+    fn write_blocks(&mut self) {
+        for (uncompressed, mut block) in std::mem::take(&mut self.content.closed) {
             if let Some(cipher) = &self.cipher {
-                compressed = cipher.encrypt(self.blocks, compressed);
+                block = cipher.encrypt(self.blocks, block);
+            }
+            if self.file.len() >= LARGE_PART_BYTES {
+                self.file.reserve(LARGE_PART_CAPACITY.saturating_sub(self.file.len()));
             }
             self.blocks += 1;
-            self.frame(1, block.len(), &compressed);
+            self.frame(1, uncompressed, &block);
         }
     }
 
@@ -204,18 +258,19 @@ impl PartWriter {
 
     /// Finishes an archive file, recording the timestamp up to which it completes the archive.
     pub(crate) fn finish_at(mut self, next: Bytes, reached: Timestamp) -> (Bytes, Footer) {
-        self.close_block();
-        self.end.checksum = crc32c::crc32c(&self.file);
-        self.end.next = next;
-        self.end.reached = reached.0;
+        self.content.close();
+        self.write_blocks();
+        let Blocks { entries, bytes, digest, .. } = self.content;
+        let checksum = crc32c::crc32c(&self.file);
+        let mut footer = Footer { entries, bytes, checksum, next, reached: reached.0, ..Footer::default() };
         match &self.cipher {
-            Some(cipher) => self.end.proof = cipher.footer_tag(self.blocks, &self.end.authenticated_bytes()),
-            None => self.end.digest = self.digest.to_hex(),
+            Some(cipher) => footer.proof = cipher.footer_tag(self.blocks, &footer.authenticated_bytes()),
+            None => footer.digest = digest.to_hex(),
         }
-        let end = self.end.encode_to_vec();
+        let end = footer.encode_to_vec();
         self.frame(2, end.len(), &end);
         self.file.put_u32_le(length(FRAME_BYTES + end.len()));
-        (self.file.freeze(), self.end)
+        (self.file.freeze(), footer)
     }
 }
 

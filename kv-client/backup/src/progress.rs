@@ -103,7 +103,12 @@ impl Progress {
     /// Waits until the rate limit allows transferring `bytes`.
     pub(crate) async fn paced(&self, bytes: u64) {
         if let Some(pace) = &self.pace {
-            sleep_until(pace.take(bytes, Instant::now())).await;
+            let now = Instant::now();
+            let begin = pace.take(bytes, now);
+            // Even a timer that is already due waits for the next millisecond.
+            if begin > now {
+                sleep_until(begin).await;
+            }
         }
     }
 }
@@ -113,7 +118,7 @@ impl RateLimiter {
     fn take(&self, bytes: u64, now: Instant) -> Instant {
         let mut free_at = self.free_at.lock();
         let begin = (*free_at).max(now);
-        *free_at = begin + Duration::from_millis(bytes.saturating_mul(1000) / self.bytes_per_second);
+        *free_at = begin + Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / self.bytes_per_second);
         begin
     }
 }
@@ -129,5 +134,17 @@ mod tests {
         let second = |seconds| now + Duration::from_secs(seconds);
         assert_eq!([pace.take(2000, now), pace.take(1000, now), pace.take(1, now)], [now, second(2), second(3)]);
         assert_eq!(pace.take(1, second(9)), second(9), "what was not used is not saved");
+    }
+
+    #[test]
+    fn transfers_that_take_less_than_a_millisecond_count() {
+        let now = Instant::now();
+        let pace = RateLimiter { bytes_per_second: 1_000_000, free_at: Mutex::new(now) };
+        assert_eq!([pace.take(100, now), pace.take(100, now)], [now, now + Duration::from_micros(100)]);
+    }
+
+    #[tokio::test]
+    async fn a_transfer_that_may_start_now_waits_for_no_timer() {
+        assert!(futures::FutureExt::now_or_never(Progress::new(Some(1)).paced(1)).is_some());
     }
 }
