@@ -1,5 +1,6 @@
 //! The command line tool as a process.
 
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,7 +13,12 @@ use crate::secured;
 
 /// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds `arguments`.
 pub fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
-    let mut command = Command::new(binary("kvctl")?);
+    Ok(command_of(&binary("kvctl")?, endpoints, arguments))
+}
+
+/// Like [`command`], for the kvctl of another build.
+pub fn command_of(program: &Path, endpoints: &[String], arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
     command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").stdin(Stdio::null()).kill_on_drop(true);
     for variable in
         ["KV_TLS_CA", "KV_CLUSTER_SECRET_FILE", "KV_USER", "KV_TOKEN_FILE", "KV_PASSWORD_FILE", "KV_CONTEXT"]
@@ -24,7 +30,7 @@ pub fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
     if !kv_tier::is_long() && !arguments.iter().any(|argument| argument.starts_with("--timeout")) {
         command.arg("--timeout").arg(format!("{}s", kv_tier::HANG_TIMEOUT.as_secs()));
     }
-    Ok(command)
+    command
 }
 
 /// Runs it to its end.

@@ -8,6 +8,7 @@ pub mod report;
 pub mod soak;
 pub mod nemesis;
 pub mod lying;
+pub mod data_set;
 pub mod campaign;
 pub mod workload;
 pub mod watchers;

@@ -8,17 +8,16 @@
 mod bulk_load;
 mod scenario;
 mod site;
-mod data_set;
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::bad_disk::BadDisk;
+use kv_tests::data_set::{self, DataSet};
 use kv_tests::network::rules::{Party, Rule};
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 
-use self::data_set::DataSet;
 use self::scenario::Scenario;
 use self::site::{NODES, Site};
 

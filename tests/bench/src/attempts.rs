@@ -97,15 +97,16 @@ impl Attempts {
     }
 }
 
-fn standalone_results(Record { mut runs, mut tables, capacity, overload, .. }: Record) -> Record {
+fn standalone_results(Record { mut runs, mut tables, capacity, overload, large_data, .. }: Record) -> Record {
     runs.retain(|run| is_standalone(&run.benchmark));
     tables.retain(|name, _| is_standalone(name));
-    Record { runs, tables, capacity, overload, ..Record::default() }
+    Record { runs, tables, capacity, overload, large_data, ..Record::default() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::large_data::LargeData;
     use crate::record::{Conditions, Gap, Run, Sample, Versus};
 
     const QUIET: Conditions = Conditions { steal_percent: 3.0, others_percent: 1.0, calibration_us: 1000.0 };
@@ -150,11 +151,12 @@ mod tests {
     #[test]
     fn a_new_build_replaces_all_results_but_the_standalone_ones() {
         let mut old = Record { failover: vec![Gap { shard: 2, ms: 1.0 }], ..attempt("failover", "old", QUIET) };
-        old.update(attempt("dev", "old", QUIET));
+        old.update(Record { large_data: Some(LargeData::default()), ..attempt("dev", "old", QUIET) });
         let names = |record: Record| record.runs.into_iter().map(|run| run.benchmark).collect::<Vec<_>>();
         let merge = |name, binary, allow| attempts(vec![attempt(name, binary, QUIET)]).merge_into(old.clone(), allow);
         assert!(merge("etcd", "new", false).unwrap_err().to_string().contains("failover"));
         assert!(merge("etcd", "new", true).unwrap().failover.is_empty());
+        assert!(merge("etcd", "new", true).unwrap().large_data.is_some());
         assert_eq!(names(merge("etcd", "new", true).unwrap()), ["dev", "etcd"]);
         assert_eq!(names(merge("etcd", "old", false).unwrap()), ["failover", "dev", "etcd"]);
         assert_eq!(names(merge("capacity", "new", false).unwrap()), ["failover", "dev", "capacity"]);

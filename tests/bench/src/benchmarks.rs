@@ -18,8 +18,9 @@ use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
 use crate::watched::Extent;
 use crate::{
-    backups, capacity, compression, connections, expiring, failover, footprint, large, limits, memory_node, on_disk,
-    overload, overload_report, redis, scaling, security, splitting, transactions, versus, watched,
+    backups, capacity, compression, connections, expiring, failover, footprint, large, large_data, large_data_report,
+    limits, memory_node, on_disk, overload, overload_report, redis, scaling, security, splitting, transactions, versus,
+    watched,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +56,7 @@ const fn row(
 
 /// In the order in which they run and are repeated: the README's figures come first.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 23] = [
+pub(crate) const BENCHMARKS: [Benchmark; 24] = [
     row("etcd", Standard, 310, Some((5, 2.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 135, Some((3, 2.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 165, Some((5, 1.5)), "insecure, secure and encrypted clusters"),
@@ -76,6 +77,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 23] = [
     row("on-disk", Standard, 145, Some((3, 2.0)), "ten times more data than memory, and replacing a node"),
     row("capacity", Standalone, 215, Some((1, 4.0)), "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
+    row("large-data", Standalone, 900, None, "loading, reading, backing up, repairing and deleting a GiB of data"),
     row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
     row("large", Optional, 900, None, "10 GiB of data; needs 50 GiB of disk"),
@@ -156,6 +158,12 @@ impl Benchmark {
                 let results = overload::measure(lines).await?;
                 eprintln!("{}", overload_report::tables(&results));
                 record.overload = Some(results);
+            }
+            large_data::NAME => {
+                let kvrocks = Program::find(&arguments.kvrocks, "--kvrocks").await?;
+                let results = large_data::measure(&arguments.large_data(), kvrocks).await?;
+                println!("\n{}", large_data_report::tables(&results));
+                record.large_data = Some(results);
             }
             "dev" => record.tables = [(self.name.to_owned(), memory_node::measure().await?)].into(),
             "compression" => record.tables = [(self.name.to_owned(), compression::measure().await?)].into(),

@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
 use crate::failover;
+use crate::large_data::{self, Values};
 use crate::ours::Guard;
+use crate::smoke::Size;
 use crate::versus::Rounds;
 
 /// Command-line arguments.
@@ -35,9 +37,13 @@ pub(crate) struct Arguments {
     /// Duration of a round in seconds
     #[arg(long)]
     pub(crate) seconds: Option<f64>,
-    /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes)
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "all", "publish", "render"])]
+    /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes),
+    /// or --only large-data, which also needs that build's kvctl
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "all", "render"])]
     pub(crate) against: Option<PathBuf>,
+    /// With --against and --only large-data: the title of the other build's column, such as "release 07e7b54f"
+    #[arg(long, value_name = "NAME", requires = "against")]
+    pub(crate) against_name: Option<String>,
     /// With --against: the security mode of this build's cluster; the other cluster is insecure
     #[arg(long, default_value = "insecure", requires = "against")]
     pub(crate) guard: Guard,
@@ -74,6 +80,16 @@ pub(crate) struct Arguments {
     /// Memory budget of a node in the on-disk benchmark in MiB; the data is ten times as large
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(128..=1_048_576))]
     pub(crate) budget_mib: u64,
+    /// Size of the large values of large-data in MiB; the small values have half of it. Below 128 is a short trial
+    /// [default: 1024]
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(2..=1_048_576))]
+    pub(crate) data_mib: Option<u64>,
+    /// In large-data, also load this many MiB of large values, to show how the cost per MiB grows
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(2..=1_048_576))]
+    pub(crate) larger_mib: Option<u64>,
+    /// In large-data, measure only this data set
+    #[arg(long, conflicts_with = "publish")]
+    pub(crate) values: Option<Values>,
     /// Update this docs directory and the README beside it. Resumes an earlier run, and repeats disturbed benchmarks
     #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "lines", "kills", "streams", "etcd_connections"])]
     pub(crate) publish: Option<PathBuf>,
@@ -107,6 +123,48 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
+    /// Rejects the combinations that depend on the options' values, which clap cannot express.
+    pub(crate) fn check(&self) -> Result<()> {
+        let is_published = self.publish.is_some();
+        if self.names(large_data::NAME) {
+            let is_insecure = self.guard == Guard::Insecure && !self.encrypt_at_rest;
+            ensure!(is_insecure, "large-data measures insecure clusters: leave out --guard and --encrypt-at-rest");
+            if self.against.is_some() {
+                ensure!(self.only.len() == 1, "with --against, large-data runs alone: use --only large-data");
+                ensure!(!is_published || self.against_name.is_some(), "name the other build with --against-name");
+            }
+        } else {
+            ensure!(!is_published || self.against.is_none(), "--against can be published only with --only large-data");
+        }
+        ensure!(
+            !is_published || !self.large_data().is_trial(),
+            "a trial cannot be published: pass a --data-mib of at least {}",
+            large_data::MEASURED_MIB_MIN
+        );
+        ensure!(
+            self.larger_mib.is_none() || self.values != Some(Values::Small),
+            "--larger-mib loads large values: leave out --values small"
+        );
+        Ok(())
+    }
+
+    /// Returns the options of the benchmark `large-data`.
+    pub(crate) fn large_data(&self) -> large_data::Options<'_> {
+        let name = self.against_name.as_deref().unwrap_or("other build");
+        large_data::Options {
+            lines: &self.lines,
+            data_mib: Size { full: self.data_mib.unwrap_or(large_data::DEFAULT_MIB), smoke: 4 }.get(),
+            larger_mib: Size { full: self.larger_mib, smoke: Some(8) }.get(),
+            values: self.values,
+            baseline: self.against.as_deref().map(|directory| large_data::Baseline { name, directory }),
+        }
+    }
+
+    /// Returns whether the benchmarks' expected durations apply, so that a much longer run must be hanging.
+    pub(crate) fn has_default_sizes(&self) -> bool {
+        self.rounds.is_none() && self.seconds.is_none() && self.data_mib.is_none() && self.larger_mib.is_none()
+    }
+
     /// Returns whether `--only` has this name.
     pub(crate) fn names(&self, name: &str) -> bool {
         self.only.iter().any(|only| only == name)
@@ -121,5 +179,35 @@ impl Arguments {
 
     pub(crate) fn time_limit(&self) -> Duration {
         Duration::from_secs(60) * self.minutes.unwrap_or(if self.all { 90 } else { 45 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn check(line: &str) -> Result<()> {
+        Arguments::try_parse_from(["kv-bench"].into_iter().chain(line.split(' ')))?.check()
+    }
+
+    #[test]
+    fn only_a_full_run_of_large_data_is_published_with_a_named_baseline() {
+        check("--against old").unwrap();
+        check("--only large-data --against old --data-mib 8 --values large --larger-mib 16").unwrap();
+        check("--only large-data --against old --against-name 1.0 --publish docs").unwrap();
+        for (line, advice) in [
+            ("--against old --publish docs", "only with --only large-data"),
+            ("--only large-data --against old --publish docs", "--against-name"),
+            ("--only large-data,put-1 --against old", "runs alone"),
+            ("--only large-data --against old --guard secure", "insecure"),
+            ("--only large-data --data-mib 127 --publish docs", "at least 128"),
+            ("--only large-data --values large --publish docs", "--values"),
+            ("--only large-data --values small --larger-mib 16", "leave out --values small"),
+        ] {
+            let error = check(line).unwrap_err().to_string();
+            assert!(error.contains(advice), "{line}: {error}");
+        }
     }
 }

@@ -5,7 +5,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use kv_client::Consistency;
 use kv_load::{Chooser, ClusterTarget, Distribution, Mix, Plan, Workload};
 use kv_tests::cluster::Cluster;
@@ -16,12 +16,13 @@ use crate::footprint::{pids, raise, resident};
 use crate::record::{Large, Sample, rounded};
 use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
+use crate::storage::check_disk_space;
 
 /// Long values, so that the time goes into data rather than requests.
 const VALUE_BYTES: usize = 4096;
 const GIBIBYTE: u64 = 1 << 30;
 /// Replicas, compactions in progress and logs, as a multiple of the data.
-const DISK_FACTOR: u64 = 5;
+pub(crate) const DISK_FACTOR: u64 = 5;
 pub(crate) const LOAD_BATCH: u64 = 64;
 /// Duration of the mixed workload after loading.
 const AFTERWARDS: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(1) };
@@ -31,7 +32,7 @@ const CLIENTS: usize = 64;
 pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     let data_bytes = Size { full: gib * GIBIBYTE, smoke: 8 << 20 }.get();
     let gib = data_bytes / GIBIBYTE;
-    check_disk_space(gib)?;
+    check_disk_space(DISK_FACTOR * data_bytes)?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
@@ -95,20 +96,4 @@ pub(crate) fn plan(data_bytes: u64) -> Plan {
         duration: AFTERWARDS.get(),
         seed: 1,
     }
-}
-
-/// Fails unless the disk has space for three nodes with `gib` of data each.
-pub(crate) fn check_disk_space(gib: u64) -> Result<()> {
-    let directory = std::env::temp_dir();
-    let facts = rustix::fs::statvfs(&directory)?;
-    let free = facts.f_bavail * facts.f_frsize;
-    let needed = gib * GIBIBYTE * DISK_FACTOR;
-    ensure!(
-        free >= needed,
-        "{} has {} GiB free of the {} GiB this needs",
-        directory.display(),
-        free >> 30,
-        needed >> 30
-    );
-    Ok(())
 }

@@ -4,10 +4,9 @@
 //! Invariants: after loading, the nodes' SST files are continually evicted from the page cache, so that the machine's
 //! spare memory does not stand in for the disk.
 //!
-//! Not here: memory use during a long load (large).
+//! Not here: memory use during a long load (large), the cost of bulk operations (`large_data`).
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -20,12 +19,12 @@ use kv_tests::cluster::Cluster;
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
-use rustix::fs::{Advice, fadvise};
 
 use crate::footprint::{cpu_seconds, pids, resident};
 use crate::large;
 use crate::record::{OnDisk, rounded};
 use crate::smoke::Size;
+use crate::storage::{self, BACKGROUND_TIMEOUT, QUIET_INTERVAL, stored_mib, uncached, written_mib};
 use crate::versus::{Rounds, print_sample};
 
 /// The workloads, with their names in the results.
@@ -42,18 +41,12 @@ const SPLIT_KEYS: [&str; 4] = ["2", "4", "6", "8"];
 const SCAN_KEYS: usize = 100;
 /// Scans in flight. Their pages together fit the share of the smallest budget for responses.
 const SCAN_CLIENTS: usize = 8;
-const MEBIBYTE: f64 = 1024.0 * 1024.0;
 /// Outlasts a write stall during loading.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
-/// Compactions count as finished when a node writes less than 1 MiB in this time.
-const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Bounds the waits for compactions and for the new node.
-const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The node that loses its data, and the id under which it joins again.
-const LOST_NODE: usize = 3;
-const NEW_NODE_ID: u64 = 4;
+pub(crate) const LOST_NODE: usize = 3;
+pub(crate) const NEW_NODE_ID: u64 = 4;
 
 /// Reverses each key, which scatters consecutive keys. Loading in key order would need almost no compaction.
 #[derive(Clone)]
@@ -81,7 +74,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     let sets_budget = lines.iter().any(|line| line.trim_start().starts_with("memory_budget"));
     ensure!(!sets_budget, "the data size follows the memory budget: pass --budget-mib instead of --set");
     let data_mib = Size { full: DATA_FACTOR * budget_mib, smoke: 16 }.get();
-    large::check_disk_space(data_mib.div_ceil(1024))?;
+    storage::check_disk_space(large::DISK_FACTOR * (data_mib << 20))?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let mut cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;
     let keyspace = CreateKeyspaceRequest {
@@ -104,7 +97,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
         let cpu_before = cpu_seconds(&cluster)?;
         kv_load::load_keys(&plan, &target, large::LOAD_BATCH, |_| ()).await.context("loading")?;
         results.load_seconds = rounded(started.elapsed().as_secs_f64());
-        compactions_finished(&pids).await?;
+        storage::compactions_finished(&pids, QUIET_INTERVAL).await?;
         results.load_cpu_seconds = rounded(cpu_seconds(&cluster)? - cpu_before);
         results.written_mib = rounded(written_mib(&pids)? - written_before);
         results.stored_mib = rounded(stored_mib(&directories));
@@ -150,7 +143,7 @@ async fn run_loads(
 }
 
 /// Wipes a node. Returns the time from its restart until it is a voter of every shard.
-async fn replace_node(cluster: &mut Cluster) -> Result<Duration> {
+pub(crate) async fn replace_node(cluster: &mut Cluster) -> Result<Duration> {
     cluster.node_mut(LOST_NODE).kill().await?;
     cluster.node(LOST_NODE).wipe()?;
     let started = Instant::now();
@@ -167,69 +160,4 @@ async fn replace_node(cluster: &mut Cluster) -> Result<Duration> {
     })
     .await?;
     Ok(started.elapsed())
-}
-
-async fn compactions_finished(pids: &[u32]) -> Result<()> {
-    wait::until("compactions to finish", BACKGROUND_TIMEOUT, || async {
-        let before = written_mib(pids)?;
-        tokio::time::sleep(QUIET_INTERVAL).await;
-        let written = written_mib(pids)? - before;
-        ensure!(written < 1.0, "a node wrote {written:.0} MiB in {QUIET_INTERVAL:?}");
-        Ok(())
-    })
-    .await
-}
-
-/// Returns the mean of what the processes have written to storage, as the kernel counts it.
-fn written_mib(pids: &[u32]) -> Result<f64> {
-    let mut bytes = 0.0;
-    for pid in pids {
-        let path = format!("/proc/{pid}/io");
-        let text = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
-        let field = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-        bytes += field.with_context(|| format!("{path} has no write_bytes"))?.parse::<f64>()?;
-    }
-    Ok(bytes / MEBIBYTE / pids.len() as f64)
-}
-
-/// Returns the mean size of a node's SST files.
-fn stored_mib(directories: &[PathBuf]) -> f64 {
-    let files = directories.iter().flat_map(|directory| sst_files(directory));
-    let bytes: u64 = files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
-    bytes as f64 / MEBIBYTE / directories.len() as f64
-}
-
-/// Runs `work` while the SST files below `directories` are evicted from the page cache at intervals.
-async fn uncached<T>(directories: &[PathBuf], work: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::select! {
-        done = work => done,
-        failed = keep_evicting(directories) => match failed? {},
-    }
-}
-
-async fn keep_evicting(directories: &[PathBuf]) -> Result<std::convert::Infallible> {
-    loop {
-        let directories = directories.to_vec();
-        tokio::task::spawn_blocking(move || {
-            let paths = directories.iter().flat_map(|directory| sst_files(directory));
-            paths
-                .filter_map(|path| File::open(path).ok())
-                .try_for_each(|file| fadvise(&file, 0, None, Advice::DontNeed))
-        })
-        .await??;
-        tokio::time::sleep(EVICTION_INTERVAL).await;
-    }
-}
-
-/// Lists the SST files below a directory. Skips whatever a running node deletes meanwhile.
-fn sst_files(directory: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        if path.extension().is_some_and(|extension| extension == "sst") {
-            files.push(path);
-        } else if path.is_dir() {
-            files.extend(sst_files(&path));
-        }
-    }
-    files
 }

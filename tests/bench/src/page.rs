@@ -12,7 +12,9 @@ use anyhow::{Context as _, Result};
 use crate::goals::goals;
 use crate::markdown::{header, line};
 use crate::record::Record;
-use crate::{capacity, connection_tables, load_tables, overload_report, plot, scale_tables, sizing, summary};
+use crate::{
+    capacity, connection_tables, large_data_report, load_tables, overload_report, plot, scale_tables, sizing, summary,
+};
 
 const END: &str = "<!-- end of figures -->";
 const PERFORMANCE: &str = "performance.md";
@@ -63,6 +65,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         benchmark("profiling.md", "limits", Some(load_tables::limits(record))),
         benchmark("capacity.md", "capacity", record.capacity.as_deref().map(capacity::table)),
         benchmark("overload.md", "overload", record.overload.as_ref().map(overload_report::section)),
+        benchmark("large-data.md", "large-data", record.large_data.as_ref().map(large_data_report::tables)),
         benchmark("memory-node.md", "dev", None),
         benchmark("compression.md", "compression", None),
     ]

@@ -3,6 +3,7 @@
 //! Not here: evaluating results (goals).
 
 pub(crate) mod connections;
+pub(crate) mod large_data;
 pub(crate) mod overload;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(crate) struct Record {
     pub(crate) expiring: Option<Expiring>,
     pub(crate) capacity: Option<Vec<Prediction>>,
     pub(crate) overload: Option<overload::Overload>,
+    pub(crate) large_data: Option<large_data::LargeData>,
     pub(crate) splitting: Option<Splitting>,
     pub(crate) backups: Option<Backups>,
     pub(crate) watched: Option<Watched>,
@@ -425,6 +427,7 @@ impl Record {
         self.expiring = measured.expiring.or(self.expiring.take());
         self.capacity = measured.capacity.or(self.capacity.take());
         self.overload = measured.overload.or(self.overload.take());
+        self.large_data = measured.large_data.or(self.large_data.take());
         self.splitting = measured.splitting.or(self.splitting.take());
         self.backups = measured.backups.or(self.backups.take());
         self.watched = measured.watched.or(self.watched.take());

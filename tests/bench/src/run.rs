@@ -19,9 +19,10 @@ use crate::conditions::{self, Observer};
 use crate::goals::goals;
 use crate::machine::Machine;
 use crate::record::Record;
+use crate::record::large_data::LargeData;
 use crate::shapes::SHAPES;
 use crate::smoke::{self, Size};
-use crate::{connections, limits, page, table};
+use crate::{connections, large_data, limits, page, table};
 
 /// The published results and the journal of attempts, below the docs directory.
 const RESULTS: &str = "bench/latest.json";
@@ -67,8 +68,11 @@ fn list() {
 }
 
 async fn dispatch(arguments: &Arguments) -> Result<()> {
+    arguments.check()?;
     let selected = benchmarks::selected(arguments)?;
-    if let Some(directory) = &arguments.against {
+    if let Some(directory) = &arguments.against
+        && !arguments.names(large_data::NAME)
+    {
         return against(arguments, Builds::start(&arguments.lines, directory, arguments.guard).await?).await;
     }
     if arguments.encrypt_at_rest {
@@ -121,6 +125,13 @@ async fn measure_and_print(arguments: &Arguments, selected: &[Benchmark], machin
     }
     results.tables.values().for_each(|text| println!("\n{text}"));
     println!("\n{}", table::text(&goals(&results)));
+    check_phases(&results)
+}
+
+/// Fails if `large-data` has recorded a failed phase. The failures of its baseline are results like any other.
+fn check_phases(results: &Record) -> Result<()> {
+    let has_failed = results.large_data.as_ref().is_some_and(LargeData::has_failed);
+    ensure!(!has_failed, "a phase of large-data failed: the reasons are listed below its tables");
     Ok(())
 }
 
@@ -147,7 +158,7 @@ async fn measure_and_publish(
             continue;
         }
         let mut limit = deadline.saturating_duration_since(Instant::now());
-        if arguments.rounds.is_none() && arguments.seconds.is_none() {
+        if arguments.has_default_sizes() {
             limit = limit.min(benchmark.expected_duration * HANG_FACTOR);
         }
         match timeout(limit, attempt(benchmark, arguments, machine, &mut attempts)).await {
@@ -163,7 +174,7 @@ async fn measure_and_publish(
     let names = selected.iter().map(|benchmark| benchmark.name);
     let missing: Vec<&str> = names.filter(|name| attempts.accepted(name, skipped).is_none()).collect();
     ensure!(missing.is_empty(), "no undisturbed result for {}: run the command again", missing.join(", "));
-    Ok(())
+    selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_phases)
 }
 
 /// Waits until other processes leave the CPUs alone. Returns false once the benchmark would miss the deadline.

@@ -1,4 +1,4 @@
-//! Runs Valkey, Redis or Kvrocks on loopback with synced writes, each server in its own directory.
+//! Runs Valkey, Redis or Kvrocks on loopback, each server in its own directory. Writes are synced by default.
 //!
 //! Invariants: dropping the servers kills their processes and deletes their data.
 //!
@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
 use kv_resp::Reply;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use super::connection::{Connection, REPLY_TIMEOUT};
+use super::connection::{Connection, Expected, REPLY_TIMEOUT};
 use super::loads::LIST;
 
 const HOST: &str = "127.0.0.1";
@@ -32,6 +33,10 @@ const SETTINGS: [[&str; 2]; 5] = [
 const KVROCKS_SETTINGS: [[&str; 2]; 4] =
     [["--bind", HOST], ["--rocksdb.write_options.sync", "yes"], ["--workers", "64"], ["--log-dir", "stdout"]];
 
+/// A write-ahead log without fsync, and one worker for the one connection of a bulk load.
+const UNSYNCED_KVROCKS_SETTINGS: [[&str; 2]; 4] =
+    [["--bind", HOST], ["--rocksdb.write_options.sync", "no"], ["--workers", "1"], ["--log-dir", "stdout"]];
+
 /// The servers to compare with.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
@@ -46,12 +51,12 @@ pub(crate) struct Program {
     binary: PathBuf,
     settings: &'static [[&'static str; 2]],
     /// The product and its version, such as "Valkey 9.1.0".
-    pub(super) version: String,
+    pub(crate) version: String,
 }
 
 /// A primary and its replicas.
 #[derive(Debug)]
-pub(super) struct Servers {
+pub(crate) struct Servers {
     children: Vec<Child>,
     address: String,
     directory: TempDir,
@@ -77,6 +82,11 @@ impl Program {
         Ok(Some(Self { binary: binary.into(), settings, version }))
     }
 
+    /// Configures Kvrocks for a bulk load without fsync.
+    pub(crate) fn unsynced_kvrocks(self) -> Self {
+        Self { settings: &UNSYNCED_KVROCKS_SETTINGS, ..self }
+    }
+
     fn spawn(&self, directory: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
         fs::create_dir(directory)?;
         let log = File::create(directory.join("log"))?;
@@ -92,7 +102,7 @@ impl Program {
 
 impl Servers {
     /// Starts them and waits until a write reaches all.
-    pub(super) async fn start(program: &Program, replicas: usize) -> Result<Self> {
+    pub(crate) async fn start(program: &Program, replicas: usize) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("kv-bench-redis-").tempdir()?;
         let port = free_port()?;
         let mut children = vec![program.spawn(&directory.path().join("0"), port, None)?];
@@ -116,6 +126,21 @@ impl Servers {
         Ok(())
     }
 
+    /// Writes each batch to the primary with one `MSET`.
+    pub(crate) async fn load(&self, batches: impl Iterator<Item = Vec<(Bytes, Bytes)>>) -> Result<()> {
+        let mut connection = Connection::open(&self.address).await?;
+        for batch in batches {
+            let mut words: Vec<&[u8]> = vec![b"MSET"];
+            words.extend(batch.iter().flat_map(|(key, value)| [&**key, &**value]));
+            connection.push(&words);
+            connection.send().await?;
+            if let Err(reason) = connection.verdict(Expected::Ok).await? {
+                bail!("MSET failed: {reason}");
+            }
+        }
+        Ok(())
+    }
+
     fn log(&self) -> String {
         fs::read_to_string(self.directory.path().join("0/log")).unwrap_or_default()
     }
@@ -129,12 +154,12 @@ impl Servers {
         self.children.len() - 1
     }
 
-    pub(super) fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         self.children.iter().filter_map(Child::id).collect()
     }
 
     /// Kills the servers and waits, so that none writes to the directory during its removal.
-    pub(super) async fn stop(mut self) -> Result<()> {
+    pub(crate) async fn stop(mut self) -> Result<()> {
         for child in &mut self.children {
             child.kill().await?;
         }

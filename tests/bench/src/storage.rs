@@ -1,0 +1,117 @@
+//! Observes what storage servers write and store, waits for their compactions, and evicts their files from the page
+//! cache.
+//!
+//! Not here: the benchmarks that need this (`on_disk`, `large_data`), memory use (footprint).
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_load::process::usage;
+use kv_tests::wait;
+use rustix::fs::{Advice, fadvise};
+
+pub(crate) const MEBIBYTE: f64 = 1024.0 * 1024.0;
+/// Bounds the waits for compactions and for a new node.
+pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Longer than the pause between two compactions of a busy server.
+pub(crate) const QUIET_INTERVAL: Duration = Duration::from_secs(2);
+/// A compaction that drops most of its input writes little, so the mean server must also use less CPU than this.
+const QUIET_CORES: f64 = 0.05;
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Fails unless the disk of the temporary directory has this many bytes free.
+pub(crate) fn check_disk_space(needed_bytes: u64) -> Result<()> {
+    let directory = std::env::temp_dir();
+    let facts = rustix::fs::statvfs(&directory)?;
+    let free_bytes = facts.f_bavail * facts.f_frsize;
+    ensure!(
+        free_bytes >= needed_bytes,
+        "{} has {} MiB free of the {} MiB this needs: set TMPDIR to a larger disk",
+        directory.display(),
+        free_bytes >> 20,
+        needed_bytes >> 20
+    );
+    Ok(())
+}
+
+/// Waits for an `interval` in which the mean process writes less than 1 MiB and is almost idle.
+pub(crate) async fn compactions_finished(pids: &[u32], interval: Duration) -> Result<()> {
+    wait::until("compactions to finish", BACKGROUND_TIMEOUT, || async {
+        let (written_before, cpu_before) = (written_mib(pids)?, mean_cpu_seconds(pids)?);
+        tokio::time::sleep(interval).await;
+        let written = written_mib(pids)? - written_before;
+        ensure!(written < 1.0, "a server wrote {written:.0} MiB in {interval:?}");
+        let cores = (mean_cpu_seconds(pids)? - cpu_before) / interval.as_secs_f64();
+        ensure!(cores < QUIET_CORES, "a server uses {cores:.2} cores");
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the mean of the CPU time that the processes have used.
+pub(crate) fn mean_cpu_seconds(pids: &[u32]) -> Result<f64> {
+    let mut seconds = 0.0;
+    for pid in pids {
+        seconds += usage(&pid.to_string())?.processor.as_secs_f64();
+    }
+    Ok(seconds / pids.len() as f64)
+}
+
+/// Returns the mean of what the processes have written to storage, as the kernel counts it.
+pub(crate) fn written_mib(pids: &[u32]) -> Result<f64> {
+    let mut bytes = 0.0;
+    for pid in pids {
+        let path = format!("/proc/{pid}/io");
+        let text = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
+        let field = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+        bytes += field.with_context(|| format!("{path} has no write_bytes"))?.parse::<f64>()?;
+    }
+    Ok(bytes / MEBIBYTE / pids.len() as f64)
+}
+
+/// Returns the mean size of a node's SST files.
+pub(crate) fn stored_mib(directories: &[PathBuf]) -> f64 {
+    let files = directories.iter().flat_map(|directory| sst_files(directory));
+    let bytes: u64 = files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
+    bytes as f64 / MEBIBYTE / directories.len() as f64
+}
+
+/// Runs `work` while the SST files below `directories` are evicted from the page cache at intervals.
+pub(crate) async fn uncached<T>(directories: &[PathBuf], work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        done = work => done,
+        failed = keep_evicting(directories) => match failed? {},
+    }
+}
+
+async fn keep_evicting(directories: &[PathBuf]) -> Result<Infallible> {
+    loop {
+        evict(directories.to_vec()).await?;
+        tokio::time::sleep(EVICTION_INTERVAL).await;
+    }
+}
+
+/// Evicts the SST files below `directories` from the page cache once.
+pub(crate) async fn evict(directories: Vec<PathBuf>) -> Result<()> {
+    let evicted = tokio::task::spawn_blocking(move || {
+        let paths = directories.iter().flat_map(|directory| sst_files(directory));
+        paths.filter_map(|path| File::open(path).ok()).try_for_each(|file| fadvise(&file, 0, None, Advice::DontNeed))
+    });
+    Ok(evicted.await??)
+}
+
+/// Lists the SST files below a directory. Skips whatever a running node deletes meanwhile.
+fn sst_files(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        if path.extension().is_some_and(|extension| extension == "sst") {
+            files.push(path);
+        } else if path.is_dir() {
+            files.extend(sst_files(&path));
+        }
+    }
+    files
+}
