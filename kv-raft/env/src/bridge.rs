@@ -38,6 +38,7 @@ pub(crate) mod ffi {
         fn memory_files() -> SharedPtr<Files>;
 
         fn new_env(self: &Files) -> *mut RawEnv;
+        fn new_env_without_syncs(self: &Files) -> *mut RawEnv;
         fn set_urgent(self: &Files, threads: u16) -> Result<()>;
         fn wait_for_new_files(self: &Files);
         fn create(self: &Files, path: &[u8]) -> Result<UniquePtr<Writer>>;
@@ -51,6 +52,7 @@ pub(crate) mod ffi {
 
         fn read_at(self: &Reader, offset: u64, buffer: &mut [u8]) -> Result<usize>;
         fn append(self: Pin<&mut Writer>, data: &[u8]) -> Result<()>;
+        fn start_writeback(self: Pin<&mut Writer>) -> Result<()>;
         fn close(self: Pin<&mut Writer>) -> Result<()>;
     }
 
@@ -86,4 +88,10 @@ unsafe impl Send for ffi::Writer {}
 pub(crate) fn rocksdb_env(files: &ffi::Files) -> rocksdb::Env {
     // SAFETY: `new_env` returns a new handle that `rocksdb_env_destroy` frees, and nothing else refers to it.
     unsafe { rocksdb::Env::from_raw(files.new_env().cast()) }
+}
+
+/// Like [`rocksdb_env`], but new files are neither synced nor evicted from the page cache.
+pub(crate) fn rocksdb_env_without_syncs(files: &ffi::Files) -> rocksdb::Env {
+    // SAFETY: as in `rocksdb_env`.
+    unsafe { rocksdb::Env::from_raw(files.new_env_without_syncs().cast()) }
 }

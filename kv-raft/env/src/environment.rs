@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use cxx::{SharedPtr, UniquePtr};
 
-use crate::bridge::{ffi, rocksdb_env};
+use crate::bridge::{ffi, rocksdb_env, rocksdb_env_without_syncs};
 use crate::cipher;
 use crate::keys::{BytesByKey, KeyId, StorageKeys};
 
@@ -46,6 +46,13 @@ impl Environment {
     #[must_use]
     pub fn rocksdb(&self) -> &rocksdb::Env {
         &self.rocksdb
+    }
+
+    /// Like [`Environment::rocksdb`], for temporary files that are read at once and need not survive a crash: they are
+    /// neither synced nor evicted from the page cache.
+    #[must_use]
+    pub fn rocksdb_without_syncs(&self) -> rocksdb::Env {
+        rocksdb_env_without_syncs(&self.files)
     }
 
     /// With a number of threads, RocksDB's new flushes and compactions run in a second pool, which has the priority of
@@ -140,6 +147,11 @@ impl FileWriter {
     /// Appends to the file.
     pub fn append(&mut self, data: &[u8]) -> io::Result<()> {
         self.0.pin_mut().append(data).map_err(io::Error::other)
+    }
+
+    /// Starts writing the appended data to the disk, without waiting for it.
+    pub fn start_writeback(&mut self) -> io::Result<()> {
+        self.0.pin_mut().start_writeback().map_err(io::Error::other)
     }
 
     /// Closes the file without syncing it.

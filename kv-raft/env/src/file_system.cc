@@ -176,6 +176,29 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
   std::shared_ptr<std::mutex> creating_;
 };
 
+// SstFileWriter syncs its file and evicts it from the page cache, and the C API cannot turn that off.
+class UnsyncedFile final : public rocksdb::FSWritableFileOwnerWrapper {
+ public:
+  using FSWritableFileOwnerWrapper::FSWritableFileOwnerWrapper;
+
+  IOStatus Sync(const IOOptions&, IODebugContext*) override { return IOStatus::OK(); }
+  IOStatus InvalidateCache(size_t, size_t) override { return IOStatus::OK(); }
+};
+
+class UnsyncedFileSystem final : public rocksdb::FileSystemWrapper {
+ public:
+  using FileSystemWrapper::FileSystemWrapper;
+
+  const char* Name() const override { return "UnsyncedFileSystem"; }
+
+  IOStatus NewWritableFile(const std::string& path, const FileOptions& options,
+                           std::unique_ptr<rocksdb::FSWritableFile>* file, IODebugContext* debug) override {
+    IOStatus status = target()->NewWritableFile(path, options, file, debug);
+    if (status.ok()) *file = std::make_unique<UnsyncedFile>(std::move(*file));
+    return status;
+  }
+};
+
 }  // namespace
 
 std::shared_ptr<Files> disk_files(rust::Box<StorageKeys> keys) {
@@ -194,6 +217,10 @@ std::shared_ptr<Files> memory_files() {
 
 rocksdb_env_t* Files::new_env() const {
   return new rocksdb_env_t{new SchedulingEnv(rocksdb::NewCompositeEnv(system), urgent), false};
+}
+
+rocksdb_env_t* Files::new_env_without_syncs() const {
+  return new rocksdb_env_t{rocksdb::NewCompositeEnv(std::make_shared<UnsyncedFileSystem>(system)).release(), false};
 }
 
 void Files::set_urgent(uint16_t threads) const {
@@ -259,6 +286,9 @@ size_t Reader::read_at(uint64_t offset, rust::Slice<uint8_t> buffer) const {
 void Writer::append(Bytes data) {
   check(file->Append({reinterpret_cast<const char*>(data.data()), data.size()}, {}, nullptr));
 }
+
+// A length of 0 extends to the end of the file.
+void Writer::start_writeback() { check(file->RangeSync(0, 0, {}, nullptr)); }
 
 void Writer::close() { check(file->Close({}, nullptr)); }
 

@@ -34,6 +34,7 @@ struct Reader {
 
 struct Writer {
   void append(Bytes data);
+  void start_writeback();
   void close();
 
   std::shared_ptr<rocksdb::FileSystem> system;
@@ -42,6 +43,7 @@ struct Writer {
 
 struct Files {
   rocksdb_env_t* new_env() const;
+  rocksdb_env_t* new_env_without_syncs() const;
   // With 0 threads, new background jobs return to RocksDB's own pools.
   void set_urgent(uint16_t threads) const;
   // Returns once every file whose creation has begun exists and has its header.

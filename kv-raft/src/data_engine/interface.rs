@@ -71,7 +71,8 @@ impl Store {
         batch.delete_cf(self.table(table), key);
     }
 
-    /// Writes the rows that `fill` adds as a file. Returns false, and creates no file, if it adds none. Blocking.
+    /// Writes the rows that `fill` adds as a file. Returns false, and creates no file, if it adds none. The file is not
+    /// synced, so it usually reaches its reader through the page cache alone. Blocking.
     pub(crate) fn write_table(
         &self,
         table: Table,
@@ -80,7 +81,7 @@ impl Store {
         fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), DataError>,
     ) -> Result<bool, DataError> {
         let mut options = snapshot_file(table, is_zstd);
-        options.set_env(self.environment().rocksdb());
+        options.set_env(&self.environment().rocksdb_without_syncs());
         let mut writer = TableWriter { file: SstFileWriter::create(&options), path, is_open: false };
         fill(&mut writer)?;
         if writer.is_open {

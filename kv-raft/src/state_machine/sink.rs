@@ -22,6 +22,10 @@ use crate::types::SnapshotMeta;
 /// The chunk size for copying a snapshot within a node.
 const COPY_BYTES: usize = 256 << 10;
 
+/// Received data is written back in steps of this length. Ingestion syncs every file, and would otherwise wait for the
+/// whole snapshot, as would the Raft log behind it.
+const WRITEBACK_BYTES: u64 = 1 << 20;
+
 /// Receives the files of a snapshot into a scratch directory.
 pub struct SnapshotSink {
     extent: ExtentId,
@@ -50,6 +54,7 @@ pub struct ReceivedSnapshot {
     extent: Extent,
     journal: Journal,
     files: Vec<(Table, PathBuf)>,
+    bytes: u64,
     folder: ScratchDir,
 }
 
@@ -63,7 +68,7 @@ impl SnapshotSink {
         let folder = ScratchDir::new(engine.store(), "in")?;
         let (extent, journal) = engine.allot()?;
         let id = extent.id();
-        let received = ReceivedSnapshot { shard, meta, extent, journal, files: Vec::new(), folder };
+        let received = ReceivedSnapshot { shard, meta, extent, journal, files: Vec::new(), bytes: 0, folder };
         Ok(Self { extent: id, state: Arc::new(Mutex::new(State { received, open: None })) })
     }
 
@@ -154,6 +159,9 @@ impl State {
         failpoint!("snapshot.chunk", DataError::BadSnapshot("a failpoint".to_owned()));
         open.file.append(data).map_err(|error| DataError::of_file(&open.path, &error))?;
         open.written += length;
+        if open.written / WRITEBACK_BYTES > offset / WRITEBACK_BYTES {
+            open.file.start_writeback().map_err(|error| DataError::of_file(&open.path, &error))?;
+        }
         open.so_far = crc32c::crc32c_append(open.so_far, data);
         Ok(())
     }
@@ -164,6 +172,7 @@ impl State {
             return refuse(format!("file {} is incomplete or corrupt", self.received.count()));
         }
         open.file.close().map_err(|error| DataError::of_file(&open.path, &error))?;
+        self.received.bytes += open.bytes;
         self.received.files.push((open.table, open.path));
         Ok(())
     }
@@ -172,6 +181,11 @@ impl State {
 impl ReceivedSnapshot {
     fn count(&self) -> u32 {
         u32::try_from(self.files.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the total size of the files.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns the extent and journal that hold the rows after ingestion.

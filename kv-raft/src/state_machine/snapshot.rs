@@ -28,6 +28,9 @@ use crate::failpoint;
 use crate::pins::{PinGuard, PinSet};
 use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
 
+/// The files of a snapshot of at least this size are recompressed after their installation (docs/adr/0083).
+const RECOMPRESS_BYTES_MIN: u64 = 1 << 20;
+
 /// A snapshot handle, which holds no data in memory. It must be small, because every replica has queues with thousands
 /// of slots.
 pub enum SnapshotData {
@@ -128,6 +131,9 @@ impl Core {
         let replica_state = Arc::clone(self.replica_state());
         received.check_announced(replica_state.shard, meta)?;
         let store = Arc::clone(self.engine().store());
+        // Files that are ingested while a RocksDB snapshot exists get a sequence number. Once that snapshot is released
+        // after a later write, RocksDB compacts them in the background, with the compression of the bottom level.
+        let recompression = (received.bytes() >= RECOMPRESS_BYTES_MIN).then(|| DbSnapshot::take(&store));
         failpoint!("snapshot.ingest");
         ingest(&store, &received)?;
         failpoint!("snapshot.ingested");
@@ -164,7 +170,7 @@ impl Core {
         drop(writer);
         self.engine().flush_through(&replica_state, applied)?;
         failpoint!("snapshot.flushed");
-        drop((before, received));
+        drop((before, received, recompression));
         failpoint!("snapshot.installed");
         self.reload_sessions()?;
         if has_range_changed {

@@ -1,6 +1,6 @@
-//! Creates the SST files of an outgoing Raft snapshot, one at a time.
+//! Creates the SST files of an outgoing Raft snapshot. The next file is built while the caller sends the previous one.
 //!
-//! Invariants: at most one file of bounded size is on disk, until the next is requested; keys already have the
+//! Invariants: at most two files of bounded size exist; a file stays until the next is requested; keys already have the
 //! receiver's prefix (extent); versions that are no longer readable are omitted.
 //!
 //! Not here: sending (`transport::snapshot`); receiving (`sink`).
@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kv_env::FileReader;
@@ -16,6 +17,7 @@ use kv_proto::levels::SNAPSHOT_FIELDS;
 use parking_lot::Mutex;
 
 use super::snapshot::SnapshotView;
+use crate::blocking::{BlockingTask, spawn_blocking};
 use crate::data_engine::rows::{self, MembershipRow, SummaryRow};
 use crate::data_engine::{DataError, RowKind, ScratchDir, format1, keys};
 use crate::failpoint;
@@ -46,7 +48,7 @@ impl SnapshotFile {
     /// Returns up to `length` decrypted bytes from `offset`, and none at the end of the file.
     pub async fn read(&self, offset: u64, length: usize) -> Result<Bytes, DataError> {
         let reader = Arc::clone(&self.reader);
-        let data = crate::blocking::spawn_blocking(move || reader.read_at(offset, length)).await;
+        let data = spawn_blocking(move || reader.read_at(offset, length)).await;
         let data = data.unwrap_or_else(|stopped| Err(io::Error::other(stopped)));
         data.map(Bytes::from).map_err(|error| DataError::of_file(&self.path, &error))
     }
@@ -56,7 +58,13 @@ impl SnapshotFile {
 pub struct SnapshotSource {
     extent: ExtentId,
     cursor: Arc<Mutex<Cursor>>,
+    /// The job that builds the file after the one last returned.
+    ahead: Option<BuildJob>,
+    /// Shared with the cursor, which then stops at its next row.
+    is_abandoned: Arc<AtomicBool>,
 }
+
+type BuildJob = BlockingTask<Result<Option<SnapshotFile>, DataError>>;
 
 struct Cursor {
     view: Box<SnapshotView>,
@@ -69,6 +77,7 @@ struct Cursor {
     /// See [`SNAPSHOT_FIELDS`].
     has_fields: bool,
     is_zstd: bool,
+    is_abandoned: Arc<AtomicBool>,
 }
 
 /// A contiguous range of rows of one kind.
@@ -81,7 +90,7 @@ struct RowRange {
 }
 
 impl SnapshotSource {
-    /// Creates a source. Each file is deleted when the next is requested, and the last when the source is dropped.
+    /// Creates a source. A file is deleted once the next is requested, and the rest when the source goes away.
     pub fn new(view: Box<SnapshotView>, extent: ExtentId) -> Result<Self, DataError> {
         if view.quarantined {
             return Err(DataError::BadSnapshot("the sender's content differs from that of its peers".to_owned()));
@@ -93,8 +102,10 @@ impl SnapshotSource {
         };
         let left = RowKind::ALL.into_iter().rev().flat_map(stretches).collect();
         let has_fields = view.store().level() >= SNAPSHOT_FIELDS;
-        let cursor = Arc::new(Mutex::new(Cursor { view, extent, folder, made: 0, left, has_fields, is_zstd: false }));
-        Ok(Self { extent, cursor })
+        let cursor =
+            Cursor { view, extent, folder, made: 0, left, has_fields, is_zstd: false, is_abandoned: Arc::default() };
+        let is_abandoned = Arc::clone(&cursor.is_abandoned);
+        Ok(Self { extent, cursor: Arc::new(Mutex::new(cursor)), ahead: None, is_abandoned })
     }
 
     /// Compresses the files with zstd instead of LZ4: smaller, and slower to build. Every build reads both.
@@ -108,18 +119,39 @@ impl SnapshotSource {
         self.extent
     }
 
-    /// The next file; None after the last. Works on a blocking thread.
+    /// Returns the next file, or `None` after the last, and starts to build the one after it on a blocking thread.
     pub async fn next_file(&mut self) -> Result<Option<SnapshotFile>, DataError> {
+        let job = self.ahead.take().unwrap_or_else(|| self.build());
+        let file = job.await.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))?;
+        self.ahead = file.is_some().then(|| self.build());
+        Ok(file)
+    }
+
+    /// Stops building, and returns once the view and the files are released. After a drop, that happens a little later.
+    pub async fn close(mut self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
+        if let Some(job) = self.ahead.take() {
+            drop(job.await);
+        }
+    }
+
+    fn build(&self) -> BuildJob {
         let cursor = Arc::clone(&self.cursor);
-        let made = crate::blocking::spawn_blocking(move || cursor.lock().next_file()).await;
-        made.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
+        spawn_blocking(move || cursor.lock().next_file())
+    }
+}
+
+impl Drop for SnapshotSource {
+    fn drop(&mut self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
     }
 }
 
 impl Cursor {
     fn next_file(&mut self) -> Result<Option<SnapshotFile>, DataError> {
-        if let Some(last) = self.made.checked_sub(1) {
-            self.folder.remove(last)?;
+        // The last file is being sent, and the one before it is no longer needed.
+        if let Some(sent) = self.made.checked_sub(2) {
+            self.folder.remove(sent)?;
         }
         failpoint!("snapshot.make");
         while let Some(stretch) = self.left.pop() {
@@ -143,6 +175,8 @@ impl Cursor {
     fn write_file(&self, stretch: &RowRange, path: &Path) -> Result<(bool, Option<Vec<u8>>), DataError> {
         let part = stretch.part;
         let mut rows = self.view.pinned.scan(part.table(), &stretch.start, &stretch.end);
+        let mut moved = part.start(self.extent.0);
+        let prefix_bytes = moved.len();
         let has_rows = self.view.store().write_table(part.table(), path, self.is_zstd, |writer| {
             if part == RowKind::Sessions && stretch.begins {
                 // The summary's key sorts before the session keys.
@@ -150,20 +184,20 @@ impl Cursor {
                 writer.put(&key, &row)?;
             }
             while let Some((key, value)) = rows.row()?.filter(|_| writer.bytes() < FILE_BYTES) {
+                if self.is_abandoned.load(Ordering::Relaxed) {
+                    return Err(DataError::BadSnapshot("its transfer was abandoned".to_owned()));
+                }
                 if part.counts(key, &self.view.progress) {
-                    writer.put(&self.moved(part, key), value)?;
+                    // The receiver's extent and journal have the same id.
+                    moved.truncate(prefix_bytes);
+                    moved.extend_from_slice(part.content(if self.has_fields { key } else { part.at_first_level(key) }));
+                    writer.put(&moved, value)?;
                 }
                 rows.advance();
             }
             Ok(())
         })?;
         Ok((has_rows, rows.row()?.map(|(key, _)| key.to_vec())))
-    }
-
-    /// Rewrites a key for the receiver's extent and feature level.
-    fn moved(&self, part: RowKind, key: &[u8]) -> Vec<u8> {
-        let key = if self.has_fields { key } else { part.at_first_level(key) };
-        part.moved(key, self.extent)
     }
 
     /// Returns the key and row of the snapshot's metadata.

@@ -72,6 +72,7 @@ pub use self::peers::{Alive, PeerState};
 pub use self::registry::Registry;
 pub(crate) use self::registry::{Inbound, Origin};
 pub use self::service::Service;
+pub use self::snapshot::{RECEIVED_AT_ONCE as SNAPSHOTS_RECEIVED_AT_ONCE, SENT_AT_ONCE as SNAPSHOTS_SENT_AT_ONCE};
 pub use self::starts::{GIVEN_UP, KnownStarts, StartStore};
 
 use self::handshake::RecentRefusals;

@@ -4,7 +4,6 @@
 //!
 //! Not here: key layout (`keys`); value layout and replica metadata (`rows`).
 
-use kv_proto::ids::ExtentId;
 use kv_proto::timestamp::Timestamp;
 
 use super::keys::{self, ID_BYTES};
@@ -117,11 +116,6 @@ impl RowKind {
     /// The key without the id, which differs between replicas.
     pub(crate) fn content(self, key: &[u8]) -> &[u8] {
         key.get(usize::from(self.letter().is_some()) + ID_BYTES..).unwrap_or_default()
-    }
-
-    /// Rewrites a key for a snapshot's receiver, whose extent and journal both have the id `to`.
-    pub(crate) fn moved(self, key: &[u8], to: ExtentId) -> Vec<u8> {
-        self.under(to.0, self.content(key))
     }
 
     /// The inverse of [`RowKind::content`].

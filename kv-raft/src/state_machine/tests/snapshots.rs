@@ -297,3 +297,54 @@ async fn a_large_replica_travels_in_files_of_bounded_length() {
     following.install_snapshot(&meta, SnapshotData::View(view)).await.unwrap();
     assert_eq!(follower.checksum(SHARD).unwrap(), leader.checksum(SHARD).unwrap());
 }
+
+/// Polls a condition until it holds.
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let holds = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(kv_tier::HANG_TIMEOUT, holds).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+}
+
+#[tokio::test]
+async fn the_next_file_is_built_while_one_is_sent_and_no_third_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    apply(&mut machine, &recorded(2, 40)).await;
+    let (_, view) = current(&mut machine).await;
+    let mut source = SnapshotSource::new(view, kv_proto::ids::ExtentId(99)).unwrap();
+    for number in 0..3 {
+        let file = source.next_file().await.unwrap().unwrap();
+        let next = file.path.with_file_name(format!("{:06}.sst", number + 1));
+        eventually("the next file is built before it is requested", || next.exists()).await;
+        assert!(file.path.exists());
+        assert_eq!(std::fs::read_dir(file.path.parent().unwrap()).unwrap().count(), 2);
+    }
+    drop(source);
+    eventually("the files are deleted", || std::fs::read_dir(engine.store().scratch()).unwrap().count() == 0).await;
+}
+
+#[tokio::test]
+async fn an_installed_snapshot_is_recompressed_with_zstd() {
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (leader, mut leading) = replica(from.path(), Duration::ZERO);
+    let mut dice = Dice(1);
+    for index in 1..=32 {
+        // Zstd halves random letters of a small alphabet, whereas LZ4 finds few repetitions in them.
+        let value: Vec<u8> = (0..64 << 10).map(|_| b'a' + dice.roll(16) as u8).collect();
+        let key = format!("key{index}");
+        apply(&mut leading, &[batch(index, Timestamp(index), &[put(key.as_bytes(), &value)])]).await;
+    }
+    let stored_bytes = |engine: &DataEngine| -> usize {
+        let files = engine.store().raw_db().live_files().unwrap();
+        files.iter().filter(|file| file.column_family_name == "latest").map(|file| file.size).sum()
+    };
+    let (meta, view) = current(&mut leading).await;
+    let (follower, mut following) = replica(to.path(), Duration::ZERO);
+    following.install_snapshot(&meta, SnapshotData::View(view)).await.unwrap();
+    // The values have 2 MiB, as have their LZ4 files.
+    eventually("the files are recompressed", || (1 << 20..3 << 19).contains(&stored_bytes(&follower))).await;
+    assert_eq!(follower.checksum(SHARD).unwrap(), leader.checksum(SHARD).unwrap());
+}

@@ -1,8 +1,8 @@
 //! Resumable transfer of Raft snapshots. Each uses its own connection, and sends SST files in checksummed chunks.
 //!
 //! The sender announces the shard, replica and snapshot metadata. The receiver responds with the key prefix (extent) to
-//! use. The sender then builds and sends the files one by one, followed by an end marker, to which the receiver
-//! responds after installing the snapshot.
+//! use. The sender then sends the files one by one, and builds the next meanwhile. An end marker follows, to which the
+//! receiver responds after installing the snapshot.
 //!
 //! If the stream breaks, the sender keeps its view and the unconfirmed file for a while, and the receiver keeps the
 //! received data. The sender reconnects with the same header, which identifies the process and the transfer, and
@@ -51,16 +51,16 @@ const _: () = assert!(2 * CHUNK_BYTES <= MESSAGE_BYTES_MAX);
 const CHUNKS_AHEAD: usize = 2;
 
 /// The maximum concurrent incoming transfers. More would only compete for one disk. A rejected sender retries.
-const RECEIVED_AT_ONCE: usize = 4;
+pub const RECEIVED_AT_ONCE: usize = 4;
 
 /// The maximum interrupted incoming transfers that are kept. Each can use as much disk space as a shard.
 const KEPT_AT_ONCE: usize = 4;
 
 /// The maximum concurrent outgoing transfers. When a returning node needs hundreds of snapshots, the rest wait without
 /// using disk space.
-const SENT_AT_ONCE: usize = 4;
+pub const SENT_AT_ONCE: usize = 4;
 
-/// The maximum interrupted outgoing transfers. Each pins a view and keeps a file, but holds no send permit.
+/// The maximum interrupted outgoing transfers. Each pins a view and keeps two files, but holds no send permit.
 const INTERRUPTED_AT_ONCE: usize = 4;
 
 /// Either side aborts a transfer after this long without progress. It includes building one file.

@@ -1,6 +1,6 @@
 //! Sends a Raft snapshot, resuming on a new stream if the connection breaks.
 //!
-//! Invariants: the next file is built only after the receiver confirms the previous one, so unconfirmed data is always
+//! Invariants: the next file is sent only after the receiver confirms the previous one, so unconfirmed data is always
 //! available; a transfer resumes only with its original key prefix (extent); the send permit is released between
 //! streams; a rejection is final, and a broken stream is resumed only if some data was confirmed.
 //!
@@ -87,20 +87,25 @@ pub(in crate::transport) async fn send(
     let begun = Instant::now();
     let mut outgoing = Outgoing::new(inner, &sending, view);
     let mut resume_deadline = ResumeDeadline::new(inner.snapshots.resume_within);
-    loop {
+    let sent = loop {
         let reason = match outgoing.stream(&mut client).await {
             Ok(vote) => {
                 tracing::info!(%shard, %to, bytes = outgoing.bytes, taken = ?begun.elapsed(), "snapshot sent and installed");
-                return Ok(vote);
+                break Ok(vote);
             }
-            Err(StreamEnd::Refused(reason)) => return Err(reason),
+            Err(StreamEnd::Refused(reason)) => break Err(reason),
             Err(StreamEnd::Broken(reason)) => reason,
         };
         drop((permit, client));
-        let Some(until) = resume_deadline.until(outgoing.confirmed, Instant::now()) else { return Err(reason) };
+        let Some(until) = resume_deadline.until(outgoing.confirmed, Instant::now()) else { break Err(reason) };
         tracing::info!(%shard, %to, confirmed = ?outgoing.confirmed, %reason, "snapshot was interrupted");
-        (client, permit) = reconnect(inner, node, until).await.ok_or(reason)?;
+        let Some(reconnected) = reconnect(inner, node, until).await else { break Err(reason) };
+        (client, permit) = reconnected;
+    };
+    if let Files::From(source) = outgoing.files {
+        source.close().await;
     }
+    sent
 }
 
 /// Returns a new connection and a send permit, or `None` if they are not available by `until`.
@@ -154,7 +159,7 @@ struct Outgoing<'a> {
     inner: &'a Inner,
     header: SnapshotHeader,
     files: Files,
-    /// The file that is built but not fully confirmed. `None` before the first file and after the last.
+    /// The file that is being sent and not fully confirmed. `None` before the first file and after the last.
     current: Option<MadeFile>,
     /// Invariant: never behind the file before `current`, never beyond `current`.
     confirmed: Position,
@@ -214,8 +219,10 @@ impl<'a> Outgoing<'a> {
                 }
                 self.files = Files::From(source);
             }
-            Files::From(source) if source.extent() == extent => self.files = Files::From(source),
-            Files::From(_) | Files::Nowhere => return refuse("the receiver discarded the partial snapshot"),
+            files @ (Files::From(_) | Files::Nowhere) => self.files = files,
+        }
+        if !matches!(&self.files, Files::From(source) if source.extent() == extent) {
+            return refuse("the receiver discarded the partial snapshot");
         }
         let end = self.current.as_ref().map_or(self.confirmed, end_of);
         if have < self.confirmed || have > end {
@@ -225,7 +232,7 @@ impl<'a> Outgoing<'a> {
         Ok(())
     }
 
-    /// Returns the file to send, building it if necessary, or `None` after the last.
+    /// Returns the file to send, waiting for it if necessary, or `None` after the last.
     async fn unconfirmed(&mut self) -> Result<Option<MadeFile>, StreamEnd> {
         if self.current.as_ref().is_none_or(|file| self.confirmed >= end_of(file)) {
             let Files::From(source) = &mut self.files else { return refuse("no receiver has answered") };

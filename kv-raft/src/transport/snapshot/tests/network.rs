@@ -17,7 +17,7 @@ use crate::types::Member;
 const MIB: u64 = 1 << 20;
 /// More than frames, indexes, filters and the small files take; less than what coming twice would.
 const SLACK: u64 = 512 << 10;
-/// A file is made once all of the one before is confirmed, so whatever breaks here has something to save.
+/// A file is sent once all of the one before is confirmed, so whatever breaks here has something to save.
 const IN_SECOND_FILE: u64 = LATEST_BYTES + MIB / 2;
 const ALL: u64 = LATEST_BYTES + HISTORY_BYTES;
 
