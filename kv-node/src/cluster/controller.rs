@@ -16,6 +16,7 @@ pub mod plan;
 pub mod outlook;
 mod balance;
 mod repair;
+mod copies;
 mod resize;
 mod split_size;
 mod recovered;
@@ -36,6 +37,9 @@ mod tests;
 
 #[cfg(test)]
 mod size_tests;
+
+#[cfg(test)]
+mod copy_tests;
 
 #[cfg(test)]
 mod scripts;

@@ -14,8 +14,8 @@ const CLUSTERS: [(u32, u32, f64); 5] = [(3, 4, 0.1), (3, 8, 1.0), (9, 8, 3.0), (
 /// The share of the cores that requests may use. The rest is for peaks, failures and repair.
 const UTILISATION: f64 = 0.5;
 const REPLICAS: u32 = 3;
-/// The controller's limit on concurrent replica copies in a cluster (`ACTIONS_MAX` in kv-node).
-const COPIES_MAX: u32 = 4;
+/// The replicas of a node at the default split size. Each can be repaired onto another node.
+const REPLICAS_PER_NODE: u32 = 30;
 /// The default of `check_bytes_per_second`.
 const CHECK_MIB_PER_SECOND: f64 = 32.0;
 const MIB_PER_TERABYTE: f64 = 1e12 / (1024.0 * 1024.0);
@@ -62,13 +62,13 @@ pub(crate) fn storage(disk: &OnDisk) -> String {
     for (nodes, _, terabytes) in CLUSTERS {
         let node_terabytes = terabytes * f64::from(REPLICAS) / f64::from(nodes);
         let hours = |mib_per_second: f64| estimate(node_terabytes * MIB_PER_TERABYTE / mib_per_second / 3600.0);
-        let receivers = (nodes - REPLICAS).clamp(1, COPIES_MAX);
+        let copies_per_receiver = REPLICAS_PER_NODE.div_ceil((nodes - REPLICAS).max(1));
         let cells = [
             format!("{terabytes} TB on {nodes} nodes"),
             "computed".to_owned(),
             estimate(node_terabytes),
             hours(copy_rate),
-            hours(copy_rate * f64::from(receivers)),
+            hours(copy_rate * f64::from(REPLICAS_PER_NODE) / f64::from(copies_per_receiver)),
             hours(CHECK_MIB_PER_SECOND),
         ];
         line(&mut text, &cells);
@@ -122,9 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn repair_is_bounded_by_the_concurrent_copies() {
+    fn repair_is_shared_by_the_other_nodes() {
         let text = storage(&disk());
         assert!(text.contains("| 1 TB on 3 nodes | computed | 1.0 | 2.6 | 2.6 | 8.3 |"), "{text}");
-        assert!(text.contains("| 50 TB on 100 nodes | computed | 1.5 | 4.0 | 1.0 | 12 |"), "{text}");
+        assert!(text.contains("| 50 TB on 100 nodes | computed | 1.5 | 4.0 | 0.1 | 12 |"), "{text}");
     }
 }

@@ -23,11 +23,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, BalanceStep, LoadShift, NodeState, Replica, Shard};
+use kv_raft::transport::SNAPSHOTS_RECEIVED_AT_ONCE;
 
 use super::cluster_state::ClusterState;
+use super::copies::STARTS_PER_ROUND_MAX;
 use super::load::{Cost, RELIEF_MIN, ResourceUsage, describe_imbalance, relief};
 use super::observed::Group;
-use super::repair::ACTIONS_MAX;
 use super::step::{AutoSplit, GroupStepKind, Step, catalog};
 use crate::catalog::change::Change;
 use crate::catalog::edits::actions::{Caller, movement, watch};
@@ -38,7 +39,7 @@ use crate::catalog::records::{Record, runs};
 use crate::catalog::zones::{self, others};
 
 /// Maximum number of moves planned per round. A leader transfer leaves its shard leaderless for a few heartbeats.
-/// Concurrent replica copies are limited separately, like all actions.
+/// A large cluster plans more replica moves, whose concurrency is limited per node (`copies`).
 const MOVES_PER_ROUND_MAX: usize = 16;
 
 /// Maximum number of node pairs examined per step, most uneven first. Each pair costs a pass over all shards.
@@ -214,7 +215,8 @@ impl<'a> ClusterState<'a> {
                 shifts.push(PlannedMove { shard, from: busy, to: idle, cost: Some(cost), why });
                 if relief((from, to), (&left, &taken)) >= RELIEF_MIN {
                     // The remaining moves follow in later rounds.
-                    shifts.truncate(if kind == MoveKind::Leader { MOVES_PER_ROUND_MAX } else { ACTIONS_MAX });
+                    let most = if kind == MoveKind::Leader { MOVES_PER_ROUND_MAX } else { SNAPSHOTS_RECEIVED_AT_ONCE };
+                    shifts.truncate(most);
                     return Some(shifts);
                 }
             }
@@ -290,7 +292,12 @@ impl<'a> ClusterState<'a> {
         let mut loads = loads.clone();
         let mut usages = usages.clone();
         let mut shifts = Vec::new();
-        while shifts.len() < MOVES_PER_ROUND_MAX
+        let copies = self.usable_nodes() * (SNAPSHOTS_RECEIVED_AT_ONCE - 1);
+        let moves_max = match kind {
+            MoveKind::Leader => MOVES_PER_ROUND_MAX,
+            MoveKind::Replica => copies.clamp(MOVES_PER_ROUND_MAX, STARTS_PER_ROUND_MAX),
+        };
+        while shifts.len() < moves_max
             && let Some(shift) = self.next_count_move(&loads, &usages, kind, &shifts)
         {
             let PlannedMove { shard, from, to, .. } = shift;
@@ -424,7 +431,7 @@ impl<'a> ClusterState<'a> {
 
     /// Starts replica move actions.
     fn move_replicas(&self, mut shifts: Vec<PlannedMove<'_>>) -> Balance {
-        let allowed = self.copies_allowed(shifts.iter().map(|shift| shift.shard.shard_id));
+        let allowed = self.copies_allowed(shifts.iter().map(|shift| (shift.shard.shard_id, shift.to)));
         shifts.truncate(allowed);
         let Some(mut cluster) = self.records.cluster.clone() else { return Balance::default() };
         let mut change = Change::default();

@@ -3,11 +3,12 @@
 //! Not here: the planners (`plan`, `repair`, `balance`).
 
 use kv_proto::limits::REPLICAS_ROOM;
-use kv_proto::pb::admin::v1::{Action, ActionKind, KeyspaceState, Node, NodeState, Replica, Shard};
+use kv_proto::pb::admin::v1::{ActionState, KeyspaceState, Node, NodeState, Replica, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupStep, GroupStepKind, Step};
-use crate::catalog::records::{Records, runs};
+use crate::catalog::edits::voters::is_forced_by_operator;
+use crate::catalog::records::Records;
 use crate::catalog::zones::Zones;
 
 /// The desired and observed state from which a plan is made.
@@ -38,16 +39,22 @@ impl<'a> ClusterState<'a> {
         Step::Group(GroupStep { shard: shard.shard_id, epoch: shard.epoch, leader_node, kind })
     }
 
-    /// Whether an action counts towards the concurrency limit. An action that waits for an unreachable node or leader
-    /// copies nothing, and must not block others. Splits and merges are exempt too, because a shard may be frozen.
-    pub(super) fn counts_towards_limit(&self, action: &Action) -> bool {
-        let answers = |node: &u64| *node == 0 || self.observed.alive.contains(node);
-        let copies_little = matches!(action.kind(), ActionKind::Split | ActionKind::Merge);
-        runs(action)
-            && !copies_little
-            && self.observed.groups.contains_key(&action.shard_id)
-            && answers(&action.to_node_id)
-            && action.voter_node_ids.iter().all(answers)
+    /// Returns the desired voter count: the keyspace's replication factor or the operator's override. In a smaller
+    /// cluster it is the largest odd number that fits, since an even number tolerates no more failures.
+    pub(super) fn voters_wanted(&self, shard: &Shard) -> usize {
+        let asked = self.records.keyspaces.get(&shard.keyspace_id).map_or(1, |keyspace| keyspace.replicas);
+        let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
+        if shard.fewer_voters {
+            return size(shard.voters.min(asked));
+        }
+        // Before feature level SPLITS, an operator's override was recorded only in the action.
+        let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
+        if last.is_some_and(|action| action.state() == ActionState::Done && is_forced_by_operator(action)) {
+            return 0;
+        }
+        let asked = size(asked);
+        let nodes = self.usable_nodes();
+        if nodes >= asked { asked } else { nodes.saturating_sub(1) / 2 * 2 + 1 }
     }
 
     pub(super) fn is_damaged(&self, shard: &Shard, replica: u64) -> bool {

@@ -13,17 +13,31 @@ use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, N
 use super::actions;
 use super::cluster_state::ClusterState;
 use super::observed::{Group, Observed};
-use super::repair::ACTIONS_MAX;
 use super::step::{GroupStepKind, Step, catalog};
 use crate::catalog::change::Change;
-use crate::catalog::edits::keyspaces;
 use crate::catalog::edits::merges::{self, reshaped};
 use crate::catalog::edits::nodes::holds;
+use crate::catalog::edits::{keyspaces, levels};
 use crate::catalog::records::{Record, Records, runs};
+use crate::catalog::view::is_member;
 use crate::catalog::zones::Zones;
 
 /// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
+
+/// How long after joining a node is expected to answer at any moment.
+const STARTUP_MS: u64 = 10_000;
+
+/// Whether nodes are about to make progress that only a poll reveals, and for which a caller or a repair waits: a node
+/// that has just joined starts, or reachable nodes elect a new shard's leader or persist a pending feature level.
+pub(super) fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
+    let members = || records.nodes.values().filter(|node| is_member(node));
+    let has_answered = |node: &Node| observed.alive.contains(&node.node_id);
+    let is_starting = |node: &Node| !has_answered(node) && observed.now_ms.abs_diff(node.joined_ms) < STARTUP_MS;
+    let is_pending = records.cluster.as_ref().map(levels::of_cluster).is_some_and(|(level, next)| next > level);
+    members().any(is_starting)
+        || ((is_pending || records.shards.values().any(|shard| shard.creating)) && members().all(has_answered))
+}
 
 /// Returns all steps of this round.
 #[must_use]
@@ -149,14 +163,9 @@ impl ClusterState<'_> {
     }
 
     fn advance_actions(&self) -> Vec<Step> {
-        let mut slots = ACTIONS_MAX;
-        let mut has_slot = |action: &&Action| {
-            let needed = usize::from(self.counts_towards_limit(action));
-            let has = needed <= slots;
-            slots = slots.saturating_sub(needed);
-            has
-        };
-        let running = self.records.actions.values().filter(|action| runs(action)).filter(|action| has_slot(action));
+        let waiting = self.waiting_actions();
+        let running =
+            self.records.actions.values().filter(|action| runs(action) && !waiting.contains(&action.action_id));
         running.filter_map(|action| actions::next(self.records, self.observed, action)).collect()
     }
 

@@ -32,12 +32,12 @@ use tokio_util::sync::CancellationToken;
 use super::downtime::DowntimeTracker;
 use super::merge::{self, MergeBoundary};
 use super::observed::{Observed, SharedObservation, Sizes};
-use super::plan::plan;
+use super::plan::{awaits_nodes, plan};
 use super::reports::Reports;
 use super::step::{AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use super::transfers::Transfers;
 use crate::catalog::current::CurrentCatalog;
-use crate::catalog::edits::{levels, splits};
+use crate::catalog::edits::splits;
 use crate::catalog::store;
 use crate::catalog::{Records, view};
 use crate::cluster::host::Host;
@@ -89,15 +89,6 @@ const STEP_WRITES: u32 = 3;
 
 const SNAPSHOT_PINNED: &str =
     "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
-
-/// Whether reachable nodes are about to elect a new shard's leader or to persist a pending feature level. A caller
-/// waits for both, and only a poll reveals them.
-fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
-    let is_pending = records.cluster.as_ref().map(levels::of_cluster).is_some_and(|(level, next)| next > level);
-    let mut members = records.nodes.values().filter(|node| view::is_member(node));
-    (is_pending || records.shards.values().any(|shard| shard.creating))
-        && members.all(|node| observed.levels.contains_key(&node.node_id))
-}
 
 /// The placement controller. Every node has one, which is active while the node leads shard 1.
 pub struct Controller {

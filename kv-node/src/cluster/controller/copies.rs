@@ -1,0 +1,163 @@
+//! Admission control for replica copies: decides which actions may copy a shard now. No I/O.
+//!
+//! A copy occupies a slot on its sender, the shard's leader, and on each receiver until that replica has caught up. A
+//! node has as many slots as the transport runs snapshots, so the number of concurrent copies grows with the cluster.
+//!
+//! Invariants:
+//! - a copy that has started is never held back, even if a change of leader puts a node above its limit;
+//! - free slots are offered to the shards with the fewest healthy voters first;
+//! - an action that copies nothing needs no slot: a split, a merge, a removal, or one that waits for a node or leader.
+//!
+//! Not here: choosing the actions (`repair`, `balance`), and their steps (`actions`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_proto::pb::admin::v1::{Action, ActionKind, NodeState, Replica, ReplicaRole, Shard};
+use kv_raft::transport::{SNAPSHOTS_RECEIVED_AT_ONCE, SNAPSHOTS_SENT_AT_ONCE};
+
+use super::actions::DesiredMembership;
+use super::cluster_state::ClusterState;
+use crate::catalog::edits::{replica_on, voter_nodes};
+use crate::catalog::records::runs;
+
+/// The most actions that one round starts, which bounds the size of their catalog change.
+pub(super) const STARTS_PER_ROUND_MAX: usize = 128;
+
+/// The most data with which the balancer may fill all slots of a node: 4 minutes at the default snapshot rate.
+const QUEUED_BYTES_MAX: u64 = 32 << 30;
+
+/// How urgently a shard needs a copy. The most urgent value sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// The shard lacks a voter, or has one that is unreachable, lost or corrupt.
+    Degraded { healthy_voters: usize },
+    /// The shard is fully replicated, as in a drain or a move for balance.
+    Routine,
+}
+
+/// The data transfer that an action still needs.
+pub(super) struct ReplicaCopy {
+    action_id: u64,
+    sender: u64,
+    receivers: Vec<u64>,
+    /// Whether the receivers are learners of the Raft group, so that the leader is sending to them.
+    has_started: bool,
+    urgency: Urgency,
+}
+
+impl ReplicaCopy {
+    /// Whether this copy is offered a slot before a new action of that urgency.
+    pub(super) fn precedes(&self, urgency: Urgency) -> bool {
+        self.has_started || self.urgency <= urgency
+    }
+}
+
+/// The number of copies that each node sends and receives.
+#[derive(Default)]
+pub(super) struct CopySlots {
+    sending: BTreeMap<u64, usize>,
+    receiving: BTreeMap<u64, usize>,
+}
+
+impl CopySlots {
+    /// Returns the nodes that can receive no further copy.
+    pub(super) fn busy_receivers(&self) -> BTreeSet<u64> {
+        let busy = self.receiving.iter().filter(|(_, copies)| **copies >= SNAPSHOTS_RECEIVED_AT_ONCE);
+        busy.map(|(node, _)| *node).collect()
+    }
+
+    /// Counts the copy if it has started or all of its nodes have a free slot. Returns whether it was counted.
+    pub(super) fn admit(&mut self, copy: &ReplicaCopy) -> bool {
+        let can_send = self.sending.get(&copy.sender).is_none_or(|copies| *copies < SNAPSHOTS_SENT_AT_ONCE);
+        let can_receive =
+            |node: &u64| self.receiving.get(node).is_none_or(|copies| *copies < SNAPSHOTS_RECEIVED_AT_ONCE);
+        let is_admitted = copy.has_started || (can_send && copy.receivers.iter().all(can_receive));
+        if is_admitted {
+            *self.sending.entry(copy.sender).or_default() += copy.receivers.len();
+            for node in &copy.receivers {
+                *self.receiving.entry(*node).or_default() += 1;
+            }
+        }
+        is_admitted
+    }
+}
+
+/// The copies that the balancer has planned for one node in one direction.
+#[derive(Default)]
+struct PlannedCopies {
+    count: usize,
+    bytes: u64,
+}
+
+impl PlannedCopies {
+    /// Adds a copy. Returns whether a repair would still get one of the node's `slots` at once, or soon.
+    fn add(&mut self, bytes: u64, slots: usize) -> bool {
+        self.count += 1;
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.count < slots || self.bytes <= QUEUED_BYTES_MAX
+    }
+}
+
+impl ClusterState<'_> {
+    /// Returns how urgently the shard needs a copy.
+    pub(super) fn urgency(&self, shard: &Shard) -> Urgency {
+        let is_healthy = |replica: &&Replica| {
+            replica.role() == ReplicaRole::Voter
+                && self.observed.alive.contains(&replica.node_id)
+                && self.state(replica.node_id) != NodeState::Lost
+                && !self.is_damaged(shard, replica.replica_id)
+        };
+        let healthy_voters = shard.replicas.iter().filter(is_healthy).count();
+        let is_degraded = healthy_voters < voter_nodes(shard).len().max(self.voters_wanted(shard));
+        if is_degraded { Urgency::Degraded { healthy_voters } } else { Urgency::Routine }
+    }
+
+    /// Returns the copy that an action needs now, if any.
+    pub(super) fn copy_of(&self, action: &Action) -> Option<ReplicaCopy> {
+        if matches!(action.kind(), ActionKind::Split | ActionKind::Merge | ActionKind::RemoveReplica) {
+            return None;
+        }
+        let shard = self.records.shards.get(&action.shard_id)?;
+        let group = self.observed.groups.get(&action.shard_id)?;
+        let member_on = |node: u64| replica_on(shard, node).map(|on| on.replica_id).filter(|id| group.names(*id));
+        let has_data = |node: u64| member_on(node).is_some_and(|id| group.voters.contains(&id) || group.caught_up(id));
+        let goal = DesiredMembership::of(action, shard);
+        let nodes = goal.voters.union(&goal.learners).copied();
+        let receivers: Vec<u64> = nodes.filter(|node| self.observed.alive.contains(node) && !has_data(*node)).collect();
+        (!receivers.is_empty()).then(|| ReplicaCopy {
+            action_id: action.action_id,
+            sender: group.leader_node,
+            has_started: receivers.iter().all(|node| member_on(*node).is_some()),
+            receivers,
+            urgency: self.urgency(shard),
+        })
+    }
+
+    /// Returns the copies of the running actions, in the order in which they are offered slots.
+    pub(super) fn copy_queue(&self) -> Vec<ReplicaCopy> {
+        let running = self.records.actions.values().filter(|action| runs(action));
+        let mut copies: Vec<ReplicaCopy> = running.filter_map(|action| self.copy_of(action)).collect();
+        copies.sort_by_key(|copy| (!copy.has_started, copy.urgency, copy.action_id));
+        copies
+    }
+
+    /// Returns the ids of the running actions that must wait for a slot.
+    pub(super) fn waiting_actions(&self) -> BTreeSet<u64> {
+        let mut slots = CopySlots::default();
+        self.copy_queue().into_iter().filter(|copy| !slots.admit(copy)).map(|copy| copy.action_id).collect()
+    }
+
+    /// Returns how many of these moves, given as shard and target node, the balancer may start. A repair cannot
+    /// interrupt a copy, so only short copies may take the last slot of a node.
+    pub(super) fn copies_allowed(&self, moves: impl Iterator<Item = (u64, u64)>) -> usize {
+        let mut sending = BTreeMap::<u64, PlannedCopies>::new();
+        let mut receiving = BTreeMap::<u64, PlannedCopies>::new();
+        let leaves_a_slot = |(shard, to): &(u64, u64)| {
+            let bytes = self.observed.bytes.get(shard).copied().unwrap_or(0);
+            let sender = self.observed.groups.get(shard).map_or(0, |group| group.leader_node);
+            sending.entry(sender).or_default().add(bytes, SNAPSHOTS_SENT_AT_ONCE)
+                && receiving.entry(*to).or_default().add(bytes, SNAPSHOTS_RECEIVED_AT_ONCE)
+        };
+        moves.take_while(leaves_a_slot).count()
+    }
+}
