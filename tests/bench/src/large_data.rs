@@ -161,13 +161,14 @@ async fn measure_build(build: &Build, content: &Content, larger: Option<&Content
     let directory = tempfile::Builder::new().prefix("kv-bench-backup-").tempdir()?;
     let backup = directory.path().to_str().context("the temporary directory's path is not UTF-8")?;
     let mut nodes = Nodes::start(build, content.clone()).await?;
-    run_on_first_cluster(&mut nodes, content, backup, &mut phases).await;
+    load_and_back_up(&mut nodes, content, backup, &mut phases).await;
+    let backed_up = nodes.content().clone();
     nodes.stop(phases.values().any(Result::is_err)).await?;
 
     if phases.get(&Phase::Backup).is_some_and(Result::is_ok) {
-        let nodes = Nodes::start(build, content.clone()).await?;
-        let is_ok = record(&mut phases, Phase::Restore, bounded(content, nodes.restore(backup)).await);
-        nodes.stop(!is_ok).await?;
+        let mut nodes = Nodes::start(build, backed_up).await?;
+        restore_and_delete(&mut nodes, content, backup, &mut phases).await;
+        nodes.stop(phases.values().any(Result::is_err)).await?;
     }
     directory.close()?;
 
@@ -180,15 +181,22 @@ async fn measure_build(build: &Build, content: &Content, larger: Option<&Content
 }
 
 /// Stops at the first failure that leaves the data or the cluster in an unknown state.
-async fn run_on_first_cluster(nodes: &mut Nodes, content: &Content, backup: &str, phases: &mut Phases) {
+///
+/// The backup comes last, because its snapshot stays pinned for minutes, and writes copy the old values meanwhile.
+async fn load_and_back_up(nodes: &mut Nodes, content: &Content, backup: &str, phases: &mut Phases) {
     if !record(phases, Phase::Load, bounded(content, nodes.load()).await) {
         return;
     }
     record(phases, Phase::Get, bounded(content, nodes.get()).await);
-    record(phases, Phase::Backup, bounded(content, nodes.back_up(backup)).await);
-    if !record(phases, Phase::Replace, bounded(content, nodes.replace()).await)
-        || !record(phases, Phase::Overwrite, bounded(content, nodes.overwrite()).await)
+    if record(phases, Phase::Replace, bounded(content, nodes.replace()).await)
+        && record(phases, Phase::Overwrite, bounded(content, nodes.overwrite()).await)
     {
+        record(phases, Phase::Backup, bounded(content, nodes.back_up(backup)).await);
+    }
+}
+
+async fn restore_and_delete(nodes: &mut Nodes, content: &Content, backup: &str, phases: &mut Phases) {
+    if !record(phases, Phase::Restore, bounded(content, nodes.restore(backup)).await) {
         return;
     }
     let mut deletion = bounded(content, nodes.delete()).await;

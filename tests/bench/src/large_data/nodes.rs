@@ -30,7 +30,7 @@ use crate::record::Sample;
 use crate::record::large_data::{Figure, Figures};
 use crate::storage::{evict, stored_mib, uncached};
 
-/// A range keyspace of one shard, which never splits.
+/// A range keyspace of one shard.
 const KEYSPACE: &str = "data";
 const REQUESTS_IN_FLIGHT: usize = 8;
 /// The longest that kvctl accepts: writes may stall, and a scan may step over every deleted key.
@@ -38,6 +38,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long, because the retry of a slow batch would count as write amplification.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Leads after the replacement, so that later phases do not read the files that the replacement made.
+const SURVIVING_NODE_ID: u64 = 1;
 /// The values that the cached gets read.
 const CACHED_BYTES: u64 = 4 << 20;
 /// Above any disk's speed. Without a rate, a backup pauses between its pages.
@@ -77,6 +79,11 @@ impl Nodes {
         self.cluster.kill_all().await?;
         // A cluster that is dropped keeps its directory, but the next phases need the space.
         self.cluster.nodes().filter(|node| node.data_dir().exists()).try_for_each(NodeProcess::wipe)
+    }
+
+    /// Returns what the keyspace must hold after the phases so far.
+    pub(super) fn content(&self) -> &Content {
+        &self.content
     }
 
     pub(super) async fn load(&self) -> Result<Figures> {
@@ -124,14 +131,9 @@ impl Nodes {
         let (new_mib, peers_mib) = (stored_mib(&new), stored_mib(&peers));
         ensure!(peers_mib > 0.0, "the peers have no SST files");
         // The leader serves the samples.
-        wait::until("the new node to lead the shard", LEADER_TRANSFER_TIMEOUT, || async {
-            self.cluster.admin().await?.lead_all(NEW_NODE_ID).await;
-            let leaders = leaders(&self.cluster, KEYSPACE).await?;
-            ensure!(leaders == [NEW_NODE_ID], "the leader is on {leaders:?}");
-            Ok(())
-        })
-        .await?;
+        self.transfer_leader(NEW_NODE_ID).await?;
         self.verify().await?;
+        self.transfer_leader(SURVIVING_NODE_ID).await?;
         let rate = self.content.mib() / duration.as_secs_f64();
         Ok(Figures::from([(Figure::MibPerSecond, rate), (Figure::PeerRatio, new_mib / peers_mib)]))
     }
@@ -162,6 +164,16 @@ impl Nodes {
             self.content.check(number, entry.as_ref().map(|entry| &*entry.value))
         });
         checks.buffer_unordered(REQUESTS_IN_FLIGHT).try_collect::<()>().await.context("verifying samples")
+    }
+
+    async fn transfer_leader(&self, node_id: u64) -> Result<()> {
+        wait::until(&format!("node {node_id} to lead the shard"), LEADER_TRANSFER_TIMEOUT, || async {
+            self.cluster.admin().await?.lead_all(node_id).await;
+            let leaders = leaders(&self.cluster, KEYSPACE).await?;
+            ensure!(leaders == [node_id], "the leader is on {leaders:?}");
+            Ok(())
+        })
+        .await
     }
 
     async fn measure_write(&self, mib: f64, write: impl Future<Output = Result<()>>) -> Result<Figures> {

@@ -42,12 +42,12 @@ pub(crate) struct DataSetResults {
 pub(crate) enum Phase {
     Load,
     Get,
-    Backup,
     Replace,
     Overwrite,
+    Backup,
+    Restore,
     Delete,
     FirstKey,
-    Restore,
     LargerLoad,
 }
 
