@@ -273,14 +273,17 @@ impl FlushingNode {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_directory_sync_of_a_flush_blocks_no_request() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let mut flushing = FlushingNode::start(directory.path()).await?;
-    // RocksDB requests two syncs per flush, and holds its mutex during the second.
-    flushing.disk.block_data_directory_sync(1)?;
-    flushing.await_blocked_sync().await?;
-    ensure!(flushing.count_keys().await? == 2, "the scan missed keys");
-    Admin::to(&flushing.node.address()).await?.node_status().await?;
-    flushing.node.kill().await.map(drop)
+    // RocksDB requests up to two syncs per flush, and holds its mutex during the last.
+    for skipped_syncs in 0..4 {
+        let directory = tempfile::tempdir()?;
+        let mut flushing = FlushingNode::start(directory.path()).await?;
+        flushing.disk.block_data_directory_sync(skipped_syncs)?;
+        flushing.await_blocked_sync().await?;
+        ensure!(flushing.count_keys().await? == 2, "the scan missed keys");
+        Admin::to(&flushing.node.address()).await?.node_status().await?;
+        flushing.node.kill().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,11 @@ using UrgentPool = std::atomic<rocksdb::ThreadPool*>;
 class SchedulingEnv final : public rocksdb::EnvWrapper {
  public:
   SchedulingEnv(std::unique_ptr<rocksdb::Env> base, std::shared_ptr<UrgentPool> urgent)
-      : EnvWrapper(std::move(base)), urgent_(std::move(urgent)) {}
+      : EnvWrapper(std::move(base)), urgent_(std::move(urgent)) {
+    // By default, RocksDB would reach both through adapters to the old Env interface, which drop the options of a call.
+    file_system_ = target()->GetFileSystem();
+    system_clock_ = target()->GetSystemClock();
+  }
 
   [[nodiscard]] const char* Name() const override { return "SchedulingEnv"; }
 
