@@ -162,6 +162,8 @@ mod tests {
     use std::pin::pin;
     use std::time::Duration;
 
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
     use tempfile::TempDir;
     use tokio::time::sleep;
 
@@ -224,9 +226,11 @@ mod tests {
         }
     }
 
-    /// Returns entries with one random value, which compress only if it is shorter than LZ4's window of 64 KiB.
+    /// Returns entries with one pseudo-random value, which compress only if it is shorter than LZ4's window of 64 KiB.
+    /// It is the same in every run, because collisions in LZ4's hash table change the compressed size by whole values.
     fn entries(count: usize, value_bytes: usize) -> Vec<Entry> {
-        let value: Bytes = (0..value_bytes).map(|_| rand::random::<u8>()).collect();
+        let mut random = StdRng::seed_from_u64(1);
+        let value: Bytes = (0..value_bytes).map(|_| random.random::<u8>()).collect();
         let entry = |number| Entry { key: format!("k{number:06}").into(), value: value.clone(), ..Entry::default() };
         (0..count).map(entry).collect()
     }
