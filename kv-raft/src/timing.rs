@@ -37,7 +37,8 @@ pub struct Timing {
     pub hibernate_after: Option<Duration>,
     /// How often applied data is made durable, so that the log can be purged.
     pub flush_interval: Duration,
-    /// Applied data is also flushed after this many bytes were appended to the log.
+    /// Applied data is also flushed after this many bytes were appended to the log. A size above the default shrinks
+    /// with the free disk space.
     pub flush_log_bytes: u64,
     /// Entries kept in the log although they are durably applied: a follower that is less than this behind is served
     /// from the log, not by a snapshot.

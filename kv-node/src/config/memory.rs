@@ -23,9 +23,6 @@ const BUFFER_BYTES_MAX: u64 = 1 << 30;
 /// A flush holds 1/N of the write buffer, which is well within one of its two memtables.
 const FLUSH_BUFFER_DIVISOR: u64 = 4;
 
-/// A flush holds at most 1/N of the disk, because compacting level 0 needs free space for eight flushes.
-const FLUSH_DISK_DIVISOR: u64 = 512;
-
 /// A restart replays up to one flush from the log.
 const FLUSH_BYTES_MAX: u64 = 256 << 20;
 
@@ -63,13 +60,12 @@ impl Config {
 
     /// Returns the growth of the Raft log that triggers a flush. Larger flushes mean larger levels, and so fewer
     /// rewrites. On a memory node, the log takes space from the data.
-    pub(crate) fn flush_log_bytes(&self, disk_bytes: u64) -> u64 {
+    pub(crate) fn flush_log_bytes(&self) -> u64 {
         let shares = self.memory();
         if self.is_in_memory() {
             return FLUSH_BYTES_DEFAULT.min(shares.log / 2);
         }
-        let fitting = (shares.data_write_buffer / FLUSH_BUFFER_DIVISOR).min(disk_bytes / FLUSH_DISK_DIVISOR);
-        fitting.clamp(FLUSH_BYTES_DEFAULT, FLUSH_BYTES_MAX)
+        (shares.data_write_buffer / FLUSH_BUFFER_DIVISOR).clamp(FLUSH_BYTES_DEFAULT, FLUSH_BYTES_MAX)
     }
 
     /// Returns a warning if the budget exceeds the memory limit.
@@ -130,11 +126,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flushes_grow_with_the_budget_as_far_as_the_disk_allows() {
-        let flush_mib = |budget_mib: u64, disk_gib: u64| {
-            Config { memory_budget: budget_mib << 20, ..Config::default() }.flush_log_bytes(disk_gib << 30) >> 20
-        };
-        assert_eq!([128, 2048, 4096, 8192, 65_536].map(|budget| flush_mib(budget, 1000)), [64, 64, 128, 256, 256]);
-        assert_eq!([0, 32, 64, 128].map(|disk| flush_mib(8192, disk)), [64, 64, 128, 256]);
+    fn flushes_grow_with_the_budget() {
+        let flush_mib = |mib: u64| Config { memory_budget: mib << 20, ..Config::default() }.flush_log_bytes() >> 20;
+        assert_eq!([128, 2048, 4096, 8192, 65_536].map(flush_mib), [64, 64, 128, 256, 256]);
     }
 }

@@ -428,7 +428,6 @@ pub async fn open_engines(
     let data_options = DataOptions {
         cache_bytes: bytes(shares.data_cache),
         write_buffer_bytes: bytes(shares.data_write_buffer),
-        flush_bytes: flush_bytes(config),
         background_threads: config.background_threads(),
         open_files: OpenFiles::of_process().tables,
         known_level: config.known_feature_level,
@@ -445,10 +444,6 @@ pub async fn open_engines(
     opened.await.map_err(|error| StartError::Other(error.to_string()))?
 }
 
-fn flush_bytes(config: &Config) -> u64 {
-    config.flush_log_bytes(kv_raft::disk_space::space(&config.data_dir).map_or(0, |space| space.total))
-}
-
 fn timing(config: &Config) -> Timing {
     Timing {
         heartbeat: config.heartbeat_interval,
@@ -456,7 +451,7 @@ fn timing(config: &Config) -> Timing {
         election_max: config.election_timeout_max,
         hibernate_after: Some(config.hibernate_after.max(config.election_timeout_max)),
         flush_interval: config.flush_interval,
-        flush_log_bytes: flush_bytes(config),
+        flush_log_bytes: config.flush_log_bytes(),
         log_entries_kept: config.log_entries_kept,
         log_bytes_kept: config.log_bytes_kept,
         log_bytes_held: config.log_bytes_held,

@@ -1,6 +1,7 @@
 //! Makes writes wait for flow control at their leader, before they are proposed.
 //!
-//! Only changes of keys are paced. Resolving a transaction or pinning a snapshot releases or protects resources.
+//! Only changes of keys are paced. Resolving a transaction or pinning a snapshot releases or protects resources, and
+//! a lease could expire while its renewal waits for the turn of a large write.
 //!
 //! Not here: the rates and the order of waiting writes (`kv_raft::flow`).
 
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use super::{LocalTarget, Server};
 use crate::requests;
 use crate::requests::copies::copied_values;
+use crate::requests::lease_access::only_renews;
 use crate::requests::validate::session_tag;
 
 /// The delay before a client repeats a write that has waited in vain.
@@ -25,7 +27,7 @@ const SMALL_WRITE_BYTES: u64 = 4 << 10;
 
 /// Returns whether a write must pass [`Server::pace`].
 pub(super) fn is_paced(target: &LocalTarget, request: &Request) -> bool {
-    target.replica.is_paced(class(request)) && requests::changes_keys(request)
+    target.replica.is_paced(class(request)) && requests::changes_keys(request) && !only_renews(request)
 }
 
 fn class(request: &Request) -> WriteClass {

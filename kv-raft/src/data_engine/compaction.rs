@@ -2,10 +2,12 @@
 //!
 //! Not here: deriving write rates from that (`flow::backlog`); compaction on demand (`reclaim`).
 
+use std::sync::atomic::Ordering;
+
 use rocksdb::properties::{self, PropName};
 
 use super::DataEngine;
-use super::options::{Table, flush_bytes_max, table_memtable_bytes, urgent_threads};
+use super::options::{BASE_LEVEL_FLUSHES, Table, table_memtable_bytes, urgent_threads};
 use super::store::Store;
 use crate::flow::backlog::Backlog;
 
@@ -72,7 +74,7 @@ impl DataEngine {
         Table::ALL.into_iter().fold(Backlog::default(), |most, table| {
             let level0 = store.lsm_levels(table).first().copied().unwrap_or_default();
             // RocksDB may merge files within level 0, which does not reduce the work.
-            let level0_files = level0.files.max(level0.bytes / flush_bytes_max(store.options()));
+            let level0_files = level0.files.max(level0.bytes / self.0.flush_bytes.load(Ordering::Relaxed));
             let number = |property| store.number_property(table, property);
             Backlog {
                 memtables: most.memtables.max(number(properties::NUM_IMMUTABLE_MEM_TABLE)),
@@ -82,10 +84,17 @@ impl DataEngine {
         })
     }
 
-    /// Returns the amount of writes that one flush holds.
+    /// Returns the size at which a memtable is flushed.
     pub(crate) fn memtable_bytes(&self) -> u64 {
-        let options = self.store().options();
-        flush_bytes_max(options).min(table_memtable_bytes(options) as u64)
+        table_memtable_bytes(self.store().options()) as u64
+    }
+
+    /// Sizes the levels for flushes of this many bytes of log. Compactions adapt the files gradually. Blocking.
+    pub(crate) fn set_flush_bytes(&self, bytes: u64) {
+        self.0.flush_bytes.store(bytes, Ordering::Relaxed);
+        for table in Table::ALL {
+            self.set_option(table, "max_bytes_for_level_base", &(bytes * BASE_LEVEL_FLUSHES).to_string());
+        }
     }
 
     /// Sets whether new flushes and compactions run at the priority of the calling thread, or at a low one.

@@ -60,6 +60,7 @@ use self::mvcc::gc::Safepoints;
 use self::rows::damaged;
 use self::session_clock::SessionClock;
 use crate::storage::Storage;
+use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::{background, failpoint};
 
 pub use self::cache_stats::{CacheLookups, CacheStats};
@@ -132,6 +133,8 @@ struct Inner {
     compactions_paused: Mutex<bool>,
     /// The size of all values that commands have copied (`copies`).
     copied_bytes: AtomicU64,
+    /// The size of a flush, from which the sizes of the levels follow.
+    flush_bytes: AtomicU64,
     /// Drains the write buffers of all replicas.
     background: background::Thread,
     /// Held while a background drain is queued or running. Closed when the engine closes.
@@ -174,6 +177,7 @@ impl ValidatedDataDir {
             compacting: Mutex::new(()),
             compactions_paused: Mutex::new(false),
             copied_bytes: AtomicU64::new(0),
+            flush_bytes: AtomicU64::new(FLUSH_BYTES_DEFAULT),
             background,
             writing_out: Arc::new(tokio::sync::Semaphore::new(1)),
         }));

@@ -24,8 +24,6 @@ pub struct DataOptions {
     pub cache_bytes: usize,
     /// The memory for unflushed writes, in bytes.
     pub write_buffer_bytes: usize,
-    /// The most writes that one flush holds, in bytes. The sizes of the levels follow from it.
-    pub flush_bytes: u64,
     /// Threads for flushes and compactions.
     pub background_threads: u16,
     /// Bytes per second that flushes and compactions may write together; 0 is unlimited.
@@ -43,7 +41,6 @@ impl Default for DataOptions {
         Self {
             cache_bytes: 128 << 20,
             write_buffer_bytes: 64 << 20,
-            flush_bytes: FLUSH_BYTES_DEFAULT,
             background_threads: 2,
             background_bytes_per_second: 0,
             open_files: 512,
@@ -92,7 +89,7 @@ const READAHEAD_BYTES_MAX: usize = 2 << 20;
 pub(super) const FIRST_LEVEL_FILES: i32 = 8;
 
 /// The level below level 0 holds this many flushes, which is about the size of level 0 after compression.
-const BASE_LEVEL_FLUSHES: u64 = 4;
+pub(super) const BASE_LEVEL_FLUSHES: u64 = 4;
 
 /// The ratio of the sizes of adjacent levels. Each merge into the bottom level compresses about this multiple of its new
 /// data again. At RocksDB's default of 10, that takes most of the CPU time of a load. The price is that the upper levels
@@ -256,7 +253,7 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     out.set_bottommost_compression_type(DBCompressionType::Zstd);
     out.set_bottommost_compression_options(ZLIB_WINDOW_BITS, ZSTD_LEVEL, ZLIB_STRATEGY, 0, true);
     out.set_target_file_size_base(TABLE_FILE_BYTES);
-    out.set_max_bytes_for_level_base(flush_bytes_max(options) * BASE_LEVEL_FLUSHES);
+    out.set_max_bytes_for_level_base(FLUSH_BYTES_DEFAULT * BASE_LEVEL_FLUSHES);
     out.set_max_bytes_for_level_multiplier(LEVEL_MULTIPLIER);
     out.set_level_zero_file_num_compaction_trigger(FIRST_LEVEL_FILES);
     out.set_level_zero_slowdown_writes_trigger(LEVEL0_FILES_DELAY);
@@ -326,11 +323,6 @@ pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
 fn memtable_bytes(options: &DataOptions) -> usize {
     let left = options.write_buffer_bytes - replica_buffers_bytes(options);
     left.max(MEMTABLE_BYTES_MIN * MEMTABLES)
-}
-
-/// Returns the size of a large flush, in which the levels are measured. Smaller flushes do not shrink the levels.
-pub(super) fn flush_bytes_max(options: &DataOptions) -> u64 {
-    options.flush_bytes.max(FLUSH_BYTES_DEFAULT)
 }
 
 /// Returns the size at which a memtable is flushed.

@@ -75,7 +75,7 @@ impl DataEngine {
         }
     }
 
-    fn set_option(&self, table: Table, name: &str, value: &str) {
+    pub(super) fn set_option(&self, table: Table, name: &str, value: &str) {
         let store = self.store();
         // RocksDB applies the option before it saves it in a file that is never read. A full disk may refuse that file.
         if let Err(error) = store.db().set_options_cf(store.table(table), &[(name, value)]) {

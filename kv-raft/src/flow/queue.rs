@@ -2,8 +2,8 @@
 //!
 //! Every writer gets an equal share of the bytes. A write is ordered by its virtual finish time: the bytes that its
 //! writer will have written with it. A writer that was quiet starts at the current virtual time, so its small write
-//! overtakes all large ones and takes the tokens that they are saving up. The retry of a write that was not admitted
-//! keeps the write's place, so it cannot starve.
+//! overtakes large ones and takes the tokens that they are saving up, until the small writers have had as much as a
+//! large write needs. The retry of a write that was not admitted keeps the write's place, so it cannot starve.
 //!
 //! Invariants: admitted bytes never exceed the tokens earned; the queue and its table of writers are bounded.
 //!

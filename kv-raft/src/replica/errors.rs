@@ -197,12 +197,14 @@ pub enum MembershipError {
         node: NodeId,
     },
     /// The replica is too far behind. Nothing changed.
-    #[error("replica {replica} is {lag} entries behind")]
+    #[error("replica {replica} is {lag} entries behind, and lacks {lag_bytes} committed bytes")]
     Lagging {
         /// The replica.
         replica: ReplicaId,
         /// Entries behind the leader.
         lag: u64,
+        /// The approximate size of the committed entries among them.
+        lag_bytes: u64,
     },
     /// The change started, and then leadership was lost or it timed out. Check the membership and retry.
     #[error("the outcome of the change is unknown")]

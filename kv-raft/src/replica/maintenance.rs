@@ -21,8 +21,9 @@ use crate::{disk_space, failpoint, ticks};
 /// How often to check whether a flush is due.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A flush above the default size takes at most 1/N of the free disk space.
-const FLUSH_DISK_DIVISOR: u64 = 8;
+/// A flush above the default size takes at most 1/N of the free disk space. Compacting level 0 needs space for twelve
+/// flushes, and cannot be aborted.
+const FLUSH_DISK_DIVISOR: u64 = 64;
 
 /// How often to check for expired keys. Read results do not depend on it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,11 +55,11 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     let mut flushed_bytes = 0;
     // Entries that were in the log at the last flush, but not yet applied, need another one.
     let mut has_leftovers = false;
+    let mut flush_bytes = resize_flushes(&shared, FLUSH_BYTES_DEFAULT).await;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
         let due = flushed_at.elapsed() >= shared.timing.flush_interval && (written > 0 || has_leftovers);
-        let free_bytes = || disk_space::space(shared.log.dir()).map_or(u64::MAX, |space| space.free);
-        if !due && !is_flush_full(written, shared.timing.flush_log_bytes, free_bytes) {
+        if !due && written < flush_bytes {
             continue;
         }
         flushed_bytes = shared.log_bytes();
@@ -66,15 +67,33 @@ pub(super) async fn flush(shared: Arc<Shared>) {
             shared.fail(&format!("flush: {error}"));
             return;
         }
+        flush_bytes = resize_flushes(&shared, flush_bytes).await;
         flushed_at = Instant::now();
         has_leftovers = shared.replicas().iter().any(|replica| has_unflushed_entries(replica));
     }
 }
 
-/// Returns whether `written` bytes of log call for a flush. On a disk that is filling up, flushes return to the default
-/// size, which the disk's reserve covers.
-fn is_flush_full(written: u64, flush_bytes: u64, free_bytes: impl FnOnce() -> u64) -> bool {
-    written >= flush_bytes || (written >= FLUSH_BYTES_DEFAULT && written >= free_bytes() / FLUSH_DISK_DIVISOR)
+/// Returns the growth of the log that triggers the next flush, and sizes the levels for it unless it is `current`.
+async fn resize_flushes(shared: &Shared, current: u64) -> u64 {
+    let bytes_max = shared.timing.flush_log_bytes;
+    if bytes_max <= FLUSH_BYTES_DEFAULT {
+        return bytes_max;
+    }
+    let data = shared.data.clone();
+    let resize = move || {
+        let bytes = fitting_flush_bytes(bytes_max, disk_space::space(data.dir()).map_or(0, |space| space.free));
+        if bytes != current {
+            data.set_flush_bytes(bytes);
+        }
+        bytes
+    };
+    crate::blocking::spawn_blocking(resize).await.unwrap_or(current)
+}
+
+/// Returns the size of flushes on a disk with this much free space. It changes in powers of two, and so rarely.
+fn fitting_flush_bytes(bytes_max: u64, free_bytes: u64) -> u64 {
+    let fitting = (free_bytes / FLUSH_DISK_DIVISOR).max(FLUSH_BYTES_DEFAULT);
+    bytes_max.min(1 << fitting.ilog2())
 }
 
 fn has_unflushed_entries(replica: &Replica) -> bool {
@@ -202,10 +221,8 @@ mod tests {
 
     #[test]
     fn large_flushes_shrink_to_the_default_on_a_full_disk() {
-        let first_full_mib = |flush_mib: u64, free_mib: u64| {
-            (0..1024).find(|written| is_flush_full(written << 20, flush_mib << 20, || free_mib << 20))
-        };
-        assert_eq!([10_000, 1000, 0].map(|free_mib| first_full_mib(256, free_mib)), [256, 125, 64].map(Some));
-        assert_eq!(first_full_mib(4, 10_000), Some(4));
+        let flush_mib = |max_mib: u64, free_gib: u64| fitting_flush_bytes(max_mib << 20, free_gib << 30) >> 20;
+        assert_eq!([1000, 16, 15, 8, 7, 0].map(|free_gib| flush_mib(256, free_gib)), [256, 256, 128, 128, 64, 64]);
+        assert_eq!(flush_mib(96, 1000), 96);
     }
 }

@@ -106,7 +106,7 @@ impl Replica {
             return Err(MembershipError::NotAlive { replica, node: follower.node });
         }
         if is_lagging(status, follower, lag_max) {
-            return Err(MembershipError::Lagging { replica, lag: follower.lag });
+            return Err(MembershipError::Lagging { replica, lag: follower.lag, lag_bytes: follower.lag_bytes });
         }
         Ok(())
     }

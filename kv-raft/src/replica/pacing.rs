@@ -24,6 +24,7 @@ use crate::flow::backlog::{Backlog, Pressure, RateController};
 use crate::flow::queue::{FairQueue, Ticket};
 use crate::flow::{WriteClass, WriteRates};
 use crate::ticks;
+use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::types::Membership;
 
 /// How often the backlog is measured while it can change quickly.
@@ -63,7 +64,7 @@ pub struct PacedWrite {
     pub wait_until: Deadline,
 }
 
-/// The unit of fairness. The size class keeps a client's lease renewals from waiting behind its own data.
+/// The unit of fairness. The size class keeps a client's small writes from waiting behind its own large ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Writer {
     shard: ShardId,
@@ -207,7 +208,8 @@ pub(super) async fn admit(shared: Arc<Shared>) {
 
 /// Measures this node's backlog and publishes its write rates until shutdown.
 pub(super) async fn measure(shared: Arc<Shared>) {
-    let mut controller = RateController::new(shared.data.memtable_bytes(), Instant::now());
+    let flush_bytes = shared.data.memtable_bytes().min(shared.timing.flush_log_bytes.max(FLUSH_BYTES_DEFAULT));
+    let mut controller = RateController::new(flush_bytes, Instant::now());
     let mut warning = PacingWarning::default();
     let mut pressure = Pressure::default();
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());

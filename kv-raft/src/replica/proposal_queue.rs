@@ -86,7 +86,7 @@ fn write_id(command: &EncodedCommand) -> Option<TransactionId> {
 #[derive(Default)]
 struct Pipeline {
     /// The commit latency that does not depend on size: that of the last small entry with none ahead of it, or of a
-    /// faster entry since. The first entry of any size provides the first estimate.
+    /// faster entry since.
     fixed_latency: Option<Duration>,
     /// The entries that are allowed in addition to [`IN_FLIGHT`].
     extra: usize,
@@ -99,8 +99,9 @@ impl Pipeline {
 
     fn on_commit(&mut self, entry: &InFlight, taken: Duration) {
         let is_small = full_entries(entry.bytes, entry.commands) < full_entries(LARGE_BYTES, 0);
-        let earlier = self.fixed_latency.filter(|_| !(is_small && entry.is_first));
-        let fixed_latency = *self.fixed_latency.insert(earlier.map_or(taken, |earlier| earlier.min(taken)));
+        self.fixed_latency =
+            if is_small && entry.is_first { Some(taken) } else { self.fixed_latency.map(|earlier| earlier.min(taken)) };
+        let fixed_latency = self.fixed_latency.unwrap_or_default();
         if fixed_latency < SLOW_COMMIT {
             self.extra = 0;
         } else if taken > fixed_latency * COMMIT_JITTER {
@@ -366,6 +367,14 @@ mod tests {
         assert_eq!(pipeline_depths(&mut queue, 500, 100_000), [2; 4], "the link is much slower than the disks");
         let both = pipeline_depths(&mut queue, 500, 500_000);
         assert!(both[2..].iter().sum::<usize>() < 2 * IN_FLIGHT_MAX, "{both:?}");
+    }
+
+    #[test]
+    fn slow_large_entries_alone_do_not_deepen_the_pipeline() {
+        let mut pipeline = Pipeline::default();
+        let entry = InFlight { bytes: ENTRY_BYTES_TARGET, number: 1, commands: 1, is_first: true, writes: Vec::new() };
+        (1..=3).for_each(|seconds| pipeline.on_commit(&entry, Duration::from_secs(seconds)));
+        assert_eq!(pipeline.depth(), IN_FLIGHT);
     }
 
     #[test]

@@ -46,7 +46,11 @@ impl<'s> HistoryWriter<'s> {
     ) -> Result<(), DataError> {
         for edit in edits {
             let Edit::Keep { key } = edit else { continue };
-            let Some(Version { stamp, value }) = overlay.version(key)? else { continue };
+            let Some(Version { stamp, value }) = overlay.version(key)? else {
+                // Flow control charges a new key like any other, so it must lower the estimate.
+                copies.add(1, 0);
+                continue;
+            };
             let (key, row) = (keys::history(self.areas.of(key), key, commit), rows::version(stamp, &value));
             copies.add(1, row.len());
             self.collected_bytes += key.len() + row.len();

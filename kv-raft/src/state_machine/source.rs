@@ -54,12 +54,13 @@ impl SnapshotFile {
     }
 }
 
-/// Writes a view as SST files for the receiver's extent, one at a time.
+/// Writes a view as SST files for the receiver's extent.
 pub struct SnapshotSource {
     extent: ExtentId,
     cursor: Arc<Mutex<Cursor>>,
     /// The job that builds the file after the one last returned.
     ahead: Option<BuildJob>,
+    builds_ahead: bool,
     /// Shared with the cursor, which then stops at its next row.
     is_abandoned: Arc<AtomicBool>,
 }
@@ -105,12 +106,17 @@ impl SnapshotSource {
         let cursor =
             Cursor { view, extent, folder, made: 0, left, has_fields, is_zstd: false, is_abandoned: Arc::default() };
         let is_abandoned = Arc::clone(&cursor.is_abandoned);
-        Ok(Self { extent, cursor: Arc::new(Mutex::new(cursor)), ahead: None, is_abandoned })
+        Ok(Self { extent, cursor: Arc::new(Mutex::new(cursor)), ahead: None, builds_ahead: true, is_abandoned })
     }
 
     /// Compresses the files with zstd instead of LZ4: smaller, and slower to build. Every build reads both.
     pub fn use_zstd(&self) {
         self.cursor.lock().is_zstd = true;
+    }
+
+    /// Sets whether the next file is built before it is requested, which needs disk space for two files.
+    pub fn set_builds_ahead(&mut self, builds_ahead: bool) {
+        self.builds_ahead = builds_ahead;
     }
 
     /// Returns the extent that prefixes the keys in the files.
@@ -119,11 +125,11 @@ impl SnapshotSource {
         self.extent
     }
 
-    /// Returns the next file, or `None` after the last, and starts to build the one after it on a blocking thread.
+    /// Returns the next file, or `None` after the last, and may start to build the one after it on a blocking thread.
     pub async fn next_file(&mut self) -> Result<Option<SnapshotFile>, DataError> {
-        let job = self.ahead.take().unwrap_or_else(|| self.build());
+        let job = self.ahead.take().unwrap_or_else(|| self.build(false));
         let file = job.await.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))?;
-        self.ahead = file.is_some().then(|| self.build());
+        self.ahead = (self.builds_ahead && file.is_some()).then(|| self.build(true));
         Ok(file)
     }
 
@@ -135,9 +141,9 @@ impl SnapshotSource {
         }
     }
 
-    fn build(&self) -> BuildJob {
+    fn build(&self, is_last_in_use: bool) -> BuildJob {
         let cursor = Arc::clone(&self.cursor);
-        spawn_blocking(move || cursor.lock().next_file())
+        spawn_blocking(move || cursor.lock().next_file(is_last_in_use))
     }
 }
 
@@ -148,9 +154,8 @@ impl Drop for SnapshotSource {
 }
 
 impl Cursor {
-    fn next_file(&mut self) -> Result<Option<SnapshotFile>, DataError> {
-        // The last file is being sent, and the one before it is no longer needed.
-        if let Some(sent) = self.made.checked_sub(2) {
+    fn next_file(&mut self, is_last_in_use: bool) -> Result<Option<SnapshotFile>, DataError> {
+        for sent in self.made.saturating_sub(2)..self.made.saturating_sub(is_last_in_use.into()) {
             self.folder.remove(sent)?;
         }
         failpoint!("snapshot.make");

@@ -123,7 +123,10 @@ impl ClusterState<'_> {
         let has_data = |node: u64| member_on(node).is_some_and(|id| group.voters.contains(&id) || group.caught_up(id));
         let goal = DesiredMembership::of(action, shard);
         let nodes = goal.voters.union(&goal.learners).copied();
-        let receivers: Vec<u64> = nodes.filter(|node| self.observed.alive.contains(node) && !has_data(*node)).collect();
+        // A learner with a full disk may refuse its copy for good, and must not keep the sender's slot.
+        let is_stuck = |node: u64| self.observed.full.contains(&node) && member_on(node).is_some();
+        let receives = |node: &u64| self.observed.alive.contains(node) && !has_data(*node) && !is_stuck(*node);
+        let receivers: Vec<u64> = nodes.filter(receives).collect();
         (!receivers.is_empty()).then(|| ReplicaCopy {
             action_id: action.action_id,
             sender: group.leader_node,

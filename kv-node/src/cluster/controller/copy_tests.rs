@@ -119,6 +119,25 @@ fn the_catalog_and_then_the_largest_shards_are_repaired_first() {
 }
 
 #[test]
+fn copies_to_a_full_disk_do_not_keep_the_slots_of_their_sender() {
+    let mut world = cluster(3, 24);
+    world.nodes(5).unwrap();
+    let led_by_first = world.groups.iter().filter(|(shard, group)| **shard > 1 && group.leader_node == 1);
+    let led_by_first: Vec<u64> = led_by_first.map(|(shard, _)| *shard).take(COPIES_PER_NODE + 1).collect();
+    let start_move = |world: &mut World, shard_id, to_node_id| {
+        let request = MoveReplicaRequest { shard_id, from_node_id: 3, to_node_id, epoch: 0 };
+        let started = actions::move_replica(&world.records, &request, 5);
+        world.edit(started).unwrap();
+    };
+    led_by_first[1..].iter().for_each(|shard| start_move(&mut world, *shard, 4));
+    start_move(&mut world, led_by_first[0], 5);
+    assert_eq!(shards(&copies(&mut world)), led_by_first[1..]);
+    world.full.insert(4);
+    world.settle().unwrap();
+    assert!(!world.groups[&led_by_first[0]].learners.is_empty());
+}
+
+#[test]
 fn a_repair_overtakes_queued_moves() {
     let mut world = cluster(3, 12);
     world.nodes(4).unwrap();

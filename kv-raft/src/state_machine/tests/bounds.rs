@@ -47,6 +47,21 @@ fn value_sizes(view: &ReadView, at: Option<Timestamp>) -> Vec<usize> {
 }
 
 #[tokio::test]
+async fn the_estimate_of_copies_follows_overwrites_and_falls_with_new_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    let large = vec![7; 100_000];
+    for index in 1..=2 {
+        apply(&mut machine, &[batch(index, Timestamp(index), &[put(b"large", &large)])]).await;
+    }
+    assert!(engine.bytes_per_copy(SHARD) >= 100_000);
+    for index in 3..=20_u64 {
+        apply(&mut machine, &[batch(index, Timestamp(index), &[put(&index.to_be_bytes(), b"new")])]).await;
+    }
+    assert_eq!(engine.bytes_per_copy(SHARD), 0);
+}
+
+#[tokio::test]
 async fn old_versions_are_written_ahead_and_a_crash_before_the_rest_changes_no_result() {
     let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, mut state_machine, keys) = with_large_values(dir.path()).await;

@@ -327,6 +327,22 @@ async fn the_next_file_is_built_while_one_is_sent_and_no_third_is_kept() {
 }
 
 #[tokio::test]
+async fn a_source_that_stops_building_ahead_keeps_one_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, mut machine) = replica(dir.path(), HOUR);
+    apply(&mut machine, &recorded(2, 40)).await;
+    let (_, view) = current(&mut machine).await;
+    let mut source = SnapshotSource::new(view, kv_proto::ids::ExtentId(99)).unwrap();
+    source.next_file().await.unwrap().unwrap();
+    source.set_builds_ahead(false);
+    source.next_file().await.unwrap().expect("the file that was built ahead");
+    for _ in 0..2 {
+        let file = source.next_file().await.unwrap().unwrap();
+        assert_eq!(std::fs::read_dir(file.path.parent().unwrap()).unwrap().count(), 1);
+    }
+}
+
+#[tokio::test]
 async fn an_installed_snapshot_is_recompressed_with_zstd() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (leader, mut leading) = replica(from.path(), Duration::ZERO);

@@ -236,6 +236,8 @@ impl<'a> Outgoing<'a> {
     async fn unconfirmed(&mut self) -> Result<Option<MadeFile>, StreamEnd> {
         if self.current.as_ref().is_none_or(|file| self.confirmed >= end_of(file)) {
             let Files::From(source) = &mut self.files else { return refuse("no receiver has answered") };
+            // With a second file each, four transfers would use up the default reserve of a full disk.
+            source.set_builds_ahead(!self.inner.is_full());
             self.current = source.next_file().await?;
             self.made += u32::from(self.current.is_some());
             self.bytes += self.current.as_ref().map_or(0, |file| file.bytes);
