@@ -15,6 +15,7 @@ use kv_proto::pb::admin::v1::DiskForecast;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::opaque::Opaque;
+use kv_raft::replica::Replica;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
@@ -221,6 +222,13 @@ impl NodeShared {
     ) -> io::Result<T> {
         let shared = Arc::clone(self);
         kv_raft::blocking::spawn_blocking(move || work(&shared)).await?
+    }
+
+    /// Returns whether a write to this replica would now copy the value that it replaces to the old versions.
+    #[must_use]
+    pub fn keeps_history(&self, replica: &Replica) -> bool {
+        let now = self.clock.stamp().unwrap_or_else(|| replica.last_commit());
+        self.host.context().data().keeps_history(replica.shard(), now)
     }
 
     /// Returns the current value of `disk_free_min`, which a cluster setting may override.

@@ -48,9 +48,7 @@ pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), Servic
 fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {
     let Some(keyspace) = call.catalog.keyspace_by_id(call.space.id) else { return DiskUse::Adds };
     let stores_values = kind(request).write().is_some_and(|write| write.stores_values(&keyspace.name));
-    let data = call.shared.host.context().data();
-    let now = call.shared.clock.stamp().unwrap_or_else(|| call.replica.last_commit());
-    let keeps_history = data.keeps_history(call.shard.id(), now);
+    let keeps_history = call.shared.keeps_history(call.replica);
     let uses_reserve = header(request).uses_disk_reserve;
     if stores_values && !uses_reserve {
         DiskUse::Adds

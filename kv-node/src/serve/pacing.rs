@@ -44,8 +44,7 @@ impl Server {
     ) -> Result<(), ServiceError> {
         let (bytes, now) = (requests::cost(request), Instant::now());
         let may_wait = bytes <= SMALL_WRITE_BYTES || !self.shared.admission.is_half_full();
-        let time = self.shared.clock.stamp().unwrap_or_else(|| target.replica.last_commit());
-        let keeps_history = self.shared.host.context().data().keeps_history(target.replica.shard(), time);
+        let keeps_history = self.shared.keeps_history(&target.replica);
         let write = PacedWrite {
             class: class(request),
             client: session_tag(requests::header(request)).map(|session| session.client),
