@@ -32,7 +32,7 @@ type Stream struct {
 	ended *fault.Fault
 }
 
-// Failure tells, once Responses is closed, why no node would go on with the watch; nil if one may.
+// Failure returns why no node can continue the watch, or nil if one may. Call it after Responses is closed.
 func (s *Stream) Failure() *Failure {
 	// If what proved who this client is has expired, it is proved anew.
 	if isFinal(s.ended) && s.ended.Reason != fault.Unauthenticated {

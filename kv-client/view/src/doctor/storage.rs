@@ -43,7 +43,7 @@ fn compaction_behind(cluster: &ClusterState<'_>, id: u64, storage: &StorageStatu
     } else {
         return None;
     };
-    // Only authenticated clients can be told apart.
+    // A rate limit applies only to authenticated clients.
     let can_limit = cluster.has_level(CALLER_RATE_LIMITS) && cluster.status(id).is_some_and(|status| status.is_secured);
     let name = cluster.name(id);
     let what = format!("the flushes or compactions of {name} are behind: {}", crate::nodes::compactions(storage));

@@ -25,7 +25,7 @@ use crate::catalog::zones::Zones;
 /// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
 
-/// How long after joining a node is expected to answer at any moment.
+/// For this long after it has joined, a node that has not responded counts as starting.
 const STARTUP_MS: u64 = 10_000;
 
 /// Whether nodes are about to make progress that only a poll reveals, and for which a caller or a repair waits: a node
