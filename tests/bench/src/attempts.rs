@@ -97,10 +97,10 @@ impl Attempts {
     }
 }
 
-fn standalone_results(Record { mut runs, mut tables, capacity, overload, large_data, .. }: Record) -> Record {
+fn standalone_results(Record { mut runs, mut tables, capacity, overload, large_data, large, .. }: Record) -> Record {
     runs.retain(|run| is_standalone(&run.benchmark));
     tables.retain(|name, _| is_standalone(name));
-    Record { runs, tables, capacity, overload, large_data, ..Record::default() }
+    Record { runs, tables, capacity, overload, large_data, large, ..Record::default() }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use self::Group::{Optional, Standalone, Standard};
+use self::Group::{Standalone, Standard};
 use crate::awake::Awake;
 use crate::cli::Arguments;
 use crate::etcd::{Etcd, Spread};
@@ -19,16 +19,14 @@ use crate::smoke::Size;
 use crate::watched::Extent;
 use crate::{
     backups, capacity, compression, connections, expiring, failover, footprint, large, large_data, large_data_report,
-    limits, memory_node, on_disk, overload, overload_report, redis, scaling, security, splitting, transactions, versus,
-    watched,
+    large_report, limits, memory_node, on_disk, overload, overload_report, redis, scaling, security, splitting,
+    transactions, versus, watched,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
     /// Runs by default.
     Standard,
-    /// Runs on request, and is published together with the standard set of the same build.
-    Optional,
     /// Runs on request. Its results stand on a page of their own, which names their build.
     Standalone,
 }
@@ -80,7 +78,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 24] = [
     row("large-data", Standalone, 900, None, "loading, reading, backing up, repairing and deleting a GiB of data"),
     row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
-    row("large", Optional, 900, None, "10 GiB of data; needs 50 GiB of disk"),
+    row("large", Standalone, 900, None, "10 GiB: splits, backup, node replacement and restarts under load"),
 ];
 
 pub(crate) fn is_standalone(name: &str) -> bool {
@@ -167,7 +165,12 @@ impl Benchmark {
             }
             "dev" => record.tables = [(self.name.to_owned(), memory_node::measure().await?)].into(),
             "compression" => record.tables = [(self.name.to_owned(), compression::measure().await?)].into(),
-            "large" => record.large = Some(large::measure(lines, arguments.gib).await?),
+            large::NAME => {
+                let gib = Size { full: arguments.gib, smoke: large::GIB_MIN }.get();
+                let results = large::measure(lines, gib).await?;
+                println!("\n{}", large_report::section(&results));
+                record.large = Some(results);
+            }
             name => bail!("the benchmark {name} is listed, but not implemented"),
         }
         Ok((record, run))

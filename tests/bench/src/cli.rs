@@ -8,11 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
-use crate::failover;
-use crate::large_data::{self, Values};
+use crate::large_data::{self, Selectable, Values};
 use crate::ours::Guard;
 use crate::smoke::Size;
 use crate::versus::Rounds;
+use crate::{failover, large};
+
+/// As for the sizes in MiB.
+const GIB_MAX: f64 = 1024.0;
 
 /// Command-line arguments.
 #[derive(Debug, clap::Parser)]
@@ -74,9 +77,9 @@ pub(crate) struct Arguments {
     /// Number of streams in the watches benchmark, with 100 watches each
     #[arg(long, default_value_t = 100)]
     pub(crate) streams: u64,
-    /// Data size of the large benchmark in GiB
-    #[arg(long, default_value_t = 10)]
-    pub(crate) gib: u64,
+    /// Data size of the large benchmark in GiB; the disk needs four times that. Below 1, such as 0.04, is a short trial
+    #[arg(long, default_value_t = large::DEFAULT_GIB)]
+    pub(crate) gib: f64,
     /// Memory budget of a node in the on-disk benchmark in MiB; the data is ten times as large
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(128..=1_048_576))]
     pub(crate) budget_mib: u64,
@@ -90,6 +93,9 @@ pub(crate) struct Arguments {
     /// In large-data, measure only this data set
     #[arg(long, conflicts_with = "publish")]
     pub(crate) values: Option<Values>,
+    /// In large-data, run only these phases and those that they need, comma-separated
+    #[arg(long, value_delimiter = ',', conflicts_with = "publish")]
+    pub(crate) phases: Vec<Selectable>,
     /// Update this docs directory and the README beside it. Resumes an earlier run, and repeats disturbed benchmarks
     #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "lines", "kills", "streams", "etcd_connections"])]
     pub(crate) publish: Option<PathBuf>,
@@ -141,6 +147,12 @@ impl Arguments {
             "a trial cannot be published: pass a --data-mib of at least {}",
             large_data::MEASURED_MIB_MIN
         );
+        ensure!((large::GIB_MIN..=GIB_MAX).contains(&self.gib), "--gib must be from {} to {GIB_MAX}", large::GIB_MIN);
+        ensure!(
+            !is_published || self.gib >= large::MEASURED_GIB_MIN,
+            "a trial cannot be published: pass a --gib of at least {}",
+            large::MEASURED_GIB_MIN
+        );
         ensure!(
             self.larger_mib.is_none() || self.values != Some(Values::Small),
             "--larger-mib loads large values: leave out --values small"
@@ -156,13 +168,15 @@ impl Arguments {
             data_mib: Size { full: self.data_mib.unwrap_or(large_data::DEFAULT_MIB), smoke: 4 }.get(),
             larger_mib: Size { full: self.larger_mib, smoke: Some(8) }.get(),
             values: self.values,
+            phases: &self.phases,
             baseline: self.against.as_deref().map(|directory| large_data::Baseline { name, directory }),
         }
     }
 
     /// Returns whether the benchmarks' expected durations apply, so that a much longer run must be hanging.
     pub(crate) fn has_default_sizes(&self) -> bool {
-        self.rounds.is_none() && self.seconds.is_none() && self.data_mib.is_none() && self.larger_mib.is_none()
+        let has_default_data = self.data_mib.is_none() && self.larger_mib.is_none() && self.gib <= large::DEFAULT_GIB;
+        self.rounds.is_none() && self.seconds.is_none() && has_default_data
     }
 
     /// Returns whether `--only` has this name.
@@ -204,6 +218,9 @@ mod tests {
             ("--only large-data --against old --guard secure", "insecure"),
             ("--only large-data --data-mib 127 --publish docs", "at least 128"),
             ("--only large-data --values large --publish docs", "--values"),
+            ("--only large-data --phases get,delete --publish docs", "--phases"),
+            ("--only large --gib 0.5 --publish docs", "at least 1"),
+            ("--only large --gib NaN", "from 0.01"),
             ("--only large-data --values small --larger-mib 16", "leave out --values small"),
         ] {
             let error = check(line).unwrap_err().to_string();

@@ -2,6 +2,7 @@
 //!
 //! Not here: data larger than memory (large).
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -14,6 +15,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::record::{Idle, Memory, rounded};
 use crate::shapes::{KEY_BYTES, VALUE_BYTES};
@@ -203,6 +205,20 @@ pub(crate) fn plan() -> Plan {
 pub(crate) fn raise(peak: &mut [f64], now: Vec<f64>) {
     for (peak, now) in peak.iter_mut().zip(now) {
         *peak = peak.max(now);
+    }
+}
+
+/// Tracks peak memory. Returns only on failure, such as a node's exit.
+pub(crate) async fn watch_memory(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
+    let mut look = interval(Duration::from_millis(250));
+    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        look.tick().await;
+        match (resident(pids), peak.lock()) {
+            (Ok(now), Ok(mut peak)) => raise(&mut peak, now),
+            (Err(error), _) => return error.context("a node ended under the load"),
+            (Ok(_), Err(_)) => return anyhow::anyhow!("the peak memory lock is poisoned"),
+        }
     }
 }
 

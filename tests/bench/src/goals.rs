@@ -277,16 +277,12 @@ fn million(record: &Record) -> Goal {
 
 fn large(record: &Record) -> Goal {
     let measured = record.large.as_ref().map(|large| {
-        let peak = most(&large.peak_mib);
-        let after = &large.afterwards;
-        let text = format!(
-            "{peak:.0} MiB at most, {:.0} puts and gets/s afterwards, {} failed ({} GiB)",
-            after.per_second, after.failed, large.gib
-        );
-        let goes_on = after.per_second > 0.0 && after.failed == 0;
-        (text, goes_on && large.gib >= 10 && peak <= BUDGET_MIB * 1.25)
+        let failed: u64 = large.requests().map(|requests| requests.failed).sum();
+        let gib = large.data_mib / 1024.0;
+        let text = format!("{:.0} MiB at most, {failed} requests failed ({gib:.1} GiB)", large.peak_mib());
+        (text, large.failures().is_empty() && gib >= 10.0)
     });
-    let goal = "puts and gets keep going, memory within the budget plus 25%";
+    let goal = "within the budget of 512 MiB, and no request fails";
     row("memory: 10 GiB of data", goal, measured)
 }
 

@@ -1,99 +1,159 @@
-//! Benchmarks data much larger than memory: 10 GiB on nodes with a 512 MiB budget.
+//! Operates one cluster with data much larger than its memory: a load with splits, a backup, a node replacement and a
+//! rolling restart, all under a mixed load. Then verifies every key and compares the replicas.
 //!
-//! Not here: small data sets (footprint), the cost of each operation on such data (`on_disk`).
+//! Invariants:
+//! - a failed request, a wrong value or memory above the budget fails the run, but does not end it;
+//! - the figures of a phase are printed as soon as it ends, so an interrupted run leaves them behind.
+//!
+//! Not here: the tables (`large_report`), the cost of each bulk operation on an otherwise idle cluster (`large_data`).
 
-use std::sync::Mutex;
+mod nodes;
+mod mixed;
+mod model;
+mod memory;
+
+use std::convert::Infallible;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use kv_client::Consistency;
-use kv_load::{Chooser, ClusterTarget, Distribution, Mix, Plan, Workload};
-use kv_tests::cluster::Cluster;
+use anyhow::{Context as _, Result, ensure};
 use kv_tests::settings::Settings;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{sleep, timeout};
 
-use crate::footprint::{pids, raise, resident};
-use crate::record::{Large, Sample, rounded};
-use crate::shapes::KEY_BYTES;
-use crate::smoke::Size;
-use crate::storage::check_disk_space;
+use self::memory::Memory;
+use self::mixed::MixedLoad;
+use self::model::Model;
+use self::nodes::Nodes;
+use crate::large_report;
+use crate::record::large::{Large, Phase, PhaseResults};
+use crate::record::rounded;
+use crate::storage::{MEBIBYTE, check_disk_space, stored_mib};
 
-/// Long values, so that the time goes into data rather than requests.
-const VALUE_BYTES: usize = 4096;
-const GIBIBYTE: u64 = 1 << 30;
-/// Replicas, compactions in progress and logs, as a multiple of the data.
-pub(crate) const DISK_FACTOR: u64 = 5;
-pub(crate) const LOAD_BATCH: u64 = 64;
-/// Duration of the mixed workload after loading.
-const AFTERWARDS: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(1) };
-const CLIENTS: usize = 64;
+pub(crate) const NAME: &str = "large";
+/// From this size on, both keyspaces outgrow the default split size.
+pub(crate) const DEFAULT_GIB: f64 = 10.0;
+/// A smaller run is a trial, which shows that the phases work.
+pub(crate) const MEASURED_GIB_MIN: f64 = 1.0;
+pub(crate) const GIB_MIN: f64 = 0.01;
 
-/// Loads `gib`, then puts and gets at random; watches the memory all the time.
-pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
-    let data_bytes = Size { full: gib * GIBIBYTE, smoke: 8 << 20 }.get();
-    let gib = data_bytes / GIBIBYTE;
+const BUDGET_MIB: f64 = 512.0;
+/// Disk space as a multiple of the data: three replicas, and either the backup or the room that a new replica needs.
+const DISK_FACTOR: u64 = 4;
+/// Below the default size, shards split at the data's size divided by this, as they do at the default size.
+const SPLIT_DIVISOR: u64 = 5;
+/// Of the mixed load.
+const REQUESTS_PER_SECOND: u32 = 200;
+const TRIAL_REQUESTS_PER_SECOND: u32 = 40;
+/// A phase counts as hanging after this time, plus that of its data at [`MIB_PER_SECOND_MIN`].
+const PHASE_TIMEOUT: Duration = Duration::from_secs(180);
+const MIB_PER_SECOND_MIN: f64 = 8.0;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs the benchmark. The failure of a phase is a result, whereas a cluster that cannot start is an error.
+pub(crate) async fn measure(lines: &[String], gib: f64) -> Result<Large> {
+    let data_bytes = (gib * 1024.0 * MEBIBYTE) as u64;
     check_disk_space(DISK_FACTOR * data_bytes)?;
-    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
-    let cluster = Cluster::start(settings).await?;
-    let client = cluster.client().await?;
-    let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
-    let plan = plan(data_bytes);
-    let pids = pids(&cluster);
-    let peak = Mutex::new(resident(&pids)?);
-    let work = async {
-        let began = Instant::now();
-        let mut reported = 0;
-        let progress = |keys: u64| {
-            let done = keys * 20 / plan.keys;
-            if done > reported {
-                reported = done;
-                eprintln!("  {} % after {:.0} s", done * 5, began.elapsed().as_secs_f64());
-            }
-        };
-        kv_load::load_keys(&plan, &target, LOAD_BATCH, progress).await.context("loading")?;
-        let load_seconds = rounded(began.elapsed().as_secs_f64());
-        let report = kv_load::run(plan.clone(), std::slice::from_ref(&target), &[], |_, _| ()).await?;
-        anyhow::Ok((load_seconds, Sample::from(&report)))
+    let is_trial = gib < MEASURED_GIB_MIN;
+    let model = Model::new(data_bytes);
+    let split_bytes = (gib < DEFAULT_GIB).then_some(data_bytes / SPLIT_DIVISOR);
+    let mut nodes = Nodes::start(settings(lines, is_trial)?, split_bytes).await?;
+    let rate = if is_trial { TRIAL_REQUESTS_PER_SECOND } else { REQUESTS_PER_SECOND };
+    let mixed = MixedLoad::connect(nodes.endpoints(), &model, rate).await?;
+    let mut results = Large {
+        data_mib: rounded(model.mib()),
+        keys: model.total_keys(),
+        budget_mib: BUDGET_MIB,
+        feature_level: nodes.feature_level().await?,
+        ..Large::default()
     };
-    let (load_seconds, afterwards) = tokio::select! {
-        done = work => done?,
-        ended = watch(&pids, &peak) => return Err(ended),
-    };
-    client.close().await;
-    cluster.discard().await?;
-    Ok(Large { gib, load_seconds, afterwards, peak_mib: peak.into_inner().unwrap_or_default() })
+    eprintln!("  {} keys, {:.0} MiB, feature level {}", results.keys, results.data_mib, results.feature_level);
+    for phase in Phase::ALL {
+        let measured = measure_phase(phase, &mut nodes, &model, &mixed).await;
+        eprintln!("  {}", large_report::summary(&measured, results.data_mib));
+        measured.failures(BUDGET_MIB).iter().for_each(|reason| eprintln!("  FAILED, {reason}"));
+        // After these, the data or the cluster is in an unknown state.
+        let is_fatal = measured.error.is_some() && matches!(phase, Phase::Load | Phase::Replace | Phase::Restart);
+        results.phases.push(measured);
+        if is_fatal {
+            break;
+        }
+    }
+    results.restarts = nodes.restarts().to_vec();
+    if let Err(error) = nodes.stop(!results.failures().is_empty()).await {
+        eprintln!("  cannot remove the cluster: {error:#}");
+    }
+    Ok(results)
 }
 
-/// Tracks peak memory. Returns only on failure, such as a node's exit.
-pub(crate) async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
-    let mut look = interval(Duration::from_millis(250));
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        look.tick().await;
-        match (resident(pids), peak.lock()) {
-            (Ok(now), Ok(mut peak)) => raise(&mut peak, now),
-            (Err(error), _) => return error.context("a node ended under the load"),
-            (Ok(_), Err(_)) => return anyhow::anyhow!("the peak memory lock is poisoned"),
-        }
+fn settings(lines: &[String], is_trial: bool) -> Result<Settings> {
+    let mut own = vec![
+        ("memory_budget", format!("\"{BUDGET_MIB:.0}MiB\"")),
+        // The last phase orders the only consistency checks, and runs them at full speed.
+        ("check_interval", "\"0s\"".to_owned()),
+        ("check_bytes_per_second", "0".to_owned()),
+    ];
+    // Splits follow the size of the files, and a trial writes too little to cause a flush.
+    own.extend(is_trial.then(|| ("flush_interval", "\"500ms\"".to_owned())));
+    let mut settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
+    for (name, value) in own {
+        let is_set = lines.iter().any(|line| line.trim_start().starts_with(name));
+        ensure!(!is_set, "large sets {name} itself: leave it out of --set");
+        settings = settings.line(format!("{name} = {value}"));
+    }
+    Ok(settings)
+}
+
+/// Runs one phase, with the mixed load if the phase has one.
+async fn measure_phase(phase: Phase, nodes: &mut Nodes, model: &Model, mixed: &MixedLoad<'_>) -> PhaseResults {
+    let (memory, directories) = (nodes.memory(), nodes.directories());
+    let cpu_before = nodes.cpu_seconds();
+    let limit = PHASE_TIMEOUT + Duration::from_secs_f64(model.mib() / MIB_PER_SECOND_MIN);
+    let work = async {
+        let began = Instant::now();
+        let outcome = tokio::select! {
+            done = timeout(limit, Box::pin(nodes.run(phase, model))) => {
+                done.with_context(|| format!("it did not finish within {limit:.0?}")).and_then(|outcome| outcome)
+            }
+            exited = memory.watch() => Err(exited),
+            never = print_progress(phase, model, &memory, &directories) => match never {},
+        };
+        (outcome, began.elapsed())
+    };
+    let ((outcome, duration), requests) = match phase {
+        Phase::Load | Phase::Backup | Phase::Replace | Phase::Restart => mixed.during(work).await,
+        Phase::Settle | Phase::VerifyBackup | Phase::VerifyKeys | Phase::CompareReplicas => (work.await, Vec::new()),
+    };
+    let outcome = outcome.and(memory.sample());
+    let cpu_seconds = nodes.cpu_seconds().zip(cpu_before).map(|(after, before)| rounded(after - before));
+    PhaseResults {
+        phase,
+        seconds: rounded(duration.as_secs_f64()),
+        cpu_seconds: cpu_seconds.filter(|_| !matches!(phase, Phase::Replace | Phase::Restart)),
+        peak_mib: memory.take_peaks(),
+        stored_mib: rounded(stored_mib(&directories)),
+        shards: nodes.shard_counts().await.ok().map(|counts| counts.iter().sum()),
+        requests,
+        error: outcome.err().map(|error| format!("{error:#}")),
     }
 }
 
-/// Returns uniform puts and gets over keys whose values total `data_bytes`.
-pub(crate) fn plan(data_bytes: u64) -> Plan {
-    let keys = data_bytes / VALUE_BYTES as u64;
-    Plan {
-        mix: Mix::of(Workload::YcsbA, 50),
-        chooser: Chooser::new(Distribution::Uniform, keys),
-        latest: false,
-        clients: CLIENTS,
-        keys,
-        key_bytes: KEY_BYTES,
-        value_bytes: VALUE_BYTES,
-        batch: 1,
-        page: 1,
-        rate: None,
-        warm_up: Duration::from_secs(2),
-        duration: AFTERWARDS.get(),
-        seed: 1,
+async fn print_progress(phase: Phase, model: &Model, memory: &Memory, directories: &[PathBuf]) -> Infallible {
+    let began = Instant::now();
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        let percent = |keys: u64| format!(" {} % of the keys,", 100 * keys / model.total_keys());
+        let done = match phase {
+            Phase::Load => percent(model.loaded_keys()),
+            Phase::VerifyKeys => percent(model.verified_keys()),
+            Phase::Settle
+            | Phase::Backup
+            | Phase::VerifyBackup
+            | Phase::Replace
+            | Phase::Restart
+            | Phase::CompareReplicas => String::new(),
+        };
+        let stored: Vec<f64> = directories.chunks(1).map(stored_mib).collect();
+        let (name, seconds, peaks) = (phase.name(), began.elapsed().as_secs(), memory.peaks());
+        eprintln!("    {name}, {seconds} s:{done} stored {stored:.0?} MiB, peak memory {peaks:.0?} MiB");
     }
 }

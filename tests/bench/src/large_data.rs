@@ -50,6 +50,32 @@ pub(crate) enum Values {
     Large,
 }
 
+/// A phase that `--phases` can select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Selectable {
+    /// Always runs
+    Load,
+    Get,
+    Replace,
+    Overwrite,
+    Backup,
+    Restore,
+    /// Includes reading the first key afterwards
+    Delete,
+}
+
+/// Returns whether a phase is selected, or needed by one that is. An empty selection means all phases.
+fn runs(selected: &[Selectable], phase: Selectable) -> bool {
+    let has = |phase| selected.is_empty() || selected.contains(&phase);
+    match phase {
+        Selectable::Load => true,
+        Selectable::Backup => has(phase) || has(Selectable::Restore),
+        // The backup's snapshot would slow down a deletion on the first cluster.
+        Selectable::Restore => has(phase) || (has(Selectable::Backup) && has(Selectable::Delete)),
+        Selectable::Get | Selectable::Replace | Selectable::Overwrite | Selectable::Delete => has(phase),
+    }
+}
+
 /// The other build of a comparison.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Baseline<'a> {
@@ -69,6 +95,8 @@ pub(crate) struct Options<'a> {
     pub(crate) larger_mib: Option<u64>,
     /// `None` selects both data sets.
     pub(crate) values: Option<Values>,
+    /// Empty selects all phases.
+    pub(crate) phases: &'a [Selectable],
     pub(crate) baseline: Option<Baseline<'a>>,
 }
 
@@ -140,10 +168,10 @@ pub(crate) async fn measure(options: &Options<'_>, kvrocks: Option<Program>) -> 
         let mut set =
             DataSetResults { values: title.to_owned(), keys: content.keys(), mib, larger_mib, ..Default::default() };
         eprintln!("  {title}, this build");
-        set.this = measure_build(&this, &content, larger.as_ref()).await?;
+        set.this = measure_build(&this, options.phases, &content, larger.as_ref()).await?;
         if let Some(baseline) = &baseline {
             eprintln!("  {title}, the other build");
-            set.baseline = measure_build(baseline, &content, larger.as_ref()).await?;
+            set.baseline = measure_build(baseline, options.phases, &content, larger.as_ref()).await?;
         }
         if let Some(program) = &kvrocks {
             eprintln!("  {title}, {}", program.version);
@@ -155,19 +183,27 @@ pub(crate) async fn measure(options: &Options<'_>, kvrocks: Option<Program>) -> 
     Ok(results)
 }
 
-/// Runs all phases on one build. The restore and the larger load get new clusters, as the first load has.
-async fn measure_build(build: &Build, content: &Content, larger: Option<&Content>) -> Result<Phases> {
+/// Runs the phases on one build. The restore and the larger load get new clusters, as the first load has.
+async fn measure_build(
+    build: &Build,
+    selected: &[Selectable],
+    content: &Content,
+    larger: Option<&Content>,
+) -> Result<Phases> {
     let mut phases = Phases::new();
     let directory = tempfile::Builder::new().prefix("kv-bench-backup-").tempdir()?;
     let backup = directory.path().to_str().context("the temporary directory's path is not UTF-8")?;
     let mut nodes = Nodes::start(build, content.clone()).await?;
-    load_and_back_up(&mut nodes, content, backup, &mut phases).await;
+    load_and_back_up(&mut nodes, selected, content, backup, &mut phases).await;
     let backed_up = nodes.content().clone();
     nodes.stop(phases.values().any(Result::is_err)).await?;
 
-    if phases.get(&Phase::Backup).is_some_and(Result::is_ok) {
+    if runs(selected, Selectable::Restore) && phases.get(&Phase::Backup).is_some_and(Result::is_ok) {
         let mut nodes = Nodes::start(build, backed_up).await?;
-        restore_and_delete(&mut nodes, content, backup, &mut phases).await;
+        let is_restored = record(&mut phases, Phase::Restore, bounded(content, nodes.restore(backup)).await);
+        if is_restored && runs(selected, Selectable::Delete) {
+            delete(&mut nodes, content, &mut phases).await;
+        }
         nodes.stop(phases.values().any(Result::is_err)).await?;
     }
     directory.close()?;
@@ -183,22 +219,35 @@ async fn measure_build(build: &Build, content: &Content, larger: Option<&Content
 /// Stops at the first failure that leaves the data or the cluster in an unknown state.
 ///
 /// The backup comes last, because its snapshot stays pinned for minutes, and writes copy the old values meanwhile.
-async fn load_and_back_up(nodes: &mut Nodes, content: &Content, backup: &str, phases: &mut Phases) {
+async fn load_and_back_up(
+    nodes: &mut Nodes,
+    selected: &[Selectable],
+    content: &Content,
+    backup: &str,
+    phases: &mut Phases,
+) {
     if !record(phases, Phase::Load, bounded(content, nodes.load()).await) {
         return;
     }
-    record(phases, Phase::Get, bounded(content, nodes.get()).await);
-    if record(phases, Phase::Replace, bounded(content, nodes.replace()).await)
-        && record(phases, Phase::Overwrite, bounded(content, nodes.overwrite()).await)
+    if runs(selected, Selectable::Get) {
+        record(phases, Phase::Get, bounded(content, nodes.get()).await);
+    }
+    if runs(selected, Selectable::Replace) && !record(phases, Phase::Replace, bounded(content, nodes.replace()).await) {
+        return;
+    }
+    if runs(selected, Selectable::Overwrite)
+        && !record(phases, Phase::Overwrite, bounded(content, nodes.overwrite()).await)
     {
+        return;
+    }
+    if runs(selected, Selectable::Backup) {
         record(phases, Phase::Backup, bounded(content, nodes.back_up(backup)).await);
+    } else if runs(selected, Selectable::Delete) {
+        delete(nodes, content, phases).await;
     }
 }
 
-async fn restore_and_delete(nodes: &mut Nodes, content: &Content, backup: &str, phases: &mut Phases) {
-    if !record(phases, Phase::Restore, bounded(content, nodes.restore(backup)).await) {
-        return;
-    }
+async fn delete(nodes: &mut Nodes, content: &Content, phases: &mut Phases) {
     let mut deletion = bounded(content, nodes.delete()).await;
     if deletion.is_ok() {
         // The first key is read before the deletion is verified, so that compactions get no time to help it.
@@ -236,4 +285,23 @@ fn record(phases: &mut Phases, phase: Phase, outcome: Result<Figures>) -> bool {
     let is_ok = outcome.is_ok();
     phases.insert(phase, outcome);
     is_ok
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum as _;
+
+    use super::Selectable::{Backup, Delete, Get, Load, Restore};
+    use super::*;
+
+    #[test]
+    fn a_selection_includes_the_phases_that_it_needs() {
+        let all = Selectable::value_variants();
+        let run =
+            |selected: &[Selectable]| all.iter().copied().filter(|phase| runs(selected, *phase)).collect::<Vec<_>>();
+        assert_eq!(run(&[]), all);
+        assert_eq!(run(&[Delete, Get]), [Load, Get, Delete]);
+        assert_eq!(run(&[Restore]), [Load, Backup, Restore]);
+        assert_eq!(run(&[Backup, Delete]), [Load, Backup, Restore, Delete]);
+    }
 }

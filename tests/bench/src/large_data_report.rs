@@ -2,7 +2,7 @@
 //!
 //! Not here: measuring (`large_data`).
 
-use crate::markdown::{header, line};
+use crate::markdown::{code, header, line};
 use crate::record::large_data::Figure::{
     CachedCpuUs, CpuMsPerMib, DiskCpuUs, MibPerSecond, Milliseconds, PeakMib, PeerRatio, StoredRatio,
     WriteAmplification,
@@ -117,8 +117,7 @@ fn paragraphs(results: &LargeData, set: &DataSetResults) -> Vec<String> {
     for (system, phases) in [(THIS_BUILD, &set.this), (baseline, &set.baseline), (kvrocks, &set.kvrocks)] {
         for (phase, outcome) in phases {
             if let Err(reason) = outcome {
-                let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ").replace('`', "'");
-                paragraphs.push(format!("**Failed** on {system}, {}: `{reason}`", phase.name()));
+                paragraphs.push(format!("**Failed** on {system}, {}: {}", phase.name(), code(reason)));
             }
         }
     }

@@ -23,3 +23,8 @@ pub(crate) fn line<T: AsRef<str>>(text: &mut String, cells: &[T]) {
 pub(crate) fn tenth(figure: f64) -> String {
     if figure > 0.0 { format!("{figure:.1}") } else { String::new() }
 }
+
+/// Formats any text, such as an error, as one line of inline code.
+pub(crate) fn code(text: &str) -> String {
+    format!("`{}`", text.split_whitespace().collect::<Vec<_>>().join(" ").replace('`', "'"))
+}

@@ -1,10 +1,10 @@
 //! Benchmarks a data set of ten times the memory budget: reads, writes, scans, write amplification and the time to
 //! replace a node.
 //!
-//! Invariants: after loading, the nodes' SST files are continually evicted from the page cache, so that the machine's
+//! Invariants: after loading, the nodes' data files are continually evicted from the page cache, so that the machine's
 //! spare memory does not stand in for the disk.
 //!
-//! Not here: memory use during a long load (large), the cost of bulk operations (`large_data`).
+//! Not here: operating a cluster with much more data (large), the cost of bulk operations (`large_data`).
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kv_client::{Client, Consistency};
-use kv_load::{Answer, ClusterTarget, Mix, Operation, Plan, Target, Workload};
+use kv_load::{Answer, Chooser, ClusterTarget, Distribution, Mix, Operation, Plan, Target, Workload};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole};
 use kv_tests::cluster::Cluster;
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 
-use crate::footprint::{cpu_seconds, pids, resident};
-use crate::large;
+use crate::footprint::{cpu_seconds, pids, resident, watch_memory};
 use crate::record::{OnDisk, rounded};
+use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
 use crate::storage::{self, BACKGROUND_TIMEOUT, QUIET_INTERVAL, stored_mib, uncached, written_mib};
 use crate::versus::{Rounds, print_sample};
@@ -34,6 +34,12 @@ pub(crate) const GET: &str = "get";
 
 /// The size of the values as a multiple of the memory budget.
 const DATA_FACTOR: u64 = 10;
+/// Replicas, compactions in progress and logs, as a multiple of the data.
+const DISK_FACTOR: u64 = 5;
+/// Long values, so that the time goes into data rather than requests.
+const VALUE_BYTES: usize = 4096;
+const LOAD_BATCH: u64 = 64;
+const CLIENTS: usize = 64;
 /// A range keyspace, because every scan of a hash keyspace would start with the same cached rows.
 const KEYSPACE: &str = "large";
 /// Divide the reversed keys evenly among five shards.
@@ -74,7 +80,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     let sets_budget = lines.iter().any(|line| line.trim_start().starts_with("memory_budget"));
     ensure!(!sets_budget, "the data size follows the memory budget: pass --budget-mib instead of --set");
     let data_mib = Size { full: DATA_FACTOR * budget_mib, smoke: 16 }.get();
-    storage::check_disk_space(large::DISK_FACTOR * (data_mib << 20))?;
+    storage::check_disk_space(DISK_FACTOR * (data_mib << 20))?;
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let mut cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;
     let keyspace = CreateKeyspaceRequest {
@@ -86,7 +92,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     cluster.admin().await?.create_keyspace(keyspace).await?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(CLIENT_TIMEOUT).connect().await?;
     let target = ReversedKeys(ClusterTarget::new(client.keyspace(KEYSPACE), Consistency::Linearizable));
-    let plan = large::plan(data_mib << 20);
+    let plan = plan(data_mib << 20);
     let pids = pids(&cluster);
     let directories: Vec<PathBuf> = cluster.nodes().map(NodeProcess::data_dir).collect();
     let peak = Mutex::new(resident(&pids)?);
@@ -95,7 +101,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
         let started = Instant::now();
         let written_before = written_mib(&pids)?;
         let cpu_before = cpu_seconds(&cluster)?;
-        kv_load::load_keys(&plan, &target, large::LOAD_BATCH, |_| ()).await.context("loading")?;
+        kv_load::load_keys(&plan, &target, LOAD_BATCH, |_| ()).await.context("loading")?;
         results.load_seconds = rounded(started.elapsed().as_secs_f64());
         storage::compactions_finished(&pids, QUIET_INTERVAL).await?;
         results.load_cpu_seconds = rounded(cpu_seconds(&cluster)? - cpu_before);
@@ -106,7 +112,7 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     };
     tokio::select! {
         done = work => done?,
-        ended = large::watch(&pids, &peak) => return Err(ended),
+        ended = watch_memory(&pids, &peak) => return Err(ended),
     }
     results.peak_mib = peak.into_inner().unwrap_or_default();
     client.close().await;
@@ -114,6 +120,26 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     eprintln!("  replaced a node in {} s", results.replace_seconds);
     cluster.discard().await?;
     Ok(results)
+}
+
+/// Returns uniform puts and gets over keys whose values total `data_bytes`. The caller sets the durations.
+pub(crate) fn plan(data_bytes: u64) -> Plan {
+    let keys = data_bytes / VALUE_BYTES as u64;
+    Plan {
+        mix: Mix::of(Workload::YcsbA, 50),
+        chooser: Chooser::new(Distribution::Uniform, keys),
+        latest: false,
+        clients: CLIENTS,
+        keys,
+        key_bytes: KEY_BYTES,
+        value_bytes: VALUE_BYTES,
+        batch: 1,
+        page: 1,
+        rate: None,
+        warm_up: Duration::ZERO,
+        duration: Duration::ZERO,
+        seed: 1,
+    }
 }
 
 /// Runs all rounds of one workload before the next, so that the puts' compactions are not charged to reads.
@@ -145,7 +171,9 @@ async fn run_loads(
 /// Wipes a node. Returns the time from its restart until it is a voter of every shard.
 pub(crate) async fn replace_node(cluster: &mut Cluster) -> Result<Duration> {
     cluster.node_mut(LOST_NODE).kill().await?;
-    cluster.node(LOST_NODE).wipe()?;
+    // Removing gigabytes takes long enough to delay the requests of a concurrent load.
+    let directory = cluster.node(LOST_NODE).data_dir();
+    tokio::task::spawn_blocking(|| std::fs::remove_dir_all(directory)).await??;
     let started = Instant::now();
     cluster.node_mut(LOST_NODE).start().await?;
     let cluster = &*cluster;

@@ -13,7 +13,8 @@ use crate::goals::goals;
 use crate::markdown::{header, line};
 use crate::record::Record;
 use crate::{
-    capacity, connection_tables, large_data_report, load_tables, overload_report, plot, scale_tables, sizing, summary,
+    capacity, connection_tables, large_data_report, large_report, load_tables, overload_report, plot, scale_tables,
+    sizing, summary,
 };
 
 const END: &str = "<!-- end of figures -->";
@@ -47,6 +48,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
     let background = ["splits", "backups", "expiry", "watches"];
     vec![
         block("../README.md", "headline", &[], summary::headline(record)),
+        block("../README.md", "largest size", &[], large_report::largest_size(record)),
         block(PERFORMANCE, "build", &[], Some(summary::build(record))),
         benchmark(PERFORMANCE, "etcd", Some(load_tables::etcd(record))),
         benchmark(PERFORMANCE, "shards", record.shards.as_ref().map(scale_tables::scaling)),
@@ -56,9 +58,10 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         benchmark(PERFORMANCE, "transactions", Some(load_tables::transactions(record))),
         block(PERFORMANCE, "background", &background, Some(load_tables::background(record))),
         block(PERFORMANCE, "goals", &["failover", "light", "idle", "memory", "large"], Some(goal_table(record))),
+        benchmark("sizing.md", "large", record.large.as_ref().map(large_report::section)),
         benchmark("sizing.md", "on-disk", record.on_disk.as_ref().map(scale_tables::on_disk)),
         block("sizing.md", "throughput model", &[], sizing::throughput(record)),
-        block("sizing.md", "storage model", &[], record.on_disk.as_ref().map(sizing::storage)),
+        block("sizing.md", "storage model", &[], sizing::storage(record)),
         benchmark("connections.md", "connections", record.connections.as_deref().map(connection_tables::idle)),
         benchmark("connections.md", "reconnects", record.reconnects.as_deref().map(connection_tables::storms)),
         block("connections.md", "memory model", &[], record.connections.as_deref().map(connection_tables::model)),

@@ -3,6 +3,7 @@
 //! Not here: evaluating results (goals).
 
 pub(crate) mod connections;
+pub(crate) mod large;
 pub(crate) mod large_data;
 pub(crate) mod overload;
 
@@ -46,7 +47,7 @@ pub(crate) struct Record {
     pub(crate) connections: Option<Vec<connections::IdleConnections>>,
     pub(crate) reconnects: Option<Vec<connections::ReconnectStorm>>,
     pub(crate) memory: Option<Memory>,
-    pub(crate) large: Option<Large>,
+    pub(crate) large: Option<large::Large>,
     pub(crate) shards: Option<Scaling>,
     pub(crate) nodes: Option<Scaling>,
     pub(crate) light: Option<Scaling>,
@@ -296,18 +297,6 @@ pub(crate) struct Memory {
     pub(crate) million_peak_mib: Vec<f64>,
 }
 
-/// Much more data than memory.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Large {
-    pub(crate) gib: u64,
-    pub(crate) load_seconds: f64,
-    /// Puts and gets, half and half, once all was written.
-    pub(crate) afterwards: Sample,
-    /// Resident memory by node, the most at any time.
-    pub(crate) peak_mib: Vec<f64>,
-}
-
 /// The size of a cluster and of the keyspace under load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -344,7 +333,7 @@ pub(crate) struct OnDisk {
     pub(crate) load_cpu_seconds: f64,
     /// What the mean node wrote to disk for loading and the compactions that followed.
     pub(crate) written_mib: f64,
-    /// The mean node's SST files after loading.
+    /// The mean node's SST and blob files after loading.
     pub(crate) stored_mib: f64,
     pub(crate) loads: LoadSamples,
     /// Peak resident memory by node, before the replacement.

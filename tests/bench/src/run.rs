@@ -128,10 +128,12 @@ async fn measure_and_print(arguments: &Arguments, selected: &[Benchmark], machin
     check_phases(&results)
 }
 
-/// Fails if `large-data` has recorded a failed phase. The failures of its baseline are results like any other.
+/// Fails if `large` or `large-data` has recorded a failure. The failures of a baseline are results like any other.
 fn check_phases(results: &Record) -> Result<()> {
     let has_failed = results.large_data.as_ref().is_some_and(LargeData::has_failed);
     ensure!(!has_failed, "a phase of large-data failed: the reasons are listed below its tables");
+    let has_failed = results.large.as_ref().is_some_and(|large| !large.failures().is_empty());
+    ensure!(!has_failed, "large failed: the reasons are listed below its tables");
     Ok(())
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn on_disk(results: &OnDisk) -> String {
         ("memory budget of a node", format!("{} MiB", whole(results.budget_mib as f64))),
         ("peak resident memory of a node", format!("{} MiB", whole(most(&results.peak_mib)))),
         ("values loaded", format!("{} MiB", whole(data_mib))),
-        ("SST files on a node", format!("{} MiB", whole(results.stored_mib))),
+        ("data files on a node", format!("{} MiB", whole(results.stored_mib))),
         ("time to load", timed(results.load_seconds)),
         ("CPU time of all nodes to load and compact", format!("{:.1} s", results.load_cpu_seconds)),
         ("write amplification on a node", format!("{:.1} x", results.written_mib / data_mib)),

@@ -5,9 +5,10 @@
 //! Not here: measured figures (`scale_tables`). The page states the formulas and their assumptions.
 
 use crate::markdown::{header, line};
-use crate::on_disk;
-use crate::record::{Layout, OnDisk, Record, cpu_us, whole};
+use crate::record::large::{Large, Phase};
+use crate::record::{Layout, Record, cpu_us, whole};
 use crate::scaling::{GET, NODES, PUT};
+use crate::{large_report, on_disk};
 
 /// The modelled clusters: nodes, cores per node, and terabytes of data before replication.
 const CLUSTERS: [(u32, u32, f64); 5] = [(3, 4, 0.1), (3, 8, 1.0), (9, 8, 3.0), (30, 16, 15.0), (100, 16, 50.0)];
@@ -20,11 +21,46 @@ const REPLICAS_PER_NODE: u32 = 30;
 const CHECK_MIB_PER_SECOND: f64 = 32.0;
 const MIB_PER_TERABYTE: f64 = 1e12 / (1024.0 * 1024.0);
 
+/// The model's inputs that depend on the size of the data.
+struct BulkCosts {
+    /// Names the run that they come from.
+    source: String,
+    /// CPU time of all nodes to load and compact.
+    load_us_per_mib: f64,
+    replace_mib_per_second: f64,
+}
+
+impl BulkCosts {
+    /// Takes them from `large` if it has completed those phases, and otherwise from `on-disk`.
+    fn of(record: &Record) -> Option<Self> {
+        record.large.as_ref().and_then(Self::of_large).or_else(|| {
+            let disk = record.on_disk.as_ref()?;
+            let source = "[data larger than memory](#data-larger-than-memory), without other load";
+            Some(Self::new(source, disk.data_mib as f64, disk.load_cpu_seconds, disk.replace_seconds))
+        })
+    }
+
+    fn of_large(large: &Large) -> Option<Self> {
+        let cpu_seconds = large.completed(Phase::Load)?.cpu_seconds? + large.completed(Phase::Settle)?.cpu_seconds?;
+        let source = "[the largest run](#the-largest-run), under its mixed load";
+        Some(Self::new(source, large.data_mib, cpu_seconds, large.completed(Phase::Replace)?.seconds))
+    }
+
+    fn new(source: &str, data_mib: f64, load_cpu_seconds: f64, replace_seconds: f64) -> Self {
+        Self {
+            source: format!("the {} of {source}", large_report::size(data_mib)),
+            load_us_per_mib: load_cpu_seconds * 1e6 / data_mib,
+            replace_mib_per_second: data_mib / replace_seconds,
+        }
+    }
+}
+
 /// Returns the throughput that each cluster's CPUs allow.
 pub(crate) fn throughput(record: &Record) -> Option<String> {
     let by_shards = record.shards.as_ref()?;
     let by_nodes = record.nodes.as_ref()?;
     let disk = record.on_disk.as_ref()?;
+    let bulk = BulkCosts::of(record)?;
     let node_factor = |load: &str| -> Option<f64> {
         let smallest = cpu_us(by_nodes.samples(*NODES.layouts.first()?, load))?;
         let largest = cpu_us(by_nodes.samples(*NODES.layouts.last()?, load))?;
@@ -36,7 +72,7 @@ pub(crate) fn throughput(record: &Record) -> Option<String> {
         ("puts/s, sparse", cached(256, PUT)?, node_factor(PUT)?),
         ("cached gets/s", cached(256, GET)?, node_factor(GET)?),
         ("gets/s from disk", cpu_us(disk.loads.get(on_disk::GET)?)?, node_factor(GET)?),
-        ("bulk load, MiB/s", disk.load_cpu_seconds * 1e6 / disk.data_mib as f64, node_factor(PUT)?),
+        ("bulk load, MiB/s", bulk.load_us_per_mib, node_factor(PUT)?),
     ];
     let titles: Vec<&str> = ["", "source"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
     let mut text = header(2, &titles);
@@ -50,12 +86,12 @@ pub(crate) fn throughput(record: &Record) -> Option<String> {
         let costs = columns.map(|(_, cost, factor)| if nodes > REPLICAS { cost * factor } else { cost });
         row(&format!("{nodes} nodes of {cores} cores"), "computed", costs.map(|cost| estimate(available_us / cost)));
     }
-    Some(text)
+    Some(format!("{text}\nThe cost of the bulk load was measured on {}.", bulk.source))
 }
 
 /// Returns each cluster's data per node, and the hours that copying or checking this data takes.
-pub(crate) fn storage(disk: &OnDisk) -> String {
-    let copy_rate = disk.data_mib as f64 / disk.replace_seconds;
+pub(crate) fn storage(record: &Record) -> Option<String> {
+    let BulkCosts { source, replace_mib_per_second: copy_rate, .. } = BulkCosts::of(record)?;
     let titles =
         ["", "source", "TB per node", "hours to fill a new node", "hours to repair", "hours to check all replicas"];
     let mut text = header(2, &titles);
@@ -73,7 +109,7 @@ pub(crate) fn storage(disk: &OnDisk) -> String {
         ];
         line(&mut text, &cells);
     }
-    text
+    Some(format!("{text}\nThe replacement rate of {copy_rate:.0} MiB/s was measured on {source}."))
 }
 
 /// Formats a computed figure with at most two significant digits.
@@ -88,7 +124,8 @@ fn estimate(figure: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{LayoutSamples, Sample, Scaling};
+    use crate::record::large::PhaseResults;
+    use crate::record::{LayoutSamples, OnDisk, Sample, Scaling};
 
     fn samples(nodes_us: f64) -> Vec<Sample> {
         vec![Sample { nodes_us, ..Sample::default() }]
@@ -122,8 +159,29 @@ mod tests {
     }
 
     #[test]
+    fn the_largest_run_provides_the_bulk_costs_unless_its_replacement_failed() {
+        let costs = |error: Option<&str>| {
+            let phases = [Phase::Load, Phase::Settle, Phase::Replace].map(|phase| PhaseResults {
+                phase,
+                seconds: 40.0,
+                cpu_seconds: Some(100.0),
+                peak_mib: Vec::new(),
+                stored_mib: 0.0,
+                shards: None,
+                requests: Vec::new(),
+                error: error.filter(|_| phase == Phase::Replace).map(str::to_owned),
+            });
+            let large = Some(Large { data_mib: 8000.0, phases: phases.into(), ..Large::default() });
+            let costs = BulkCosts::of(&Record { large, on_disk: Some(disk()), ..Record::default() }).unwrap();
+            [costs.load_us_per_mib, costs.replace_mib_per_second]
+        };
+        assert_eq!(costs(None), [25_000.0, 200.0]);
+        assert_eq!(costs(Some("timed out")), [50_000.0, 100.0]);
+    }
+
+    #[test]
     fn repair_is_shared_by_the_other_nodes() {
-        let text = storage(&disk());
+        let text = storage(&Record { on_disk: Some(disk()), ..Record::default() }).unwrap();
         assert!(text.contains("| 1 TB on 3 nodes | computed | 1.0 | 2.6 | 2.6 | 8.3 |"), "{text}");
         assert!(text.contains("| 50 TB on 100 nodes | computed | 1.5 | 4.0 | 0.1 | 12 |"), "{text}");
     }

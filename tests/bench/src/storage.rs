@@ -1,7 +1,7 @@
 //! Observes what storage servers write and store, waits for their compactions, and evicts their files from the page
 //! cache.
 //!
-//! Not here: the benchmarks that need this (`on_disk`, `large_data`), memory use (footprint).
+//! Not here: the benchmarks that need this (`on_disk`, `large_data`, large), memory use (footprint).
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_load::process::usage;
+use kv_tests::cluster::Cluster;
+use kv_tests::node::NodeProcess;
 use kv_tests::wait;
 use rustix::fs::{Advice, fadvise};
 
@@ -35,6 +37,16 @@ pub(crate) fn check_disk_space(needed_bytes: u64) -> Result<()> {
         needed_bytes >> 20
     );
     Ok(())
+}
+
+/// Kills the nodes and removes their data.
+pub(crate) async fn remove_cluster(mut cluster: Cluster, keep_logs: bool) -> Result<()> {
+    if !keep_logs {
+        return cluster.discard().await;
+    }
+    cluster.kill_all().await?;
+    // A cluster that is dropped keeps its directory, but the next cluster needs the space.
+    cluster.nodes().filter(|node| node.data_dir().exists()).try_for_each(NodeProcess::wipe)
 }
 
 /// Waits for an `interval` in which the mean process writes less than 1 MiB and is almost idle.
@@ -72,14 +84,14 @@ pub(crate) fn written_mib(pids: &[u32]) -> Result<f64> {
     Ok(bytes / MEBIBYTE / pids.len() as f64)
 }
 
-/// Returns the mean size of a node's SST files.
+/// Returns the mean size of a node's SST and blob files.
 pub(crate) fn stored_mib(directories: &[PathBuf]) -> f64 {
-    let files = directories.iter().flat_map(|directory| sst_files(directory));
+    let files = directories.iter().flat_map(|directory| data_files(directory));
     let bytes: u64 = files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
     bytes as f64 / MEBIBYTE / directories.len() as f64
 }
 
-/// Runs `work` while the SST files below `directories` are evicted from the page cache at intervals.
+/// Runs `work` while the SST and blob files below `directories` are evicted from the page cache at intervals.
 pub(crate) async fn uncached<T>(directories: &[PathBuf], work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         done = work => done,
@@ -94,24 +106,39 @@ async fn keep_evicting(directories: &[PathBuf]) -> Result<Infallible> {
     }
 }
 
-/// Evicts the SST files below `directories` from the page cache once.
+/// Evicts the SST and blob files below `directories` from the page cache once.
 pub(crate) async fn evict(directories: Vec<PathBuf>) -> Result<()> {
     let evicted = tokio::task::spawn_blocking(move || {
-        let paths = directories.iter().flat_map(|directory| sst_files(directory));
+        let paths = directories.iter().flat_map(|directory| data_files(directory));
         paths.filter_map(|path| File::open(path).ok()).try_for_each(|file| fadvise(&file, 0, None, Advice::DontNeed))
     });
     Ok(evicted.await??)
 }
 
-/// Lists the SST files below a directory. Skips whatever a running node deletes meanwhile.
-fn sst_files(directory: &Path) -> Vec<PathBuf> {
+/// Lists the SST and blob files below a directory. Skips whatever a running node deletes meanwhile.
+fn data_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        if path.extension().is_some_and(|extension| extension == "sst") {
+        if path.extension().is_some_and(|extension| extension == "sst" || extension == "blob") {
             files.push(path);
         } else if path.is_dir() {
-            files.extend(sst_files(&path));
+            files.extend(data_files(&path));
         }
     }
     files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_size_counts_sst_and_blob_files_but_no_logs() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("data")).unwrap();
+        for (name, mib) in [("data/1.sst", 1), ("data/2.blob", 2), ("3.log", 4)] {
+            File::create(directory.path().join(name)).unwrap().set_len(mib << 20).unwrap();
+        }
+        assert_eq!(stored_mib(&[directory.path().to_owned()]), 3.0);
+    }
 }

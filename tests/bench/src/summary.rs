@@ -85,8 +85,15 @@ pub(crate) fn caption(record: &Record, benchmarks: &[&str], page_names_build: bo
         if !run.etcd.is_empty() {
             facts.push(format!("etcd {}", run.etcd));
         }
-        if !page_names_build || single_build(record).is_none() {
+        if !page_names_build || single_build(record).is_none() || is_standalone(&run.benchmark) {
             facts.push(format!("{} ({})", run.machine, run.day()));
+        }
+        // The top of docs/performance.md states the tolerance of the other benchmarks.
+        if let Some(conditions) = run.conditions.filter(|_| run.tolerance > 1.0 && is_standalone(&run.benchmark)) {
+            let Conditions { steal_percent, others_percent, .. } = conditions;
+            facts.push(format!(
+                "while steal time took {steal_percent:.1} % of the CPUs and other processes {others_percent:.1} %"
+            ));
         }
         if run.failed > 0 {
             facts.push(format!("**{} operations failed**", run.failed));

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::footprint::resident;
-use crate::large;
+use crate::footprint::{resident, watch_memory};
 use crate::record::large_data::{Figure, Figures};
 use crate::record::most;
 use crate::storage::{QUIET_INTERVAL, compactions_finished, mean_cpu_seconds, written_mib};
@@ -62,7 +61,7 @@ pub(super) async fn write_cost(
     };
     let duration = tokio::select! {
         done = work => done?,
-        ended = large::watch(pids, &peak) => return Err(ended),
+        ended = watch_memory(pids, &peak) => return Err(ended),
     };
     Ok(Figures::from([
         (Figure::MibPerSecond, mib / duration.as_secs_f64()),

@@ -24,11 +24,10 @@ use kv_tests::{kvctl, wait};
 use super::content::Content;
 use super::cost::{Timing, write_cost};
 use crate::footprint::{leaders, pids};
-use crate::large;
-use crate::on_disk::{LOST_NODE, NEW_NODE_ID, replace_node};
+use crate::on_disk::{self, LOST_NODE, NEW_NODE_ID, replace_node};
 use crate::record::Sample;
 use crate::record::large_data::{Figure, Figures};
-use crate::storage::{evict, stored_mib, uncached};
+use crate::storage::{evict, remove_cluster, stored_mib, uncached};
 
 /// A range keyspace of one shard.
 const KEYSPACE: &str = "data";
@@ -71,14 +70,11 @@ impl Nodes {
     }
 
     /// Kills the nodes and removes their data.
-    pub(super) async fn stop(mut self, keep_logs: bool) -> Result<()> {
+    pub(super) async fn stop(self, keep_logs: bool) -> Result<()> {
         if !keep_logs {
             self.client.close().await;
-            return self.cluster.discard().await;
         }
-        self.cluster.kill_all().await?;
-        // A cluster that is dropped keeps its directory, but the next phases need the space.
-        self.cluster.nodes().filter(|node| node.data_dir().exists()).try_for_each(NodeProcess::wipe)
+        remove_cluster(self.cluster, keep_logs).await
     }
 
     /// Returns what the keyspace must hold after the phases so far.
@@ -129,7 +125,7 @@ impl Nodes {
         let new_directory = self.cluster.node(LOST_NODE).data_dir();
         let (new, peers): (Vec<_>, Vec<_>) = self.directories().into_iter().partition(|path| *path == new_directory);
         let (new_mib, peers_mib) = (stored_mib(&new), stored_mib(&peers));
-        ensure!(peers_mib > 0.0, "the peers have no SST files");
+        ensure!(peers_mib > 0.0, "the peers have no data files");
         // The leader serves the samples.
         self.transfer_leader(NEW_NODE_ID).await?;
         self.verify().await?;
@@ -199,7 +195,7 @@ impl Nodes {
             keys,
             warm_up: self.timing.get_duration / 2,
             duration: self.timing.get_duration,
-            ..large::plan(CACHED_BYTES)
+            ..on_disk::plan(CACHED_BYTES)
         };
         let report = kv_load::run(plan, &[self.target()], &pids(&self.cluster), |_, _| ()).await?;
         let gets = report.all();

@@ -62,9 +62,9 @@ pub(crate) enum Figure {
     WriteAmplification,
     /// The highest resident memory of any server.
     PeakMib,
-    /// The mean node's SST files divided by the size of the values.
+    /// The mean node's SST and blob files divided by the size of the values.
     StoredRatio,
-    /// The new node's SST files divided by the mean of its peers'.
+    /// The new node's SST and blob files divided by the mean of its peers'.
     PeerRatio,
     /// CPU time of all nodes per get.
     CachedCpuUs,
