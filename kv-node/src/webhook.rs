@@ -7,6 +7,7 @@
 //! Not here: the decisions (`observe::alerts`); the rules (kv-view, `doctor`); storing the webhook (`catalog::edits`).
 
 pub(crate) mod delivery;
+mod backoff;
 mod diagnosis;
 mod payload;
 

@@ -10,13 +10,13 @@ use kv_proto::pb::admin::v1::{Alert, AlertWebhook};
 use kv_raft::blocking::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::backoff::Backoff;
 use super::payload::{self, Source};
 use crate::node::NodeShared;
 use crate::observe::alerts::ledger::Notification;
 use crate::time::now_ms;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Why a notification was not accepted.
 struct DeliveryError {
@@ -25,33 +25,44 @@ struct DeliveryError {
     is_of_message: bool,
 }
 
-/// Delivers the due notifications every `interval`, or less often after failures, until it is dropped.
+/// Delivers the due notifications every `interval`, and failed ones less often, until it is dropped.
 pub(super) async fn run(shared: &NodeShared, webhook: &AlertWebhook, interval: Duration) -> Infallible {
-    let mut pause = interval;
+    let mut backoff = Backoff::new(interval);
     loop {
         let due = shared.alerts.lock().ledger.due();
-        let failure = if due.is_empty() { None } else { deliver(shared, webhook, &due).await.err() };
-        pause = if failure.is_some() { (pause * 2).min(BACKOFF_MAX) } else { interval };
-        let failure = failure.unwrap_or_default();
-        let previous = std::mem::replace(&mut shared.alerts.lock().failure, failure.clone());
+        let waiting = due.len();
+        let ready = backoff.ready(due, Instant::now().into_std());
+        deliver(shared, webhook, &ready, &mut backoff).await;
+        let failure = backoff.failure().unwrap_or_default();
+        let previous = std::mem::replace(&mut shared.alerts.lock().failure, failure.to_owned());
         if previous != failure && !failure.is_empty() {
-            tracing::warn!(why = failure, waiting = due.len(), "cannot deliver alerts to the webhook: retrying");
+            tracing::warn!(why = failure, waiting, "cannot deliver alerts to the webhook: retrying");
         }
-        sleep(pause).await;
+        sleep(interval).await;
     }
 }
 
-async fn deliver(shared: &NodeShared, webhook: &AlertWebhook, due: &[Notification]) -> Result<(), String> {
-    let poster = connect(webhook).await?;
-    let mut result = Ok(());
-    for notification in due {
+/// Stops at a failure that may concern all messages, so a receiver that is down gets one request per interval at most.
+async fn deliver(shared: &NodeShared, webhook: &AlertWebhook, ready: &[Notification], backoff: &mut Backoff) {
+    let Some(first) = ready.first() else { return };
+    let poster = match connect(webhook).await {
+        Ok(poster) => poster,
+        Err(why) => return backoff.on_failure(first, why, Instant::now().into_std()),
+    };
+    for notification in ready {
         match post(shared, &poster, notification, REQUEST_TIMEOUT).await {
-            Ok(()) => shared.alerts.lock().ledger.delivered(notification),
-            Err(DeliveryError { why, is_of_message: true }) => result = Err(why),
-            Err(DeliveryError { why, is_of_message: false }) => return Err(why),
+            Ok(()) => {
+                shared.alerts.lock().ledger.delivered(notification);
+                backoff.on_delivery(notification);
+            }
+            Err(DeliveryError { why, is_of_message }) => {
+                backoff.on_failure(notification, why, Instant::now().into_std());
+                if !is_of_message {
+                    return;
+                }
+            }
         }
     }
-    result
 }
 
 /// Sends a test alert and its resolution, each once.

@@ -32,6 +32,8 @@ const SECRET: &str = "not-for-observers";
 #[derive(Default)]
 struct Inbox {
     is_down: bool,
+    /// The receiver fails on the messages of this subject.
+    failing_subject: Option<&'static str>,
     accepted: Vec<Value>,
     authorization: Option<String>,
 }
@@ -52,6 +54,9 @@ impl Receiver {
             let mut inbox = shared.lock();
             if inbox.is_down {
                 return StatusCode::SERVICE_UNAVAILABLE;
+            }
+            if inbox.failing_subject.is_some_and(|subject| body.contains(&format!(r#""subject":"{subject}""#))) {
+                return StatusCode::INTERNAL_SERVER_ERROR;
             }
             inbox.authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
             inbox.accepted.extend(serde_json::from_str::<Value>(&body));
@@ -143,6 +148,25 @@ async fn the_last_node_reports_the_lost_quorum_and_repeats_nothing_that_the_dead
     let resolved = receiver.wait_for("resolved", "node-down", "node 2").await?;
     let is_same = |alert: &Value| ["fingerprint", "startsAt"].iter().all(|field| alert[field] == resolved[field]);
     ensure!(firing.iter().any(is_same), "{resolved} ends none of {firing:?}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_always_fails_does_not_hold_up_the_next_one() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1).expect("WARN")).await?;
+    let receiver = Receiver::start().await?;
+    receiver.inbox.lock().failing_subject = Some("node 2");
+    let url = format!("http://{}/{SECRET}", receiver.address);
+    kvctl::expect(&cluster.endpoints(), &["webhook", "set", &url, "--hold", "1s"], 0).await?;
+    cluster.node_mut(2).kill().await?;
+    let is_failing = |webhook: &Value| webhook["failure"].as_str().is_some_and(|why| why.contains("500"));
+    shown(&cluster, 1, "the delivery to fail", is_failing).await?;
+
+    cluster.node_mut(3).kill().await?;
+    receiver.wait_for("firing", "node-down", "node 3").await?;
+    receiver.inbox.lock().failing_subject = None;
+    receiver.wait_for("firing", "node-down", "node 2").await?;
+    cluster.start_missing().await?;
     cluster.finish().await
 }
 
