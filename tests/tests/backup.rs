@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::latest::changefeed::ChangeFeed;
-use kv_client::{BatchResult, Client};
+use kv_client::{BatchResult, Client, Timestamp};
 use kv_proto::datetime;
 use kv_proto::pb::v1::KeyChange;
 use kv_tests::bank::{Bank, Place};
@@ -100,6 +100,69 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
     }
     cluster.finish().await?;
     other.finish().await
+}
+
+/// Writes 3 MB, of which a backup with a rate reads many pages.
+async fn fill(client: &Client) -> Result<()> {
+    for group in 0..20 {
+        (0..500).fold(client.batch(), |batch, key| batch.put(format!("k{group}/{key}"), vec![7; 300])).await?;
+    }
+    Ok(())
+}
+
+/// Returns the `plan.json` of the running backup.
+async fn planned(target: &Path) -> Result<Value> {
+    wait::until("the backup to begin", HANG_TIMEOUT, || async {
+        let plan = files_below(target)?.into_iter().find(|file| file.ends_with("plan.json")).context("no plan")?;
+        Ok(serde_json::from_slice(&std::fs::read(plan)?)?)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: waits for a snapshot to be renewed and to expire"]
+async fn a_snapshot_outlasts_an_election_and_an_interruption_but_expires_soon_after_its_backup() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
+    let [first, stopped, slow] = directories.each_ref().map(|directory| directory.path().display().to_string());
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let other = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let (client, other_client) = (cluster.client().await?, other.client().await?);
+    tokio::try_join!(fill(&client), fill(&other_client))?;
+    let original = create(&other.endpoints(), &first, &[]).await?;
+
+    let running = kvctl::start(&other.endpoints(), &["backup", "create", &stopped, "--rate", "1KiB"])?;
+    planned(Path::new(&stopped)).await?;
+    other_client.put("k9/499", "later").await?;
+    ensure!(kvctl::stop(running).await?.code() == Some(143));
+
+    let endpoints = cluster.endpoints();
+    let election = async {
+        let at = Timestamp(planned(Path::new(&slow)).await?["at"].as_u64().context("a timestamp")?);
+        client.put("k9/499", "later").await?;
+        let mut admin = cluster.admin().await?;
+        let shard = *admin.shard_ids("default").await?.first().context("a shard")?;
+        let leader = usize::try_from(admin.leader(shard).await?)?;
+        cluster.node_mut(leader).kill().await?;
+        client.put("k9/498", "later").await?;
+        cluster.restart(leader).await?;
+        anyhow::Ok(at)
+    };
+    // At this rate, the backup takes longer than its first pin lasts.
+    let (made, at) = tokio::try_join!(create(&endpoints, &slow, &["--rate", "64KiB"]), election)?;
+    assert_eq!(digest(&made, "default")?, digest(&original, "default")?);
+    wait::until("the snapshot to expire", Duration::from_secs(100), || async {
+        client.put("k0/0", "later").await?;
+        let error = client.keyspace("default").as_of(at).get("k0/0").await.err().context("it is still readable")?;
+        ensure!(error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE"), "{error}");
+        Ok(())
+    })
+    .await?;
+
+    other_client.put("k9/498", "later").await?;
+    let resumed = create(&other.endpoints(), &stopped, &["--resume"]).await?;
+    assert_eq!(digest(&resumed, "default")?, digest(&original, "default")?);
+    other.finish().await?;
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,9 +26,10 @@ use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
 use crate::pipeline::CopiedPart;
 use crate::plan::{Plan, PlannedKeyspace, Range, id, position, to_text};
 use crate::progress::Progress;
-use crate::snapshot::{keep_pinned, pin_snapshot};
 use crate::target::Target;
 use crate::users::Users;
+
+pub use crate::snapshot::SnapshotPins;
 
 /// The options of [`create`].
 #[derive(Clone, Debug, Default)]
@@ -55,20 +56,46 @@ pub fn create<'a>(
     options: &'a Options,
     progress: &'a Progress,
 ) -> LocalBoxFuture<'a, Result<Manifest>> {
-    // Boxing compiles the future once, in this crate, instead of in every caller.
-    Box::pin(run(client, target, options, progress))
+    Box::pin(async move { create_with_pins(client, target, options, progress, &mut SnapshotPins::default()).await })
 }
 
-async fn run(client: &Client, target: &Target, options: &Options, progress: &Progress) -> Result<Manifest> {
+/// Like [`create`], but leaves the snapshot's pins in `pins` if the backup can be resumed after it has failed or its future
+/// was dropped.
+///
+/// # Errors
+/// If the cluster or the target fails. The backup can then be resumed.
+pub fn create_with_pins<'a>(
+    client: &'a Client,
+    target: &'a Target,
+    options: &'a Options,
+    progress: &'a Progress,
+    pins: &'a mut SnapshotPins,
+) -> LocalBoxFuture<'a, Result<Manifest>> {
+    // Boxing compiles the future once, in this crate, instead of in every caller.
+    Box::pin(run(client, target, options, progress, pins))
+}
+
+async fn run(
+    client: &Client,
+    target: &Target,
+    options: &Options,
+    progress: &Progress,
+    pins: &mut SnapshotPins,
+) -> Result<Manifest> {
     // Users are read first, so that a missing permission fails the backup before anything is copied.
     let users = if options.users { Some(Users::collect(client).await?) } else { None };
     let keys = WriteKeys::create(&client.admin().latest(), None).await?;
     let plan = if options.resume {
-        resumed(client, target, &keys).await?
+        let plan = resumed(client, target, &keys).await?;
+        pins.resume(client, &plan).await?;
+        plan
     } else {
-        begin(client, target, options, &keys, progress.bytes_per_second()).await?
+        begin(client, target, options, &keys, progress.bytes_per_second(), pins).await?
     };
-    let made = make(client, target, &plan, &keys, users, progress).await;
+    let made = make(client, target, &plan, &keys, users, progress, pins).await;
+    if matches!(made, Ok(_) | Err(BackupError::TooSlow(_) | BackupError::Refused { .. })) {
+        pins.clear();
+    }
     // A write of the manifest that reported an error may have finished the backup all the same.
     if made.is_err()
         && options.whole_or_nothing
@@ -87,13 +114,14 @@ async fn make(
     keys: &WriteKeys,
     mut users: Option<Users>,
     progress: &Progress,
+    pins: &mut SnapshotPins,
 ) -> Result<Manifest> {
     if plan.has_users && users.is_none() {
         users = Some(Users::collect(client).await?);
     }
     let (keyspaces, counts) = tokio::select! {
         copied = copy(client, target, plan, keys, progress) => copied?,
-        never = keep_pinned(client, Some(target), plan.clone()) => match never {},
+        never = pins.keep_with_plan(target, plan.clone()) => match never {},
     };
     let base = plan.base.clone().filter(|_| keyspaces.values().any(|keyspace| keyspace.is_incremental));
     let users = match users {
@@ -225,6 +253,7 @@ async fn begin(
     options: &Options,
     keys: &WriteKeys,
     bytes_per_second: Option<u64>,
+    pins: &mut SnapshotPins,
 ) -> Result<Plan> {
     let mut keyspaces = choose(client, options, keys).await?;
     let cluster_id = client.cluster_id().unwrap_or_default().to_owned();
@@ -243,7 +272,7 @@ async fn begin(
             planned.position = Some(to_text(&keys.key_names.encrypt(&watch.position().to_bytes())));
         }
     }
-    let (at, until_ms) = pin_snapshot(client, &keyspaces, bytes_per_second).await?;
+    let (at, until_ms) = pins.take(client, &keyspaces, bytes_per_second).await?;
     let plan = Plan {
         format: FORMAT,
         id: id(now_ms()),
@@ -259,10 +288,13 @@ async fn begin(
     // The write may wait for the store for longer than the snapshot is kept at first.
     let name = file(&plan.id, PLAN);
     let is_written = tokio::select! {
-        written = target.write_new(&name, to_file(&plan)) => written?,
-        never = keep_pinned(client, None, plan.clone()) => match never {},
+        written = target.write_new(&name, to_file(&plan)) => written,
+        never = pins.keep() => match never {},
     };
-    if !is_written {
+    if !matches!(is_written, Ok(true)) {
+        pins.clear();
+    }
+    if !is_written? {
         return Err(BackupError::refused("another backup started in the same millisecond", "try again"));
     }
     Ok(plan)

@@ -21,7 +21,7 @@ pub(crate) struct Plan {
     pub(crate) id: String,
     pub(crate) cluster_id: String,
     pub(crate) at: u64,
-    /// When the pinned snapshot expires, in milliseconds since the Unix epoch.
+    /// The time by which the snapshot has expired if the backup has stopped, in milliseconds since the Unix epoch.
     pub(crate) until_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) base: Option<String>,

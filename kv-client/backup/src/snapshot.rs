@@ -1,8 +1,11 @@
 //! Pins one snapshot across several keyspaces for as long as a backup takes.
 //!
-//! While a snapshot is pinned, writes must preserve the versions that they replace. It is therefore pinned for minutes
-//! at a time and renewed until the backup is finished. Clusters below feature level 8 cannot renew it: there it is
-//! pinned once for the estimated duration of the copy, and a slower backup fails.
+//! While a snapshot is pinned, writes must preserve the versions that they replace, and a pin cannot be released. It is
+//! therefore short, and renewed until the backup is finished. It grows with the backup's age, because its expiry would
+//! waste more work. Clusters below feature level 8 cannot renew it: there it is pinned once for the estimated duration of
+//! the copy, and a slower backup fails.
+//!
+//! Invariant: a renewal waits neither for the target nor for another keyspace.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -10,11 +13,11 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kv_client::latest::admin::GetCatalogRequest;
-use kv_client::{Client, Error, Timestamp};
+use kv_client::{Client, Error, Snapshot, Timestamp};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::SNAPSHOT_MS_MAX;
 use kv_proto::timestamp::now_ms;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{ErrorContext as _, Result};
 use crate::listing::{PLAN, file};
@@ -22,49 +25,140 @@ use crate::manifest::to_file;
 use crate::plan::{Plan, PlannedKeyspace};
 use crate::target::Target;
 
-/// The shortest pin. Larger backups get the time that copying takes at [`BYTES_PER_SECOND`].
-const PIN_MS_MIN: u64 = 2 * 60 * 1000;
-const BYTES_PER_SECOND: u64 = 20 << 20;
+/// The shortest pin. Two thirds of it are left for the retries of a renewal, which is enough for many elections.
+const PIN_MIN: Duration = Duration::from_secs(30);
 
-/// The longest pin where renewal is possible. An interrupted backup must be resumed within this time.
-const PIN_MS_MAX: u64 = 10 * 60 * 1000;
+/// The longest pin, which a stopped backup also gets for its resumption.
+const PIN_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Each renewal costs every shard a log entry.
-const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(20);
+/// A pin lasts for at least 1/N of the snapshot's age.
+const AGE_DIVISOR: u32 = 4;
 
-/// A renewal is attempted after a third of the remaining time, which leaves time for retries.
+/// A pin lasts at least N times as long as the last renewal took, since a renewal blocks the keyspace's writes.
+const LATENCY_FACTOR: u32 = 30;
+
+/// A renewal is due after 1/N of the pin. A failed one is repeated after half of that time.
 const RENEWALS_PER_PIN: u32 = 3;
+
+/// How often the plan's file is updated.
+const PLAN_INTERVAL: Duration = Duration::from_secs(3 * 60);
+
+/// The shortest pin that cannot be renewed. Larger backups get the time that copying takes at [`BYTES_PER_SECOND`].
+const FIXED_PIN_MS_MIN: u64 = 2 * 60 * 1000;
+const BYTES_PER_SECOND: u64 = 20 << 20;
 
 /// The assumed ratio of the data's size to its compressed size on a node's disk.
 const COMPRESSION_RATIO: u64 = 5;
 
-/// Returns how long to pin the snapshot at first.
-fn keep_ms(bytes: u64, bytes_per_second: Option<u64>, can_prolong: bool) -> u64 {
-    let speed = bytes_per_second.map_or(BYTES_PER_SECOND, |limit| limit.clamp(1, BYTES_PER_SECOND));
-    let most = if can_prolong { PIN_MS_MAX } else { SNAPSHOT_MS_MAX };
-    (bytes.saturating_mul(COMPRESSION_RATIO * 1000) / speed).clamp(PIN_MS_MIN, most)
+/// The pins of a backup's snapshot that can be renewed.
+#[derive(Debug, Default)]
+pub struct SnapshotPins(Vec<KeyspacePin>);
+
+#[derive(Debug)]
+struct KeyspacePin {
+    snapshot: Snapshot,
+    renew_at: Instant,
 }
 
-async fn can_prolong(client: &Client) -> Result<bool> {
+impl SnapshotPins {
+    /// Pins a timestamp at which all keyspaces can be read. Returns it and the value of [`Plan::until_ms`].
+    pub(crate) async fn take(
+        &mut self,
+        client: &Client,
+        keyspaces: &[PlannedKeyspace],
+        bytes_per_second: Option<u64>,
+    ) -> Result<(Timestamp, u64)> {
+        if !can_renew(client).await? {
+            let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
+            let keep_ms = fixed_pin_ms(bytes, bytes_per_second);
+            let until_ms = now_ms() + keep_ms;
+            return Ok((pin_all(client, keyspaces, Duration::from_millis(keep_ms)).await?, until_ms));
+        }
+        let renew_at = Instant::now() + PIN_MIN / RENEWALS_PER_PIN;
+        let at = pin_all(client, keyspaces, PIN_MIN).await?;
+        *self = Self::of(client, keyspaces, at, renew_at);
+        Ok((at, latest_expiry_ms()))
+    }
+
+    /// Takes over the pins of an unfinished backup. They may be about to expire, so their renewal is due.
+    pub(crate) async fn resume(&mut self, client: &Client, plan: &Plan) -> Result<()> {
+        if can_renew(client).await? {
+            *self = Self::of(client, &plan.keyspaces, plan.at(), Instant::now());
+        }
+        Ok(())
+    }
+
+    fn of(client: &Client, keyspaces: &[PlannedKeyspace], at: Timestamp, renew_at: Instant) -> Self {
+        let snapshots = keyspaces.iter().map(|planned| client.keyspace(&planned.name).as_of(at));
+        Self(snapshots.map(|snapshot| KeyspacePin { snapshot, renew_at }).collect())
+    }
+
+    /// Keeps renewing the pins. If the snapshot expires nevertheless, the copy's reads report it.
+    pub(crate) async fn keep(&mut self) -> Infallible {
+        let renewals = self.0.iter_mut().map(|KeyspacePin { snapshot, renew_at }| {
+            let age = Duration::from_millis(now_ms().saturating_sub(snapshot.timestamp().millis()));
+            keep_renewing(renew_at, age, move |keep| renew(snapshot.clone(), keep))
+        });
+        join_all(renewals).await;
+        pending().await
+    }
+
+    /// Like [`SnapshotPins::keep`], and also updates the expiry in the plan's file.
+    pub(crate) async fn keep_with_plan(&mut self, target: &Target, mut plan: Plan) -> Infallible {
+        let is_renewed = !self.0.is_empty();
+        let update_plan = async {
+            loop {
+                // Only a resumption and pruning read the stored expiry, so a failed write is ignored.
+                if plan.until_ms < now_ms() + millis(PIN_MAX + PLAN_INTERVAL) {
+                    plan.until_ms = latest_expiry_ms();
+                    let _ = target.write(&file(&plan.id, PLAN), to_file(&plan)).await;
+                }
+                sleep(PLAN_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            never = self.keep() => never,
+            never = update_plan, if is_renewed => never,
+        }
+    }
+
+    /// Leaves the pins to expire, for a backup that is finished or cannot be resumed.
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Keeps the snapshot of a stopped backup for ten minutes, so that the backup can be resumed. If the cluster cannot
+    /// be reached, the pins expire as before.
+    pub async fn keep_for_resumption(&self) {
+        join_all(self.0.iter().map(|pin| renew(pin.snapshot.clone(), PIN_MAX))).await;
+    }
+}
+
+/// Returns how long to pin a snapshot that cannot be renewed.
+fn fixed_pin_ms(bytes: u64, bytes_per_second: Option<u64>) -> u64 {
+    let speed = bytes_per_second.map_or(BYTES_PER_SECOND, |limit| limit.clamp(1, BYTES_PER_SECOND));
+    (bytes.saturating_mul(COMPRESSION_RATIO * 1000) / speed).clamp(FIXED_PIN_MS_MIN, SNAPSHOT_MS_MAX)
+}
+
+/// Returns a time that no pin outlasts until the plan's file is updated, which may skip one interval.
+fn latest_expiry_ms() -> u64 {
+    now_ms() + millis(PIN_MAX + 2 * PLAN_INTERVAL)
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_secs() * 1000
+}
+
+async fn can_renew(client: &Client) -> Result<bool> {
     let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
     Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.is_some_and(|known| known.feature_level >= SCHEDULES))
 }
 
-/// Pins a timestamp at which all keyspaces can be read. Returns it and its expiry in milliseconds since the Unix epoch.
-pub(crate) async fn pin_snapshot(
-    client: &Client,
-    keyspaces: &[PlannedKeyspace],
-    bytes_per_second: Option<u64>,
-) -> Result<(Timestamp, u64)> {
-    let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
-    let keep_ms = keep_ms(bytes, bytes_per_second, can_prolong(client).await?);
-    let until_ms = now_ms() + keep_ms;
+async fn pin_all(client: &Client, keyspaces: &[PlannedKeyspace], keep: Duration) -> Result<Timestamp> {
     // In sequence, the first pin could expire before the last one is taken on slow disks.
-    let pins = keyspaces.iter().map(|planned| pin_keyspace(client, &planned.name, Duration::from_millis(keep_ms)));
-    let pins: Vec<_> = pins.collect();
+    let pins: Vec<_> = keyspaces.iter().map(|planned| pin_keyspace(client, &planned.name, keep)).collect();
     // A keyspace that is pinned at one timestamp can also be read at every later one.
-    let at = try_join_all(pins).await?.into_iter().max().unwrap_or_default();
-    Ok((at, until_ms))
+    Ok(try_join_all(pins).await?.into_iter().max().unwrap_or_default())
 }
 
 async fn pin_keyspace(client: &Client, name: &str, keep: Duration) -> Result<Timestamp> {
@@ -72,48 +166,86 @@ async fn pin_keyspace(client: &Client, name: &str, keep: Duration) -> Result<Tim
     Ok(snapshot.doing(|| format!("take a snapshot of keyspace {name}"))?.timestamp())
 }
 
-/// Keeps renewing a plan's snapshot, where that is possible. `target` is where the plan's file is updated, once it
-/// exists.
-pub(crate) async fn keep_pinned(client: &Client, target: Option<&Target>, mut plan: Plan) -> Infallible {
-    // If the catalog cannot be read, try renewing anyway.
-    if !can_prolong(client).await.unwrap_or(true) {
-        return pending().await;
-    }
-    let keep = Duration::from_millis(PIN_MS_MAX);
-    loop {
-        let left = Duration::from_millis(plan.until_ms.saturating_sub(now_ms()));
-        sleep((left.min(keep) / RENEWALS_PER_PIN).max(RENEWAL_INTERVAL_MIN)).await;
-        let until_ms = now_ms() + PIN_MS_MAX;
-        let prolong = plan
-            .keyspaces
-            .iter()
-            .map(|planned| client.keyspace(&planned.name).as_of(plan.at()).renew(keep).into_future());
-        // A failed renewal is retried. If the snapshot expires nevertheless, the copy's reads report it.
-        if join_all(prolong).await.iter().all(|kept| kept.is_ok() || is_gone(kept.as_ref().err())) {
-            plan.until_ms = until_ms;
-            // Only a resumed backup reads the stored expiry, so a failed write is ignored.
-            if let Some(target) = target {
-                let _ = target.write(&file(&plan.id, PLAN), to_file(&plan)).await;
-            }
-        }
-    }
+/// Returns whether the pin was renewed, or needs no renewal because its keyspace was deleted.
+async fn renew(snapshot: Snapshot, keep: Duration) -> bool {
+    let is_gone = |error: Error| error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND");
+    snapshot.renew(keep).await.err().is_none_or(is_gone)
 }
 
-/// Returns whether the keyspace was deleted, and so needs no snapshot.
-fn is_gone(error: Option<&Error>) -> bool {
-    error.and_then(Error::service).is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND")
+/// Calls `renew` with the length of each pin. `renew_at` lets a later call continue the schedule.
+async fn keep_renewing<F: Future<Output = bool>>(
+    renew_at: &mut Instant,
+    first_age: Duration,
+    mut renew: impl FnMut(Duration) -> F,
+) -> Infallible {
+    let start = Instant::now();
+    let mut latency = Duration::ZERO;
+    let mut interval = PIN_MIN / RENEWALS_PER_PIN;
+    loop {
+        sleep_until(*renew_at).await;
+        let sent = Instant::now();
+        let age = first_age + (sent - start);
+        let keep = (age / AGE_DIVISOR).max(latency * LATENCY_FACTOR).clamp(PIN_MIN, PIN_MAX);
+        if renew(keep).await {
+            interval = keep / RENEWALS_PER_PIN;
+            *renew_at = sent + interval;
+        } else {
+            *renew_at = Instant::now() + interval / 2;
+        }
+        latency = sent.elapsed();
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use tokio::time::timeout;
+
     use super::*;
 
     #[test]
-    fn a_moment_is_kept_for_as_long_as_copying_takes_or_prolonged() {
-        let minutes = |bytes, limit, can_prolong| keep_ms(bytes, limit, can_prolong) / 60_000;
-        assert_eq!((minutes(0, None, true), minutes(0, None, false)), (2, 2));
-        assert_eq!((minutes(1 << 30, None, true), minutes(4 << 30, None, false)), (4, 17));
-        assert_eq!((minutes(1 << 40, None, true), minutes(1 << 40, None, false)), (10, 60));
-        assert_eq!(minutes(1 << 20, Some(10_000), false), 8);
+    fn a_pin_that_cannot_be_renewed_lasts_as_long_as_copying_takes() {
+        let minutes = |bytes, limit| fixed_pin_ms(bytes, limit) / 60_000;
+        assert_eq!([0, 4 << 30, 1 << 40].map(|bytes| minutes(bytes, None)), [2, 17, 60]);
+        assert_eq!(minutes(1 << 20, Some(10_000)), 8);
+    }
+
+    /// Renews a pin during a backup of `seconds`, and asserts that it never expires. Each attempt takes `latency_ms`, and
+    /// fails if it ends in a second of `outage`. Returns the seconds for which the pin outlasts the backup.
+    async fn seconds_left(seconds: u64, latency_ms: u64, outage: std::ops::Range<u64>) -> u64 {
+        let start = Instant::now();
+        let (expiry, outage) = (&Cell::new(start + PIN_MIN), &outage);
+        let renew = |keep: Duration| async move {
+            sleep(Duration::from_millis(latency_ms)).await;
+            assert!(Instant::now() < expiry.get(), "the pin expired within {:?}", start.elapsed());
+            let is_renewed = !outage.contains(&start.elapsed().as_secs());
+            if is_renewed {
+                expiry.set(expiry.get().max(Instant::now() + keep));
+            }
+            is_renewed
+        };
+        let mut renew_at = start + PIN_MIN / RENEWALS_PER_PIN;
+        timeout(Duration::from_secs(seconds), keep_renewing(&mut renew_at, Duration::ZERO, renew)).await.unwrap_err();
+        (expiry.get() - Instant::now()).as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pin_outlasts_its_backup_by_half_a_minute_or_a_quarter_of_the_duration() {
+        for (seconds, left_max) in [(1, 30), (95, 30), (600, 150), (36_000, 600)] {
+            let left = seconds_left(seconds, 10, 0..0).await;
+            assert!((left_max / 2..=left_max).contains(&left), "{left} s after a backup of {seconds} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pin_survives_outages_and_slow_renewals() {
+        for first in 0..60 {
+            for latency_ms in [10, 2000, 5000] {
+                assert!(seconds_left(120, latency_ms, first..first + 10).await > 0);
+            }
+        }
+        assert!(seconds_left(4000, 10, 3000..3280).await > 0, "an old backup has more time");
+        assert!(seconds_left(60, 9000, 0..0).await > PIN_MIN.as_secs(), "slow renewals are rare");
     }
 }

@@ -35,14 +35,14 @@ impl Context {
         let work = Box::pin(self.command(command));
         let work = async { if waits_for_disks { waiting_for_disk_space(report, work).await } else { work.await } };
         let work = self.traced(async { if is_maintenance { as_maintenance(work).await } else { work.await } });
-        // These commands handle signals themselves: bench cleans up, watch prints its position, and locks and consumer
-        // parts are released.
+        // These commands handle signals themselves: bench cleans up, watch prints its position, a backup keeps its
+        // snapshot, and locks and consumer parts are released.
         let handles_signals = matches!(
             command,
             Command::Bench(_)
                 | Command::Watch(_)
                 | Command::Lease(_)
-                | Command::Backup(BackupCommand::Archive(_))
+                | Command::Backup(BackupCommand::Archive(_) | BackupCommand::Create(_))
                 | Command::Mirror(_)
                 | Command::Replicate(ReplicateCommand::Run(_))
                 | Command::Consumer(ConsumerCommand::Read(_))

@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
-use kv_backup::create::{self, create};
+use futures::FutureExt as _;
+use kv_backup::create::{self, SnapshotPins, create_with_pins};
 use kv_backup::error::BackupError;
 use kv_backup::key_counts::KeyCounts;
 use kv_backup::listing::{Listed, elsewhere, restorable};
@@ -125,17 +126,32 @@ impl Context {
         }
     }
 
+    /// Handles signals itself, because a backup that is stopped or has failed needs a longer pin to be resumed.
     async fn create_backup(&self, args: &CreateArgs) -> Result<Exit, Failure> {
+        let (progress, mut pins) = (Progress::new(args.rate), SnapshotPins::default());
+        let done = self.unless_stopped(self.create_and_show(args, &progress, &mut pins)).await;
+        if done.is_err() {
+            // A second signal ends the wait.
+            let _ = self.unless_stopped(pins.keep_for_resumption().map(Ok)).await;
+        }
+        done
+    }
+
+    async fn create_and_show(
+        &self,
+        args: &CreateArgs,
+        progress: &Progress,
+        pins: &mut SnapshotPins,
+    ) -> Result<Exit, Failure> {
         let target = self.open_target(&args.target, true)?;
-        let progress = Progress::new(args.rate);
         let keyspaces = self.chosen(&args.only)?;
         let is_incremental = args.incremental;
         let resume = args.resume;
         let users = args.users;
         let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
         self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
-        let made = self.with_progress(&progress, "copied", create(&self.client, &target, &options, &progress)).await;
-        let manifest = made.map_err(|error| {
+        let creation = create_with_pins(&self.client, &target, &options, progress, pins);
+        let manifest = self.with_progress(progress, "copied", creation).await.map_err(|error| {
             let is_resumable = matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. });
             let failure = failed(error);
             if is_resumable && !progress.is_new() { failure.advise(RESUME_HINT) } else { failure }

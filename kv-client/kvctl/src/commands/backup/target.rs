@@ -62,7 +62,9 @@ pub(crate) fn failed(error: BackupError) -> Failure {
         BackupError::Target(why) => Failure::usage(why),
         BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
         BackupError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
-        BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text)
-            .advise("increase the keyspace's retention, or back up fewer keyspaces at a time, without --rate"),
+        BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text).advise(
+            "create a new backup, without --resume; if its snapshot expires too, increase the keyspace's retention, or \
+             back up fewer keyspaces at a time, without --rate",
+        ),
     }
 }
