@@ -89,6 +89,36 @@ impl From<Exit> for ExitCode {
 /// The reason of a failure that is not printed.
 const CLOSED_PIPE: &str = "CLOSED_PIPE";
 
+/// Why no node served a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Unserved {
+    /// No connection could be made.
+    Unreachable,
+    /// The server is no kv node.
+    NotANode,
+    /// The server does not know the RPC.
+    OlderBuild,
+}
+
+impl Unserved {
+    fn of(error: &ServiceError) -> Option<Self> {
+        let ServiceError::Foreign { code, message } = error else { return None };
+        if *code == Code::Unimplemented {
+            // gRPC servers report an unknown RPC without a message.
+            return Some(if message.is_empty() { Self::OlderBuild } else { Self::NotANode });
+        }
+        (*code == Code::Unavailable).then_some(Self::Unreachable)
+    }
+
+    fn hint(self) -> &'static str {
+        match self {
+            Self::Unreachable => "check that the nodes are running and that --endpoints or KV_ENDPOINTS names them",
+            Self::NotANode => "no kv node serves gRPC at that address: check --endpoints (the HTTP port is different)",
+            Self::OlderBuild => "the server is an older build or not a kv node: upgrade it, or check --endpoints",
+        }
+    }
+}
+
 /// The error of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
@@ -104,6 +134,8 @@ pub(crate) struct Failure {
     outcome: Option<Outcome>,
     /// The hint for the user; empty if there is none.
     advice: String,
+    /// The cause that the hint is about, if no node served the call.
+    unserved: Option<Unserved>,
     /// Additional fields of the JSON error.
     details: Box<Map<String, Value>>,
 }
@@ -127,6 +159,7 @@ impl Failure {
             reason: reason.into(),
             outcome: None,
             advice: String::new(),
+            unserved: None,
             details: Box::default(),
         }
     }
@@ -212,9 +245,9 @@ impl Failure {
         match outcome {
             Outcome::Unknown => {
                 self.exit = Exit::Unknown;
-                if !self.is_unserved() {
-                    "check before retrying: the write may already be applied, or may be applied shortly"
-                        .clone_into(&mut self.advice);
+                if !self.is_unimplemented() {
+                    return self
+                        .advise("check before retrying: the write may already be applied, or may be applied shortly");
                 }
             }
             Outcome::NotApplied if self.exit == Exit::Unknown => self.exit = Exit::Unavailable,
@@ -226,17 +259,21 @@ impl Failure {
     pub(crate) fn service(error: &ServiceError) -> Self {
         let exit = exit_of(error);
         let reason = if error.reason().is_empty() { "FOREIGN" } else { error.reason() };
-        Self::new(exit, reason, message_of(error)).advise(advice_of(error))
+        Self::new(exit, reason, message_of(error)).advise_on(error)
+    }
+
+    fn advise_on(self, error: &ServiceError) -> Self {
+        Self { unserved: Unserved::of(error), ..self.advise(advice_of(error)) }
     }
 
     /// Returns whether the server does not implement the RPC.
-    fn is_unserved(&self) -> bool {
-        [NOT_A_NODE_HINT, OLDER_BUILD_HINT].contains(&&*self.advice)
+    fn is_unimplemented(&self) -> bool {
+        matches!(self.unserved, Some(Unserved::NotANode | Unserved::OlderBuild))
     }
 
     /// Explains a call that a node of an earlier release lacks: `what`, in the plural, need this feature level.
     pub(crate) fn needing_level(self, what: &str, level: u32) -> Self {
-        if self.advice != OLDER_BUILD_HINT {
+        if self.unserved != Some(Unserved::OlderBuild) {
             return self;
         }
         Self::no("REFUSED", upgrade_needed(what, level)).doing(self.doing)
@@ -261,9 +298,8 @@ impl Failure {
     }
 
     /// Sets the hint.
-    pub(crate) fn advise(mut self, advice: impl Into<String>) -> Self {
-        self.advice = advice.into();
-        self
+    pub(crate) fn advise(self, advice: impl Into<String>) -> Self {
+        Self { advice: advice.into(), unserved: None, ..self }
     }
 
     /// Sets the hint unless there already is one.
@@ -278,7 +314,8 @@ impl Failure {
 
     /// Suggests `scripts/cluster up` if that script started the unreachable endpoints.
     pub(crate) fn near(self, endpoints: &[String]) -> Self {
-        if self.advice == UNREACHABLE_HINT && endpoints.iter().any(|endpoint| local::script_node(endpoint).is_some()) {
+        let is_of_script = |endpoint: &String| local::script_node(endpoint).is_some();
+        if self.unserved == Some(Unserved::Unreachable) && endpoints.iter().any(is_of_script) {
             return self.advise("scripts/cluster started these nodes: scripts/cluster up starts them again");
         }
         self
@@ -291,7 +328,7 @@ impl Failure {
             Some(Outcome::Unknown) => {
                 lines.push("  the outcome is UNKNOWN: the write may or may not be applied".into())
             }
-            Some(Outcome::NotApplied) if self.exit == Exit::Unavailable || self.is_unserved() => {
+            Some(Outcome::NotApplied) if self.exit == Exit::Unavailable || self.is_unimplemented() => {
                 lines.push("  nothing was applied".into())
             }
             Some(Outcome::NotApplied) | None => {}
@@ -382,11 +419,11 @@ fn client_failure(error: &kv_client::Error) -> Failure {
         kv_client::Error::Service { .. } | kv_client::Error::Usage { .. } => error.to_string(),
     });
     match error.service() {
-        Some(service) => failure.advise(advice_of(&service.latest().error)),
+        Some(service) => failure.advise_on(&service.latest().error),
         // kv-net reports a certificate that it cannot verify only in the text of the connection error.
         None if failure.message.contains("it is not trusted") => failure.advise(UNTRUSTED_HINT),
         None if is_slow(error) => failure.advise(SLOW_HINT),
-        None => failure.advise(UNREACHABLE_HINT),
+        None => Failure { unserved: Some(Unserved::Unreachable), ..failure.advise(Unserved::Unreachable.hint()) },
     }
 }
 
@@ -422,7 +459,7 @@ fn message_of(error: &ServiceError) -> String {
     {
         return "the server does not speak gRPC".to_owned();
     }
-    if is_unknown_call(error) {
+    if Unserved::of(error) == Some(Unserved::OlderBuild) {
         return "the server does not implement this call".to_owned();
     }
     error.to_string()
@@ -433,19 +470,8 @@ const OPERATION_CHARS_MAX: usize = 80;
 
 const SLOW_HINT: &str = "kvctl doctor reports slow or unreachable nodes; --timeout waits longer";
 
-const UNREACHABLE_HINT: &str = "check that the nodes are running and that --endpoints or KV_ENDPOINTS names them";
-
 const UNTRUSTED_HINT: &str =
     "set the CA with KV_TLS_CA or --tls-ca: `kvctl cluster-secret --show FILE` on a node prints its fingerprint";
-
-const NOT_A_NODE_HINT: &str = "no kv node serves gRPC at that address: check --endpoints (the HTTP port is different)";
-
-const OLDER_BUILD_HINT: &str = "the server is an older build or not a kv node: upgrade it, or check --endpoints";
-
-/// Returns whether the RPC is unknown, which gRPC servers report as `UNIMPLEMENTED` without a message.
-fn is_unknown_call(error: &ServiceError) -> bool {
-    matches!(error, ServiceError::Foreign { code: Code::Unimplemented, message } if message.is_empty())
-}
 
 fn exit_of(error: &ServiceError) -> Exit {
     let is_usage = matches!(error.code(), Code::InvalidArgument | Code::Unimplemented);
@@ -504,9 +530,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         }
         ServiceError::PermissionDenied { .. } => "kvctl whoami shows your permissions; kvctl role grant adds more",
         ServiceError::Internal { .. } => "see the node's log for details",
-        ServiceError::Foreign { code, .. } if *code == Code::Unavailable => UNREACHABLE_HINT,
-        ServiceError::Foreign { .. } if is_unknown_call(error) => OLDER_BUILD_HINT,
-        ServiceError::Foreign { code, .. } if *code == Code::Unimplemented => NOT_A_NODE_HINT,
+        ServiceError::Foreign { .. } => Unserved::of(error).map_or("", Unserved::hint),
         ServiceError::Invalid { .. }
         | ServiceError::DeadlineMissing
         | ServiceError::AlreadyExists { .. }
@@ -514,8 +538,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         | ServiceError::SessionStale { .. }
         | ServiceError::Yielded { .. }
         | ServiceError::Refused { .. }
-        | ServiceError::KeyspaceClosed { .. }
-        | ServiceError::Foreign { .. } => "",
+        | ServiceError::KeyspaceClosed { .. } => "",
     }
 }
 
@@ -604,9 +627,9 @@ error: put a failed: no response within 3s from a:1 and b:1
   nothing was applied
   hint: kvctl doctor reports slow or unreachable nodes; --timeout waits longer";
         assert_eq!(shown(Some(late.into())), expected);
-        assert!(!shown(None).contains(UNREACHABLE_HINT), "a transaction that others kept from its end");
+        assert!(!shown(None).contains(Unserved::Unreachable.hint()), "a transaction that others kept from its end");
         let dead = ConnectionError::Unreachable { address: "a:1".into(), why: "connection refused".into() };
-        assert!(shown(Some(dead.into())).ends_with(UNREACHABLE_HINT));
+        assert!(shown(Some(dead.into())).ends_with(Unserved::Unreachable.hint()));
     }
 
     #[test]
