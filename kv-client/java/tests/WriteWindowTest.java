@@ -21,6 +21,22 @@ final class WriteWindowTest {
                 .build();
     }
 
+    private static Kv.PipelineReply.Builder missing() {
+        return Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance());
+    }
+
+    /** Makes the node send a window of one call. Returns the unanswered get that fills it. */
+    private static CompletableFuture<?> fillWindow(Puppet node, KvClient kv) throws InterruptedException {
+        node.callsMax.set(1);
+        var first = kv.async().get("a");
+        node.calls.take();
+        var second = kv.async().get("b");
+        node.calls.take();
+        node.reply(missing());
+        assertEquals(Optional.empty(), first.join());
+        return second;
+    }
+
     @Test
     void aFullWindowRefusesWritesUntilItIsLiftedOrExpires() {
         AtomicLong now = new AtomicLong();
@@ -45,24 +61,17 @@ final class WriteWindowTest {
 
     @Test
     void aWriteBehindAnUnansweredCallIsRetriedUntilTheWindowIsLifted() throws InterruptedException {
-        var missing = Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance());
         try (Puppet node = new Puppet();
                 KvClient kv = Fake.patient(node.address()).build()) {
-            node.callsMax.set(1);
-            var first = kv.async().get("a");
-            node.calls.take();
-            var second = kv.async().get("b");
-            node.calls.take();
-            node.reply(missing);
-            assertEquals(Optional.empty(), first.join());
+            var second = fillWindow(node, kv);
 
             CompletableFuture<Long> put = kv.async().put("d", "1");
             var third = kv.async().get("c");
             assertTrue(node.calls.take().hasGet(), "the write was sent into a full window");
 
             node.callsMax.set(0);
-            node.reply(missing);
-            node.reply(missing);
+            node.reply(missing());
+            node.reply(missing());
             assertTrue(node.calls.take().hasPut());
             node.reply(Kv.PipelineReply.newBuilder()
                     .setPut(Kv.PutResponse.newBuilder().setCommitTimestamp(7)));
@@ -76,13 +85,7 @@ final class WriteWindowTest {
     void aFullWindowDoesNotHoldBackRenewalsAndReleases() throws InterruptedException {
         try (Puppet node = new Puppet();
                 KvClient kv = Fake.patient(node.address()).build()) {
-            node.callsMax.set(1);
-            var first = kv.async().get("a");
-            node.calls.take();
-            var second = kv.async().get("b");
-            node.calls.take();
-            node.reply(Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance()));
-            first.join();
+            var second = fillWindow(node, kv);
 
             Bytes key = Bytes.of("k");
             Expiry leased = Expiry.leased(Duration.ofSeconds(1));
