@@ -95,7 +95,7 @@ const (
 	ErrInternal            Reason = fault.Internal
 )
 
-// errCrossShard is of a read of keys that a split has parted, which is planned anew.
+// errCrossShard is of a read of keys that a split has parted, which is planned again.
 const errCrossShard Reason = fault.CrossShard
 
 func failed(failure *execute.Failure) error {

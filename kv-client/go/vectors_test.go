@@ -84,7 +84,7 @@ func TestKeysHaveTheSlotsAndEncodingsOfTheVectors(t *testing.T) {
 }
 
 func TestFailuresAreReadAsInTheVectors(t *testing.T) {
-	retries := []string{"never", "here", "anew", "elsewhere", "refresh"}
+	retries := []string{"never", "here", "new_sequence", "elsewhere", "refresh"}
 	for i, c := range vectors[struct {
 		Failure                hexadecimal
 		Reason, Outcome, Retry string

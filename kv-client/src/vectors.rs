@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_proto::errors::{Outcome, REASONS, ServiceError};
+use kv_proto::errors::{Outcome, REASONS, Retry, ServiceError};
 use kv_proto::glob::Glob;
 use kv_proto::ids::{KeyspaceId, ShardId};
 use kv_proto::key_range::KeyRange;
@@ -50,6 +50,11 @@ fn hex(bytes: &[u8]) -> String {
 
 fn word(variant: impl std::fmt::Debug) -> String {
     format!("{variant:?}").to_lowercase()
+}
+
+/// The released variant cannot be renamed, because programs may import it.
+fn retry_word(retry: Retry) -> String {
+    if retry == Retry::Anew { "new_sequence".to_owned() } else { word(retry) }
 }
 
 /// `google.rpc.ErrorInfo`, with its metadata in the same order each time.
@@ -136,7 +141,7 @@ fn errors() {
             "failure": hex(&failure.encode_to_vec()),
             "reason": error.reason(),
             "outcome": error.outcome().to_string(),
-            "retry": word(error.retry()),
+            "retry": retry_word(error.retry()),
             "retry_after_ms": error.retry_after().map(|wait| wait.as_millis()),
         })
     };
@@ -245,7 +250,7 @@ fn circuit() {
         Some([(failed, "fail"), (*now - 2, "ask"), (*now, "ask")])
     });
     let probed = [(0, "ask"), (0, "fail"), (1, "ask"), (11, "ask"), (900, "ask"), (901, "succeed"), (901, "ask")];
-    let anew = [(0, "fail"), (11, "ask"), (11, "fail"), (32, "ask"), (32, "succeed"), (40, "fail"), (51, "ask")];
+    let reopened = [(0, "fail"), (11, "ask"), (11, "fail"), (32, "ask"), (32, "succeed"), (40, "fail"), (51, "ask")];
     let case = |steps: Vec<(u64, &str)>| {
         let mut circuit = Circuit::new();
         let start = Instant::now();
@@ -267,7 +272,7 @@ fn circuit() {
         };
         json!({"steps": steps.into_iter().map(step).collect::<Vec<_>>()})
     };
-    keep("circuit", [probed.to_vec(), anew.to_vec(), doubling.flatten().collect()].map(case));
+    keep("circuit", [probed.to_vec(), reopened.to_vec(), doubling.flatten().collect()].map(case));
 }
 
 #[test]

@@ -17,8 +17,8 @@ import {
 import { BadRequest, ErrorInfo, RetryInfo } from "./generated/google/rpc/details.js";
 import * as pb from "./generated/kv/v1/kv.js";
 
-/** Where sending a request again may help; `anew` is at the same node, as another write. */
-export type Retry = "never" | "here" | "anew" | "elsewhere" | "refresh";
+/** Where sending a request again may help; `new_sequence` is at the same node, as another write. */
+export type Retry = "never" | "here" | "new_sequence" | "elsewhere" | "refresh";
 
 const FINAL = [
     "ALREADY_EXISTS",
@@ -45,7 +45,7 @@ const RETRIES = new Map<string, Retry>([
     ["CLOCK_AHEAD", "here"],
     ["LOCKED", "here"],
     ["OVERLOADED", "here"],
-    ["YIELDED", "anew"],
+    ["YIELDED", "new_sequence"],
     ["DEADLINE_EXCEEDED", "elsewhere"],
     ["INTERNAL", "elsewhere"],
     ["NOT_LEADER", "elsewhere"],

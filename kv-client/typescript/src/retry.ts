@@ -21,7 +21,7 @@ const REDIRECTS_FREE = 2;
 /** A node whose disk fails says so and ends, and another takes over. What goes on failing is a fault of the product. */
 const INTERNAL_TRIES = 4;
 
-/** Every so many failures in a row, all routes are fetched anew instead of asking the next replica. */
+/** Every so many failures in a row, all routes are fetched again instead of asking the next replica. */
 const REFRESH_EVERY = 4;
 
 export interface Attempt {
@@ -74,7 +74,7 @@ function onAnswer(error: ErrorResponse, attempt: Attempt): Again | undefined {
         case "never":
             return undefined;
         case "here":
-        case "anew":
+        case "new_sequence":
             return backoff("same", leastMs, attempt);
         case "elsewhere":
             return backoff(elsewhere(attempt), leastMs, attempt);

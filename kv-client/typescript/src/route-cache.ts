@@ -36,7 +36,7 @@ export class RouteCache {
         this.#keyspace = keyspace;
     }
 
-    /** Fetches anew, or joins a fetch under way. */
+    /** Fetches again, or joins a fetch under way. */
     async refresh(until: number, signal: AbortSignal | undefined): Promise<Routes | Failure> {
         this.#fetching ??= this.#fetch().finally(() => {
             this.#fetching = undefined;

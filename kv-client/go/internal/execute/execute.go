@@ -229,7 +229,7 @@ func (r *request) recover(ctx context.Context, f *fault.Fault, asked choice) *Fa
 	r.troubles.note(address, f)
 	r.Logger().DebugContext(ctx, "kv: an attempt failed",
 		"operation", r.operation(), "keyspace", r.Name, "attempt", r.attempts, "node", address, "error", f.Message)
-	if f.Retry == fault.Anew {
+	if f.Retry == fault.NewSequence {
 		// Nothing that was sent under its number will ever be applied: it begins again under another one.
 		r.finishWrite()
 		r.mayBeApplied, r.header.Began = false, f.Began

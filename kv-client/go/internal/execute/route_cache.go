@@ -38,7 +38,7 @@ func (s *Scope) known(ctx context.Context, deadline time.Time) (*routes.Routes, 
 	return s.refresh(ctx, deadline)
 }
 
-// refresh fetches them anew, or joins a fetch that is under way.
+// refresh fetches them again, or joins a fetch that is under way.
 func (s *Scope) refresh(ctx context.Context, deadline time.Time) (*routes.Routes, *fault.Fault) {
 	// No node is asked before there are routes, so every first request passes here.
 	if f := s.Pool.AwaitToken(ctx, deadline); f != nil {

@@ -34,7 +34,7 @@ type Stream struct {
 
 // Failure returns why no node can continue the watch, or nil if one may. Call it after Responses is closed.
 func (s *Stream) Failure() *Failure {
-	// If what proved who this client is has expired, it is proved anew.
+	// If what proved who this client is has expired, it is proved again.
 	if isFinal(s.ended) && s.ended.Reason != fault.Unauthenticated {
 		return new(course).failed(s.ended)
 	}

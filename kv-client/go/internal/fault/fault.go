@@ -38,7 +38,7 @@ type Retry int
 const (
 	Never Retry = iota
 	Here
-	Anew
+	NewSequence
 	Elsewhere
 	Refresh
 )
@@ -73,7 +73,7 @@ var retries = map[string]Retry{
 
 	"LOCKED": Here, "CLOCK_AHEAD": Here, Overloaded: Here,
 
-	"YIELDED": Anew,
+	"YIELDED": NewSequence,
 
 	DeadlineExceeded: Elsewhere, NotLeader: Elsewhere, NoLeader: Elsewhere, OutcomeUnknown: Elsewhere, "READ_ONLY": Elsewhere,
 	NotReady: Elsewhere, Internal: Elsewhere,

@@ -95,7 +95,7 @@ func onAnswer(f *fault.Fault, attempt Attempt) Decision {
 		return backoff(Follow, 0, attempt)
 	case f.Retry == fault.Never, f.Reason == fault.Internal && attempt.Number > internalTries:
 		return Decision{Step: Fail}
-	case f.Retry == fault.Here, f.Retry == fault.Anew:
+	case f.Retry == fault.Here, f.Retry == fault.NewSequence:
 		return backoff(Same, f.RetryAfter, attempt)
 	case f.Retry == fault.Elsewhere:
 		return backoff(elsewhere(attempt), f.RetryAfter, attempt)

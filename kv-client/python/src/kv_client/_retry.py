@@ -21,7 +21,7 @@ REDIRECTS_FREE = 2
 INTERNAL_TRIES = 4
 """A node whose disk fails says so and ends, and another takes over. What goes on failing is a fault of the product."""
 REFRESH_EVERY = 4
-"""Every so many failures all routes are fetched anew, instead of asking the next replica."""
+"""Every so many failures all routes are fetched again, instead of asking the next replica."""
 
 
 class Step(Enum):

@@ -38,7 +38,7 @@ class RouteCache:
         self._node_timeout = NODE_SECONDS
 
     async def refresh(self, wait: Wait, until: float) -> Routes | Failure:
-        """Fetches anew, or joins a fetch that is under way."""
+        """Fetches again, or joins a fetch that is under way."""
         if failure := await self._core.await_token(wait, until):
             return failure
         with self._lock:

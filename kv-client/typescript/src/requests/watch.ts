@@ -200,7 +200,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
 
     async #resume(ended: ErrorResponse | undefined): Promise<void> {
         this.#drop();
-        // Where what proved who this client is has expired, it proves it anew.
+        // Where what proved who this client is has expired, it proves it again.
         if (ended && ended.reason !== "UNAUTHENTICATED" && isFinal(ended)) {
             throw ended.toError(UNSENT);
         }
@@ -374,7 +374,7 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
 
 /** Whether no node would go on. */
 function isFinal(error: ErrorResponse): boolean {
-    return (error.retry === "never" || error.retry === "anew") && !isBehind(error);
+    return (error.retry === "never" || error.retry === "new_sequence") && !isBehind(error);
 }
 
 function evidenceError(evidence: ErrorResponse | Silence | undefined, attempts: number): KvError | undefined {

@@ -137,7 +137,7 @@ class _Follower:
                 failure = await link.refused(self._scope.wait, inf, await self._read(feed))
             finally:
                 feed.close()
-            # What proved who this client is may have expired: it is proved anew.
+            # What proved who this client is may have expired: it is proved again.
             if not (_passes(failure) or is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
                 raise failure.error()
             LOGGER.debug("resuming a watch in %s: %s", self._scope.routes.keyspace, failure.message)
@@ -237,7 +237,7 @@ class _Follower:
 
 
 def _passes(failure: Failure) -> bool:
-    return failure.retry not in (Retry.NEVER, Retry.ANEW)
+    return failure.retry not in (Retry.NEVER, Retry.NEW_SEQUENCE)
 
 
 def _event(change: pb.KeyChange) -> Event:

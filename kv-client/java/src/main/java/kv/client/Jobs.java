@@ -116,7 +116,7 @@ final class Jobs {
             return result.join();
         } catch (CompletionException failed) {
             if (failed.getCause() instanceof KvException error) {
-                // Anew, for the caller's stack in the place of the loop's.
+                // A new exception has the stack of the caller instead of that of the loop.
                 throw error.with(error.outcome());
             }
             throw failed;

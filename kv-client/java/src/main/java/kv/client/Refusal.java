@@ -24,7 +24,7 @@ final class Refusal extends Miss {
         NEVER,
         HERE,
         /** At the same node, as another write. */
-        ANEW,
+        NEW_SEQUENCE,
         ELSEWHERE,
         REFRESH
     }
@@ -107,7 +107,7 @@ final class Refusal extends Miss {
     private static @Nullable Again again(String reason) {
         return switch (reason) {
             case "LOCKED", "CLOCK_AHEAD", "OVERLOADED" -> Again.HERE;
-            case "YIELDED" -> Again.ANEW;
+            case "YIELDED" -> Again.NEW_SEQUENCE;
             case "DEADLINE_EXCEEDED",
                     "NOT_LEADER",
                     "NO_LEADER",
@@ -165,7 +165,7 @@ final class Refusal extends Miss {
 
     /** Whether sending the same request again may help. */
     boolean passes() {
-        return again != Again.NEVER && again != Again.ANEW;
+        return again != Again.NEVER && again != Again.NEW_SEQUENCE;
     }
 
     /** One of its fields; empty if it has none of this name. */

@@ -25,7 +25,7 @@ final class Retry {
     /** A node whose disk fails says so and ends, and another takes over. What goes on failing is told. */
     private static final int INTERNAL_TRIES = 4;
 
-    /** Every so many failures all routes are fetched anew. */
+    /** Every so many failures all routes are fetched again. */
     private static final int REFRESH_EVERY = 4;
 
     enum Step {
@@ -83,7 +83,7 @@ final class Retry {
         }
         return switch (refusal.again) {
             case NEVER -> atOnce(Step.FAIL);
-            case HERE, ANEW -> new Decision(Step.SAME, least, window);
+            case HERE, NEW_SEQUENCE -> new Decision(Step.SAME, least, window);
             case ELSEWHERE -> new Decision(elsewhere(attempt), least, window);
             case REFRESH -> isStale && isFree ? atOnce(Step.REFRESH) : new Decision(Step.REFRESH, least, window);
         };

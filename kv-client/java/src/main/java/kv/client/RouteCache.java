@@ -65,7 +65,7 @@ final class RouteCache {
                 }));
     }
 
-    /** Fetches anew, or joins a fetch under way. */
+    /** Fetches again, or joins a fetch under way. */
     CompletableFuture<Routes> refresh(Job job, Deadline deadline) {
         return core.pool.awaitToken(job, deadline).thenCompose(loaded -> {
             if (fetch == null || fetch.isDone()) {

@@ -98,7 +98,7 @@ final class Routes {
         return before != null && before.getValue().range.endsAfter(encoded) ? before.getValue() : null;
     }
 
-    /** Takes over what a node said. Routes that overlap a newer one go; whoever looks into the hole fetches all anew. */
+    /** Adds the routes that a node sent. Older routes that overlap them go, and a lookup in the gap fetches all. */
     void merge(Kv.RouteHint hint) {
         if (hint.hasShard()) {
             merge(hint.getShard());
