@@ -7,12 +7,48 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use super::lease_access::only_renews;
 use super::{audit_keys, changes_keys, key_writes};
 
+/// Returns whether a request renews one lease or lock and does nothing else, as clients do. A batch of many renewals does
+/// not count, because any key can have a lease, and so the batch can copy any amount of data.
+#[must_use]
+pub fn is_single_renewal(request: &Request) -> bool {
+    only_renews(request) && key_writes(request).count() == 1
+}
+
 /// Returns how many values a write may copy. A change of the expiry stores the value again, and a shard that keeps old
-/// versions copies every value that is replaced. Lease renewals never count, because a delay would lose their locks.
+/// versions copies every value that is replaced. A single renewal never counts, because a delay would lose its locks.
 #[must_use]
 pub fn copied_values(request: &Request, keeps_history: bool) -> usize {
-    if keeps_history && changes_keys(request) && !only_renews(request) {
+    if keeps_history && changes_keys(request) && !is_single_renewal(request) {
         return audit_keys(request).len().max(1);
     }
-    key_writes(request).filter(|write| write.value_bytes.is_none() && !write.is_lease()).count()
+    let expiry_changes = || key_writes(request).filter(|write| write.value_bytes.is_none());
+    let renewals = expiry_changes().filter(|write| write.is_lease()).count();
+    expiry_changes().count() - usize::from(renewals == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::v1::expiry::When;
+    use kv_proto::pb::v1::write_operation::Operation;
+    use kv_proto::pb::v1::{BatchWriteRequest, ExpireOperation, Expiry, WriteOperation};
+
+    use super::*;
+
+    fn expire(keys: usize, when: When) -> Request {
+        let operation = |key: usize| {
+            let expire = ExpireOperation { key: key.to_string().into(), expiry: Some(Expiry { when: Some(when) }) };
+            WriteOperation { operation: Some(Operation::Expire(expire)) }
+        };
+        Request::BatchWrite(BatchWriteRequest { operations: (0..keys).map(operation).collect(), ..Default::default() })
+    }
+
+    #[test]
+    fn only_a_single_renewal_is_exempt_from_the_limits_on_copies() {
+        let requests =
+            [expire(1, When::LeaseMs(1000)), expire(50, When::LeaseMs(1000)), expire(1, When::AfterMs(1000))];
+        assert_eq!(requests.each_ref().map(is_single_renewal), [true, false, false]);
+        for keeps_history in [false, true] {
+            assert_eq!(requests.each_ref().map(|request| copied_values(request, keeps_history)), [0, 50, 1]);
+        }
+    }
 }

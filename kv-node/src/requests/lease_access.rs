@@ -301,8 +301,7 @@ fn creates_lease(request: &Request) -> bool {
 }
 
 /// Whether all operations of a request are renewals.
-#[must_use]
-pub fn only_renews(request: &Request) -> bool {
+pub(super) fn only_renews(request: &Request) -> bool {
     let is_renewal = |write: KeyWrite<'_>| write.is_lease() && write.value_bytes.is_none();
     let Request::BatchWrite(batch) = request else { return false };
     batch.operations.iter().all(|operation| KeyWrite::of(operation).is_some_and(is_renewal))

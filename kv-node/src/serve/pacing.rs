@@ -15,8 +15,7 @@ use tokio::time::Instant;
 
 use super::{LocalTarget, Server};
 use crate::requests;
-use crate::requests::copies::copied_values;
-use crate::requests::lease_access::only_renews;
+use crate::requests::copies::{copied_values, is_single_renewal};
 use crate::requests::validate::session_tag;
 
 /// The delay before a client repeats a write that has waited in vain.
@@ -27,7 +26,7 @@ const SMALL_WRITE_BYTES: u64 = 4 << 10;
 
 /// Returns whether a write must pass [`Server::pace`].
 pub(super) fn is_paced(target: &LocalTarget, request: &Request) -> bool {
-    target.replica.is_paced(class(request)) && requests::changes_keys(request) && !only_renews(request)
+    target.replica.is_paced(class(request)) && requests::changes_keys(request) && !is_single_renewal(request)
 }
 
 fn class(request: &Request) -> WriteClass {
