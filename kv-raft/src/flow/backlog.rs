@@ -91,12 +91,22 @@ pub(crate) struct Backlog {
     pub(crate) debt_bytes: u64,
 }
 
+/// The background work that needs the priority of requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    #[default]
+    None,
+    /// Flushes have fallen behind, and the writes that caused it go on. Level 0 still has room.
+    Flushes,
+    /// Compactions are behind. Flushes must not wait for them.
+    All,
+}
+
 /// What a backlog demands of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pressure {
     pub(crate) rates: WriteRates,
-    /// Whether flushes and compactions need the priority of requests.
-    pub(crate) is_urgent: bool,
+    pub(crate) urgency: Urgency,
     /// The bytes that the node may still accept as a follower, whose leaders may follow a faster quorum. `None` is
     /// unlimited.
     pub(crate) append_bytes_max: Option<u64>,
@@ -123,6 +133,10 @@ impl Sawtooth {
         }
     }
 
+    fn is_behind(&self) -> bool {
+        self.level >= self.limits.bulk_from
+    }
+
     /// Returns the rate that is left below `max`, or `None` while the backlog is below `from`.
     fn rate(&self, from: u64, max: u64, now: Instant) -> Option<u64> {
         let cycle = self.last_cycle.max(now.saturating_duration_since(self.cycle_start));
@@ -135,7 +149,8 @@ impl Sawtooth {
 /// Turns successive measurements of the backlog into write rates.
 pub(crate) struct RateController {
     backlogs: [Sawtooth; 3],
-    urgent_until: Instant,
+    flushes_urgent_until: Instant,
+    all_urgent_until: Instant,
 }
 
 impl RateController {
@@ -153,26 +168,43 @@ impl RateController {
             sawtooth(&LEVEL0_FILES, memtable_bytes),
             sawtooth(&DEBT_GIBIBYTES, (1 << 30) / DEBT_AMPLIFICATION),
         ];
-        Self { backlogs, urgent_until: now }
+        Self { backlogs, flushes_urgent_until: now, all_urgent_until: now }
     }
 
     pub(crate) fn update(&mut self, backlog: Backlog, now: Instant) -> Pressure {
         let levels = [backlog.memtables, backlog.level0_files, backlog.debt_bytes >> 30];
         self.backlogs.iter_mut().zip(levels).for_each(|(sawtooth, level)| sawtooth.update(level, now));
+        let urgency = self.update_urgency(now);
         let backlogs = self.backlogs.iter();
         let regular = backlogs.clone().filter_map(|of| of.rate(of.limits.regular_from, of.limits.regular_max, now));
         let regular = regular.min();
         let spare = backlogs.clone().filter_map(|of| of.rate(of.limits.bulk_from, of.limits.bulk_max, now)).min();
         let bulk = spare.map(|spare| spare.max(regular.unwrap_or(0) / BULK_SHARE_DIVISOR));
-        if bulk.is_some() {
-            self.urgent_until = now + URGENT_FOR;
-        }
-        let behind = backlogs.filter(|of| of.level >= of.limits.bulk_from);
+        let behind = backlogs.filter(|of| of.is_behind());
         let at_least_min = |rate: Option<u64>| NonZeroU64::new(rate?.max(RATE_MIN));
         Pressure {
             rates: WriteRates { regular: at_least_min(regular), bulk: at_least_min(bulk) },
-            is_urgent: now < self.urgent_until,
+            urgency,
             append_bytes_max: behind.map(|of| of.limits.refuse_from.saturating_sub(of.level) * of.unit_bytes).min(),
+        }
+    }
+
+    fn update_urgency(&mut self, now: Instant) -> Urgency {
+        let [memtables, level0, debt] = &self.backlogs;
+        // Urgent flushes keep up only because of their priority. Without it, the next one would fall behind again, and
+        // its duration would set a rate far below the node's speed.
+        if memtables.is_behind() || (memtables.level > 0 && now < self.flushes_urgent_until) {
+            self.flushes_urgent_until = now + URGENT_FOR;
+        }
+        if level0.is_behind() || debt.is_behind() {
+            self.all_urgent_until = now + URGENT_FOR;
+        }
+        if now < self.all_urgent_until {
+            Urgency::All
+        } else if now < self.flushes_urgent_until {
+            Urgency::Flushes
+        } else {
+            Urgency::None
         }
     }
 
@@ -246,7 +278,7 @@ mod tests {
         let now = Instant::now();
         let pressure = |backlog| RateController::new(MEMTABLE_BYTES, now).update(backlog, now);
         let early = pressure(files(LEVEL0_FILES.bulk_from));
-        assert!(early.rates.bulk.is_some() && early.rates.regular.is_none() && early.is_urgent);
+        assert!(early.rates.bulk.is_some() && early.rates.regular.is_none() && early.urgency == Urgency::All);
         let memtables = Backlog { memtables: MEMTABLES.refuse_from, ..Backlog::default() };
         let debt = Backlog { debt_bytes: DEBT_GIBIBYTES.refuse_from << 30, ..Backlog::default() };
         for backlog in [files(LEVEL0_FILES.refuse_from), memtables, debt] {
@@ -261,8 +293,24 @@ mod tests {
         let mut controller = RateController::new(MEMTABLE_BYTES, start);
         controller.update(files(30), start);
         assert!(controller.is_busy());
-        assert_eq!(controller.update(files(0), start + STEP), Pressure { is_urgent: true, ..Pressure::default() });
+        assert_eq!(
+            controller.update(files(0), start + STEP),
+            Pressure { urgency: Urgency::All, ..Pressure::default() }
+        );
         assert_eq!(controller.update(files(0), start + URGENT_FOR), Pressure::default());
         assert!(!controller.is_busy());
+    }
+
+    #[test]
+    fn flushes_that_fell_behind_stay_urgent_while_further_flushes_follow() {
+        let start = Instant::now();
+        let mut controller = RateController::new(MEMTABLE_BYTES, start);
+        let mut urgency = |second: u64, memtables| {
+            let backlog = Backlog { memtables, ..files(LEVEL0_FILES.bulk_from - 1) };
+            controller.update(backlog, start + Duration::from_secs(second)).urgency
+        };
+        assert_eq!([urgency(0, 1), urgency(1, 2)], [Urgency::None, Urgency::Flushes]);
+        assert!((2..=60).all(|second| urgency(second, u64::from(second % 5 == 0)) == Urgency::Flushes));
+        assert_eq!([urgency(69, 0), urgency(70, 0), urgency(90, 1)], [Urgency::Flushes, Urgency::None, Urgency::None]);
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant as Deadline, sleep, timeout_at};
 use super::Replica;
 use super::context::Shared;
 use super::quorum::{has_majority, node_of};
-use crate::flow::backlog::{Backlog, Pressure, RateController};
+use crate::flow::backlog::{Backlog, Pressure, RateController, Urgency};
 use crate::flow::queue::{FairQueue, Ticket};
 use crate::flow::{WriteClass, WriteRates};
 use crate::ticks;
@@ -219,7 +219,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         let written = log_bytes + shared.data.copied_bytes() - measured_bytes;
         let may_have_changed = written > 0 || controller.is_busy() || warning.is_active;
         let is_due = may_have_changed && measured_at.elapsed() >= LIGHT_MEASURE_INTERVAL;
-        if !(is_due || written >= MEASURE_BYTES || pressure.is_urgent) {
+        if !(is_due || written >= MEASURE_BYTES || pressure.urgency != Urgency::None) {
             continue;
         }
         let data = shared.data.clone();
@@ -229,7 +229,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         shared.transport.set_write_rates(pressure.rates);
         let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));
         shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
-        shared.data.set_urgent(pressure.is_urgent);
+        shared.data.set_urgent(pressure.urgency != Urgency::None);
         if warning.update(pressure.rates.regular.is_some(), measured_at) {
             log_change(warning.is_active, backlog);
         }
