@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 17;
+pub const NEWEST: u32 = 18;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -97,6 +97,15 @@ pub const BOUNDED_ENTRIES: u32 = 17;
 /// be repeated without limit.
 pub const TRANSIENT_REDIS_REFUSALS: u32 = 17;
 
+/// Nodes store large values in blob files, and Raft snapshots carry the index of their headers.
+pub const BLOB_FILES: u32 = 18;
+
+/// One command may delete many keys of a range.
+pub const RANGE_TOMBSTONES: u32 = 18;
+
+/// Commands may ask replicas to ingest their keys as sorted files.
+pub const INGESTION: u32 = 18;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -116,6 +125,7 @@ const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
+const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST);
 
 impl crate::pb::access::v1::ListTenantsResponse {
     /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release

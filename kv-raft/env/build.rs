@@ -3,7 +3,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     cxx_build::bridge("src/bridge.rs")
-        .files(["src/allocator.cc", "src/directory_sync.cc", "src/file_system.cc", "src/iterator.cc"])
+        .files(["src/allocator.cc", "src/directory_sync.cc", "src/file_system.cc", "src/iterator.cc", "src/tables.cc"])
         .std("c++20")
         .flag("-isystem")
         .flag(&headers)

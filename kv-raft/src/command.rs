@@ -256,6 +256,18 @@ pub enum Operation<'a> {
         /// The expiry of a new key. An existing key keeps its own.
         expiry: Option<Expiry>,
     },
+    /// Deletes the first keys of a range, as many as one log entry may (`state_machine::range_deletion`). Must be the
+    /// only operation. Requires feature level [`kv_proto::levels::RANGE_TOMBSTONES`].
+    DeleteRange {
+        /// The encoded start key, which selects the shard.
+        start: &'a [u8],
+        /// Like the end of a [`KeyRange`]. It may lie beyond the shard.
+        end: &'a [u8],
+    },
+    /// Marks the command's puts as a part of a sorted bulk load, which replicas may ingest as files
+    /// (`data_engine::sorted_run`). It does not change the command's effect. Must be the first operation. Requires
+    /// feature level [`kv_proto::levels::INGESTION`].
+    Ingest,
 }
 
 impl<'a> Operation<'a> {
@@ -268,15 +280,16 @@ impl<'a> Operation<'a> {
             | Self::Expire { key, .. }
             | Self::Collect { key, .. }
             | Self::SetCounter { key, .. }
+            | Self::DeleteRange { start: key, .. }
             | Self::Release { key, .. } => Some(key),
-            Self::Step(_) | Self::Otherwise | Self::PinSnapshot { .. } | Self::Since { .. } => None,
+            Self::Step(_) | Self::Otherwise | Self::PinSnapshot { .. } | Self::Since { .. } | Self::Ingest => None,
         }
     }
 
     /// Returns whether applying the operation must read the current state.
     #[must_use]
     pub fn reads(&self) -> bool {
-        !matches!(self, Self::Put { .. })
+        !matches!(self, Self::Put { .. } | Self::Ingest)
     }
 }
 

@@ -412,7 +412,7 @@ async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()
     let mut campaign = Campaign::new("failpoints");
     seen.iter().for_each(|name| campaign.fault(format!("sleep {name}")));
     // All keys of this cluster lie in one shard, and go on to.
-    let elsewhere = [Provoked::Transact, Provoked::Border, Provoked::Bug, Provoked::Staged];
+    let elsewhere = [Provoked::Transact, Provoked::Border, Provoked::Bug, Provoked::Staged, Provoked::Bulk];
     let missed = table()?.into_iter().filter(|(_, provoked)| !elsewhere.contains(provoked));
     let missed: Vec<String> = missed.map(|(name, _)| name).filter(|name| !seen.contains(name)).collect();
     storm.end(campaign).await?;

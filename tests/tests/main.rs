@@ -12,6 +12,7 @@ mod slow_disks;
 mod slow_links;
 mod bad_input;
 mod balance;
+mod blob_files;
 mod capacity;
 mod catch_up;
 mod clock_steps;

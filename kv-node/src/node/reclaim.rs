@@ -1,6 +1,8 @@
 //! Returns the space of deleted data. Compacts the replicas of tenants that have a space quota, so that deleted keys stop
 //! counting. A read-only node compacts all replicas and shrinks its log, or garbage could keep it full forever.
 //!
+//! Every node also collects the garbage of its blob files.
+//!
 //! Followers compact too: the leader's replica is measured, and any of them may become the leader.
 //!
 //! Not here: which replicas are due (tenants, reclaim); measuring usage (tenants).
@@ -8,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use kv_proto::ids::ShardId;
 use kv_raft::blocking::spawn_blocking;
 use kv_raft::ticks;
@@ -20,6 +23,8 @@ use super::tenants::measure;
 use crate::security::tenants::reclaim::{Candidate, Schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A pass starts no further compaction after this time.
 const PASS_DURATION_MAX: Duration = Duration::from_secs(2);
@@ -61,7 +66,26 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
             }
         }
     };
-    let _: Option<()> = cancel.run_until_cancelled(passes).await;
+    let _: Option<((), ())> = cancel.run_until_cancelled(join(passes, collect_blobs(&shared))).await;
+}
+
+async fn collect_blobs(shared: &Arc<NodeShared>) {
+    loop {
+        ticks::sleep(POLL_INTERVAL).await;
+        let step = |node: &NodeShared| {
+            node.host.context().data().collect_blobs_step(compaction_free_min(node), node.is_read_only())
+        };
+        while shared.host.context().data().may_have_blobs() {
+            match shared.blocking(step).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot collect the garbage of blob files");
+                    ticks::sleep(FAILURE_BACKOFF).await;
+                }
+            }
+        }
+    }
 }
 
 fn candidates(shared: &NodeShared) -> Vec<Candidate> {

@@ -15,7 +15,8 @@ use aws_lc_rs::error::Unspecified;
 
 use crate::keys::{Key, KeyId, StorageKeys};
 
-/// No plaintext file starts like this: the bytes are neither a varint (SST) nor a record header (manifest).
+/// No plaintext file starts like this: the bytes are neither a varint (SST), nor a record header (manifest), nor
+/// the magic number of a blob file.
 const MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xffkv-data\n";
 const FORMAT: u32 = 1;
 
@@ -66,9 +67,8 @@ impl Header {
 
 /// Returns the header of an encrypted file, which a crash may have left incomplete, or `None` for a plaintext file.
 fn header_block(keys: &StorageKeys, path: &Path) -> io::Result<Option<Vec<u8>>> {
-    // A node without keys saves this read for each SST file that it opens. The manifest still reveals a missing key.
-    let is_table = path.extension().is_some_and(|extension| extension == "sst");
-    if !holds_user_data(path) || (is_table && keys.is_empty()) {
+    // A node without keys saves this read for each data file that it opens. The manifest still reveals a missing key.
+    if !holds_user_data(path) || (is_data_file(path) && keys.is_empty()) {
         return Ok(None);
     }
     let file = File::open(path)?;
@@ -81,7 +81,11 @@ fn header_block(keys: &StorageKeys, path: &Path) -> io::Result<Option<Vec<u8>>> 
 
 /// Returns whether a RocksDB file can hold keys or values. The write-ahead log cannot, because it is disabled.
 pub(crate) fn holds_user_data(path: &Path) -> bool {
-    path.as_os_str().as_bytes().ends_with(b".sst") || is_manifest(path)
+    is_data_file(path) || is_manifest(path)
+}
+
+fn is_data_file(path: &Path) -> bool {
+    [&b".sst"[..], b".blob"].into_iter().any(|suffix| path.as_os_str().as_bytes().ends_with(suffix))
 }
 
 pub(crate) fn is_manifest(path: &Path) -> bool {

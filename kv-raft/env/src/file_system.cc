@@ -11,7 +11,6 @@
 #include <cstdlib>
 #include <cstring>
 #include <limits>
-#include <stdexcept>
 
 #include "kv-env/src/bridge.rs.h"
 #include "kv-env/src/directory_sync.h"
@@ -25,12 +24,6 @@ using rocksdb::IODebugContext;
 using rocksdb::IOOptions;
 using rocksdb::IOStatus;
 using rocksdb::Status;
-
-std::string text(Bytes data) { return {reinterpret_cast<const char*>(data.data()), data.size()}; }
-
-void check(const IOStatus& status) {
-  if (!status.ok()) throw std::runtime_error(status.ToString());
-}
 
 // Runs code that calls Rust, and converts its error to a status.
 template <typename Call>
@@ -85,6 +78,15 @@ class LimitedFile final : public rocksdb::FSSequentialFileOwnerWrapper {
 
  private:
   uint64_t remaining_;
+};
+
+// RocksDB advises the kernel not to read ahead in blob files, and does not read ahead itself. But a scan reads each blob
+// file in order, so it would wait for the disk once per value.
+class FileWithReadahead final : public rocksdb::FSRandomAccessFileOwnerWrapper {
+ public:
+  using FSRandomAccessFileOwnerWrapper::FSRandomAccessFileOwnerWrapper;
+
+  void Hint(AccessPattern /*pattern*/) override {}
 };
 
 // Appends from memory that is aligned for direct I/O. The size of a header is a power of two.
@@ -144,6 +146,7 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
       auto cipher = cipher_of_file(*keys_, bytes(path));
       const size_t header_size = cipher->header().size();
       if (header_size > 0) wrap<rocksdb::EncryptedRandomAccessFile>(file, std::move(cipher), header_size);
+      if (path.ends_with(".blob")) *file = std::make_unique<FileWithReadahead>(std::move(*file));
       return status;
     });
   }

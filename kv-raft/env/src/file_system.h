@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 #include <mutex>
+#include <stdexcept>
 #include <string>
 
 #include "kv-env/src/scheduler.h"
@@ -22,7 +23,13 @@ namespace kv {
 struct StorageKeys;
 using Bytes = rust::Slice<const uint8_t>;
 
-inline Bytes bytes(const std::string& text) { return {reinterpret_cast<const uint8_t*>(text.data()), text.size()}; }
+inline Bytes bytes(const rocksdb::Slice& data) { return {reinterpret_cast<const uint8_t*>(data.data()), data.size()}; }
+inline rocksdb::Slice slice(Bytes data) { return {reinterpret_cast<const char*>(data.data()), data.size()}; }
+inline std::string text(Bytes data) { return slice(data).ToString(); }
+
+inline void check(const rocksdb::Status& status) {
+  if (!status.ok()) throw std::runtime_error(status.ToString());
+}
 
 // An open file keeps its file system alive, because a file in memory refers to it.
 struct Reader {

@@ -9,13 +9,12 @@ use std::ffi::{CStr, CString, c_char};
 use std::{io, ptr};
 
 use librocksdb_sys as ffi;
-use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, DB, LiveFile};
+use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, ColumnFamily, DB, LiveFile};
 
 /// Compacts an SST file into a new file on the same level, on the calling thread. Returns false if another compaction
 /// has taken the file, or the database is closing.
-pub fn table_file(db: &DB, file: &LiveFile) -> io::Result<bool> {
-    let family = db.cf_handle(&file.column_family_name).ok_or(io::ErrorKind::NotFound)?;
-    let name = CString::new(file.name.as_str())?;
+pub fn table_file(db: &DB, family: &ColumnFamily, file_name: &str, level: i32) -> io::Result<bool> {
+    let name = CString::new(file_name)?;
     // SAFETY: the column family belongs to the database, and both outlive the call, as does the one name. RocksDB
     // accepts null for the options and for each output.
     let compacted = checked(|error| unsafe {
@@ -27,7 +26,7 @@ pub fn table_file(db: &DB, file: &LiveFile) -> io::Result<bool> {
             ptr::null(),
             names.as_ptr(),
             1,
-            file.level,
+            level,
             0,
             outputs,
             count,
@@ -36,7 +35,7 @@ pub fn table_file(db: &DB, file: &LiveFile) -> io::Result<bool> {
         );
     });
     let has_moved = || {
-        let is_same = |live: &LiveFile| live.name == file.name && live.level == file.level;
+        let is_same = |live: &LiveFile| live.name.trim_start_matches('/') == file_name && live.level == level;
         db.live_files().is_ok_and(|files| !files.iter().any(is_same))
     };
     match compacted {

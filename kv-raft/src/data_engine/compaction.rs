@@ -93,7 +93,7 @@ impl DataEngine {
     pub(crate) fn set_flush_bytes(&self, bytes: u64) {
         self.0.flush_bytes.store(bytes, Ordering::Relaxed);
         for table in Table::ALL {
-            self.set_option(table, "max_bytes_for_level_base", &(bytes * BASE_LEVEL_FLUSHES).to_string());
+            self.store().set_option(table, "max_bytes_for_level_base", &(bytes * BASE_LEVEL_FLUSHES).to_string());
         }
     }
 
@@ -107,6 +107,18 @@ impl DataEngine {
 }
 
 impl Store {
+    /// Changes an option of a table. Blocking.
+    pub(super) fn set_option(&self, table: Table, name: &str, value: &str) {
+        self.set_options(table, &[(name, value)]);
+    }
+
+    pub(super) fn set_options(&self, table: Table, options: &[(&str, &str)]) {
+        // RocksDB applies options before it saves them in a file that is never read. A full disk may refuse that file.
+        if let Err(error) = self.db().set_options_cf(self.table(table), options) {
+            tracing::debug!(%error, ?options, "RocksDB's options were not saved");
+        }
+    }
+
     /// Reads a property that RocksDB always has.
     fn number_property(&self, table: Table, property: &PropName) -> u64 {
         self.db().property_int_value_cf(self.table(table), property).ok().flatten().unwrap_or(0)

@@ -2,11 +2,11 @@
 //!
 //! | Operation | Contract |
 //! |---|---|
-//! | [`Store::get`], [`Store::scan`] | read the latest rows of one of four tables, whose keys are ordered bytewise |
+//! | [`Store::get`], [`Store::scan`] | read the latest rows of one of the tables, whose keys are ordered bytewise |
 //! | [`Store::put`], [`Store::delete`], [`Store::write`] | change several tables atomically, without waiting for the disk |
 //! | [`Store::flush`] | makes all earlier writes durable. A crash leaves a prefix of the writes, across all tables |
 //! | [`DbSnapshot::scan`] | reads the rows as of one moment |
-//! | [`Store::write_table`], [`Store::ingest`] | export sorted rows as a file, and add such files to a table |
+//! | [`Store::write_table`], [`Store::ingest`] | export sorted rows as a file, and add such files atomically |
 //!
 //! Invariants: RocksDB's handles are private to `data_engine`; a failed read or write of a table fails the engine.
 //!
@@ -15,16 +15,20 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rocksdb::{DBRawIterator, ErrorKind, IngestExternalFileOptions, ReadOptions, ReadTier, SstFileWriter};
+use kv_env::{BoundedIterator, IteratorOptions};
+use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, SstFileWriter};
 
 use super::error::DataError;
-use super::options::{Table, snapshot_file};
+use super::options::{Table, external_file};
 use super::store::{DbSnapshot, Store};
 use crate::blocking::off_async_threads;
 
 /// The number of ingestion retries. With the backoff, they outlast a flush.
 const INGEST_TRIES: u32 = 500;
 const INGEST_BACKOFF: Duration = Duration::from_millis(10);
+
+/// A probe for rows gives up after this many tombstones.
+const PROBE_SKIPPED_MAX: u64 = 128;
 
 /// Changes that [`Store::write`] applies atomically.
 pub(crate) type Batch = rocksdb::WriteBatch;
@@ -61,7 +65,15 @@ impl Store {
         RowCursor { store: self, rows }
     }
 
-    /// Adds a row to a batch.
+    /// Returns false if there is certainly no row from `start` up to, but excluding, `end`. Blocking, but briefly.
+    pub(super) fn may_have_rows(&self, table: Table, start: &[u8], end: &[u8]) -> Result<bool, DataError> {
+        let options = IteratorOptions { skipped_max: PROBE_SKIPPED_MAX, fills_cache: true, omits_blobs: true };
+        let mut rows = BoundedIterator::new((self.db(), self.table(table)), None, (start, end), options);
+        rows.seek(start);
+        Ok(rows.row().is_some() || self.checked(rows.stop_key())?.is_some())
+    }
+
+    /// Adds a row to a batch. A row of the `latest` table needs [`Store::put_new_latest`] instead.
     pub(crate) fn put(&self, batch: &mut Batch, table: Table, key: impl AsRef<[u8]>, row: impl AsRef<[u8]>) {
         batch.put_cf(self.table(table), key, row);
     }
@@ -80,7 +92,7 @@ impl Store {
         is_zstd: bool,
         fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), DataError>,
     ) -> Result<bool, DataError> {
-        let mut options = snapshot_file(table, is_zstd);
+        let mut options = external_file(table, is_zstd);
         options.set_env(&self.environment().rocksdb_without_syncs());
         let mut writer = TableWriter { file: SstFileWriter::create(&options), path, is_open: false };
         fill(&mut writer)?;
@@ -90,21 +102,22 @@ impl Store {
         Ok(writer.is_open)
     }
 
-    /// Moves files that [`Store::write_table`] wrote, on any node, into a table. Blocking.
-    pub(crate) fn ingest(&self, table: Table, files: &[PathBuf]) -> Result<(), DataError> {
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        let ingest = || self.db().ingest_external_file_cf_opts(self.table(table), &options, files.to_vec());
-        let mut result = if files.is_empty() { Ok(()) } else { ingest() };
-        // A concurrent flush makes ingestion fail with `TryAgain`, and leaves the files in place.
+    /// Moves files that were written on any node into their tables, atomically and durably. Blocking.
+    pub(crate) fn ingest(&self, files: &[(Table, PathBuf)]) -> Result<(), DataError> {
+        // Without separation, this node would not keep the headers up to date.
+        let tables = Table::ALL.into_iter().filter(|table| *table != Table::Headers || self.is_separating());
+        let sorted: Vec<_> = tables.flat_map(|table| files.iter().filter(move |(of, _)| *of == table)).collect();
+        if sorted.iter().any(|(table, _)| *table == Table::Headers) {
+            self.expect_headers();
+        }
+        let sorted: Vec<_> = sorted.into_iter().map(|(table, path)| (self.table(*table), path)).collect();
         for _ in 0..INGEST_TRIES {
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TryAgain) {
-                break;
+            if sorted.is_empty() || self.checked(kv_env::tables::ingest(self.db(), &sorted))? {
+                return Ok(());
             }
             std::thread::sleep(INGEST_BACKOFF);
-            result = ingest();
         }
-        self.checked(result)
+        self.checked(Err("flushes keep interrupting the ingestion of files"))
     }
 }
 

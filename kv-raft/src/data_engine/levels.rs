@@ -73,7 +73,7 @@ impl Store {
         self.write(batch)?;
         self.flush()?;
         noted.fetch_max(level, Ordering::AcqRel);
-        Ok(())
+        self.begin_separating()
     }
 
     /// Activates `level`, capped at the persisted level.

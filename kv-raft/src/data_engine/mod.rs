@@ -11,6 +11,8 @@
 //!
 //! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
+mod blob_collection;
+mod blobs;
 mod cache_stats;
 mod changes;
 pub(crate) mod checksum;
@@ -18,6 +20,7 @@ mod compaction;
 mod copies;
 mod error;
 mod expired;
+mod headers;
 mod interface;
 mod journal;
 mod layout;
@@ -36,9 +39,11 @@ mod scan;
 mod scan_cursor;
 mod scratch;
 pub(crate) mod session_clock;
+mod sorted_run;
 mod split_point;
 mod store;
 mod txn;
+mod write_batch;
 mod write_buffer;
 
 use std::collections::BTreeMap;
@@ -63,6 +68,7 @@ use crate::storage::Storage;
 use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::{background, failpoint};
 
+pub use self::blobs::BlobStats;
 pub use self::cache_stats::{CacheLookups, CacheStats};
 pub(crate) use self::changes::buffer::ChunkChanges;
 pub use self::changes::buffer::{Change, ChangeSubscription, Changes, Gap};
@@ -72,6 +78,7 @@ pub use self::compaction::{CompactionStats, LevelStats};
 pub(crate) use self::copies::Copies;
 pub use self::error::{CreateError, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
+pub(crate) use self::headers::RowHeader;
 pub(crate) use self::interface::Batch;
 pub(crate) use self::layout::areas::Areas;
 pub(crate) use self::layout::extents::{Extent, Journal};
@@ -89,11 +96,12 @@ pub use self::replica_state::ReplicaRecord;
 pub(crate) use self::replica_state::{LocalReplicaState, Progress, safepoint};
 pub use self::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 pub(crate) use self::scratch::ScratchDir;
+pub use self::sorted_run::IngestionStats;
 pub(crate) use self::store::{DbSnapshot, Store};
 pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{ReadKeys, WaiterGuard};
 pub(crate) use self::txn::prepared::{TransactionRecord, accesses, ranges};
-pub(crate) use self::write_buffer::{ChunkWrites, LatestRow};
+pub(crate) use self::write_buffer::{Buffered, ChunkWrites, LatestRow};
 use crate::types::{LogId, StoredMembership};
 
 /// The parameters of a new replica.
@@ -398,7 +406,7 @@ impl DataEngine {
     fn write_out_while_due(&self) {
         let store = &self.0.store;
         while store.write_buffer().is_due() {
-            if self.replica_states().iter().try_for_each(|replica_state| replica_state.write_out(store)).is_err() {
+            if self.replica_states().iter().try_for_each(|replica_state| replica_state.make_room(store)).is_err() {
                 break;
             }
         }
@@ -457,8 +465,7 @@ impl DataEngine {
         let store = &self.0.store;
         let size = |part: RowKind| -> u64 {
             let bounds = part.bounds(&progress);
-            let ranges: Vec<_> = bounds.iter().map(|(start, end)| rocksdb::Range::new(start, end)).collect();
-            store.db().get_approximate_sizes_cf(store.table(part.table()), &ranges).into_iter().sum()
+            bounds.iter().map(|(start, end)| store.bytes_between(part.table(), start, end)).sum()
         };
         RowKind::ALL.into_iter().filter(|part| *part != RowKind::Expiries).map(size).sum()
     }

@@ -28,9 +28,9 @@ pub struct DataOptions {
     pub background_threads: u16,
     /// Bytes per second that flushes and compactions may write together; 0 is unlimited.
     pub background_bytes_per_second: u64,
-    /// The maximum number of open SST files.
+    /// The maximum number of open SST and blob files.
     pub open_files: u32,
-    /// If the SST files total at most this many bytes, every block is verified at startup.
+    /// If the SST and blob files total at most this many bytes, every block is verified at startup.
     pub verify_bytes: u64,
     /// The highest feature level that this process supports; see [`kv_proto::levels`].
     pub known_level: u32,
@@ -108,11 +108,15 @@ const MEMTABLE_BYTES_MIN: usize = 2 << 20;
 /// Small enough for a point read in one disk access, and large enough to compress.
 const BLOCK_BYTES: usize = 8 << 10;
 
+/// Rows of this size are stored in blob files. Each would fill a block of its own, so separating it neither worsens its
+/// compression nor adds a read to a scan.
+pub(super) const BLOB_BYTES_MIN: usize = BLOCK_BYTES;
+
 /// Bloom-equivalent filter bits per key, for a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
 
-/// The target SST file size, which gives 16,384 files per terabyte. Recently read files stay open.
-const TABLE_FILE_BYTES: u64 = 64 << 20;
+/// The target size of SST and blob files, which gives 16,384 files per terabyte. Recently read files stay open.
+pub(super) const TABLE_FILE_BYTES: u64 = 64 << 20;
 
 /// Dirty pages are written back in steps of this length, so that a sync at the end has little left to wait for.
 const BYTES_PER_SYNC: u64 = 1 << 20;
@@ -129,16 +133,18 @@ const RATE_REFILL_MICROS: i64 = 100_000;
 const RATE_FAIRNESS: i32 = 10;
 
 /// The tables, one column family each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Table {
     Latest,
     History,
     Changes,
     Meta,
+    /// The headers of the large rows of `Latest` (`headers`).
+    Headers,
 }
 
 impl Table {
-    pub(crate) const ALL: [Self; 4] = [Self::Latest, Self::History, Self::Changes, Self::Meta];
+    pub(crate) const ALL: [Self; 5] = [Self::Latest, Self::History, Self::Changes, Self::Meta, Self::Headers];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -146,6 +152,8 @@ impl Table {
             Self::History => "history",
             Self::Changes => "changes",
             Self::Meta => "meta",
+            // Every database has this column family. A new one would keep older builds from opening the directory.
+            Self::Headers => "default",
         }
     }
 
@@ -222,28 +230,41 @@ pub(crate) fn tables(options: &DataOptions, safepoints: &Arc<Safepoints>) -> Vec
     let cache = Cache::new_lru_cache(options.cache_bytes - row_cache_bytes(options));
     let describe =
         |table: Table| ColumnFamilyDescriptor::new(table.name(), of_table(table, options, &cache, safepoints));
-    let mut all = vec![ColumnFamilyDescriptor::new("default", Options::default())];
-    all.extend(Table::ALL.map(describe));
-    all
+    Table::ALL.map(describe).into()
 }
 
-/// Returns the options for the SST files of a snapshot, which use LZ4 or the fastest regular level of zstd.
-pub(crate) fn snapshot_file(table: Table, is_zstd: bool) -> Options {
+/// Returns the options for SST files that are written for ingestion, with LZ4 or the fastest regular level of zstd.
+pub(crate) fn external_file(table: Table, is_zstd: bool) -> Options {
     let mut out = Options::default();
     out.set_block_based_table_factory(&blocks(table));
     out.set_compression_type(DBCompressionType::Lz4);
     if is_zstd {
         out.set_compression_type(DBCompressionType::Zstd);
-        // Level 1. The other arguments are RocksDB's defaults.
-        out.set_compression_options(-14, 1, 0, 0);
+        out.set_compression_options(ZLIB_WINDOW_BITS, ZSTD_LEVEL, ZLIB_STRATEGY, 0);
     }
+    out
+}
+
+/// Returns the options for blob files, which `Store::begin_separating` switches on. A value is compressed only once, so
+/// it gets zstd at once.
+fn with_blobs(cache: &Cache) -> Options {
+    let level = format!("blob_compression_opts={{level={ZSTD_LEVEL}}}");
+    let mut out = Options::default().get_options_from_string(level).expect("RocksDB knows the option");
+    out.set_min_blob_size(BLOB_BYTES_MIN as u64);
+    out.set_blob_file_size(TABLE_FILE_BYTES);
+    out.set_blob_compression_type(DBCompressionType::Zstd);
+    out.set_blob_cache(cache);
     out
 }
 
 fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc<Safepoints>) -> Options {
     let mut blocks = blocks(table);
     blocks.set_block_cache(cache);
-    let mut out = Options::default();
+    // Old versions stay in their SST files: the filter that collects them would read every blob in every compaction.
+    let mut out = if table == Table::Latest { with_blobs(cache) } else { Options::default() };
+    if matches!(table, Table::Latest | Table::Headers) {
+        kv_env::tables::collect_blob_sizes(&mut out);
+    }
     out.set_block_based_table_factory(&blocks);
     out.set_write_buffer_size(table_memtable_bytes(options));
     out.set_max_write_buffer_number(MEMTABLES_STOP);
@@ -269,7 +290,7 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     let ended: Option<EndTimestampFn> = match table {
         Table::History => Some(keys::history_end),
         Table::Changes => Some(keys::change_commit),
-        Table::Latest | Table::Meta => None,
+        Table::Latest | Table::Meta | Table::Headers => None,
     };
     if let Some(ended) = ended {
         // Collect garbage daily even in files that no write touches.
@@ -293,7 +314,7 @@ fn blocks(table: Table) -> BlockBasedOptions {
     match table {
         // These tables serve point reads. Ribbon filters are a third smaller than Bloom filters, but short-lived new
         // files get Bloom filters, which are cheaper to build.
-        Table::Latest | Table::Meta => {
+        Table::Latest | Table::Meta | Table::Headers => {
             blocks.set_hybrid_ribbon_filter(FILTER_BITS, 1);
             blocks.set_whole_key_filtering(true);
         }

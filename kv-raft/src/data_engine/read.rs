@@ -29,8 +29,12 @@ use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Access;
 use super::txn::prepared::TransactionRecord;
+use super::write_buffer::Buffered;
 use crate::command::Versioned;
 use crate::types::LogId;
+
+/// For each key, its row or deletion if the write buffer has one.
+type BufferedRows = Vec<Option<Option<Bytes>>>;
 
 /// A replica's applied state to read from; cheap to clone. Each call reads one consistent state, which is the one at
 /// [`ReadView::applied`] or a later one. All calls but [`ReadView::get_cached`] block on disk if the cache misses.
@@ -163,8 +167,11 @@ impl ReadView {
         self.within(key)?;
         let key = self.latest_key(key);
         let buffered = self.replica_state.write_buffer.read().get(&key);
-        if let Some(row) = buffered {
-            return row.map(to_shared).transpose().map(Some);
+        match buffered {
+            Buffered::Row(row) => return row.map(to_shared).transpose().map(Some),
+            Buffered::InSortedRun if tier == ReadTier::BlockCache => return Ok(None),
+            Buffered::InSortedRun => self.replica_state.write_out(&self.store)?,
+            Buffered::Absent => {}
         }
         if let Some(row) = self.store.rows().get(&key) {
             self.store.rows().counters.hit();
@@ -210,10 +217,7 @@ impl ReadView {
         at.map_or(Ok(()), |at| self.readable(at))?;
         let (snapshot, buffered) = match at {
             Some(_) => (self.snapshot()?, Vec::new()),
-            None if self.heeds_locks => {
-                self.replica_state.locks.between(keys, || self.latest_state(keys)).map_err(DataError::Locked)?
-            }
-            None => self.latest_state(keys),
+            None => self.latest_state(keys)?,
         };
         self.check_current()?;
         let read = |key: &[u8], buffered: Option<Option<Bytes>>| {
@@ -286,10 +290,23 @@ impl ReadView {
 
     /// Returns a RocksDB snapshot and the buffered rows of `keys`. They are consistent, because the lock blocks new
     /// rows and a row leaves the buffer only after RocksDB has it.
-    fn latest_state(&self, keys: &[&[u8]]) -> (Snapshot<'_>, Vec<Option<Option<Bytes>>>) {
-        let write_buffer = self.replica_state.write_buffer.read();
-        let rows = keys.iter().map(|key| write_buffer.get(&self.latest_key(key))).collect();
-        (self.store.db().snapshot(), rows)
+    fn latest_state(&self, keys: &[&[u8]]) -> Result<(Snapshot<'_>, BufferedRows), DataError> {
+        let take = || {
+            let write_buffer = self.replica_state.write_buffer.read();
+            let rows = keys.iter().map(|key| match write_buffer.get(&self.latest_key(key)) {
+                Buffered::Row(row) => Some(Some(row)),
+                Buffered::InSortedRun => None,
+                Buffered::Absent => Some(None),
+            });
+            rows.collect::<Option<_>>().map(|rows| (self.store.db().snapshot(), rows))
+        };
+        loop {
+            let state = if self.heeds_locks { self.replica_state.locks.between(keys, take) } else { Ok(take()) };
+            match state.map_err(DataError::Locked)? {
+                Some(state) => return Ok(state),
+                None => self.replica_state.write_out(&self.store)?,
+            }
+        }
     }
 
     fn version_at(&self, snapshot: &Snapshot<'_>, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
@@ -348,7 +365,7 @@ impl ReadView {
             }
             count += 1;
             if self.progress.range.contains(key) {
-                bytes += self.store.get(Table::Latest, &self.latest_key(key), |row| Ok(row.len()))?.unwrap_or(0);
+                bytes += self.store.header(&self.latest_key(key))?.map_or(0, |header| header.value_bytes);
             }
         }
         Ok(count)

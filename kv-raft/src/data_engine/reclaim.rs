@@ -6,7 +6,8 @@
 //! and is aborted before it uses the last free space. The size of its input is no guide, because the compactions that
 //! matter have little output.
 //!
-//! Not here: which replicas are compacted, and when (kv-node, `node::reclaim`); dropping old versions (`mvcc::gc`).
+//! Not here: which replicas are compacted, and when (kv-node, `node::reclaim`); dropping old versions (`mvcc::gc`);
+//! the garbage that a compaction leaves in blob files (`blob_collection`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -23,7 +24,7 @@ use super::{DataEngine, DataError, keys};
 use crate::disk_space;
 
 /// The kinds of rows that can be large.
-const COMPACTED: [RowKind; 3] = [RowKind::Latest, RowKind::History, RowKind::Changes];
+const COMPACTED: [RowKind; 4] = [RowKind::Latest, RowKind::History, RowKind::Changes, RowKind::Headers];
 
 /// How often a running compaction checks the free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -71,15 +72,7 @@ impl DataEngine {
             return;
         }
         for part in COMPACTED {
-            self.set_option(part.table(), "disable_auto_compactions", &is_paused.to_string());
-        }
-    }
-
-    pub(super) fn set_option(&self, table: Table, name: &str, value: &str) {
-        let store = self.store();
-        // RocksDB applies the option before it saves it in a file that is never read. A full disk may refuse that file.
-        if let Err(error) = store.db().set_options_cf(store.table(table), &[(name, value)]) {
-            tracing::debug!(%error, name, value, "a RocksDB option was not saved");
+            self.store().set_option(part.table(), "disable_auto_compactions", &is_paused.to_string());
         }
     }
 
@@ -167,7 +160,7 @@ impl DataEngine {
     fn guard_space(&self, table: Table, free_min: u64, compact: impl FnOnce()) -> bool {
         let store = self.store();
         let room = || disk_space::space(self.dir()).map_or(u64::MAX, |space| space.free.saturating_sub(free_min));
-        let set_step = |bytes: u64| self.set_option(table, "max_compaction_bytes", &bytes.to_string());
+        let set_step = |bytes: u64| self.store().set_option(table, "max_compaction_bytes", &bytes.to_string());
         let step = match room() {
             0 => return false,
             room => (room / 2).max(STEP_BYTES_MIN),
@@ -205,8 +198,7 @@ impl DataEngine {
     }
 
     fn bytes_between(&self, table: Table, (start, end): &Bounds) -> u64 {
-        let store = self.store();
-        store.db().get_approximate_sizes_cf(store.table(table), &[rocksdb::Range::new(start, end)]).into_iter().sum()
+        self.store().bytes_between(table, start, end)
     }
 }
 

@@ -38,7 +38,7 @@ impl DataEngine {
         }
         self.store().check_healthy()?;
         // The manifest comes first, because it keeps receiving the first and last key of every new file.
-        Ok(self.rewrite_manifest()? || self.rewrite_table_file()?)
+        Ok(self.rewrite_manifest()? || self.rewrite_data_file()?)
     }
 
     fn rewrite_manifest(&self) -> io::Result<bool> {
@@ -61,18 +61,25 @@ impl DataEngine {
         Ok(store.manifest()? != manifest)
     }
 
-    fn rewrite_table_file(&self) -> io::Result<bool> {
+    fn rewrite_data_file(&self) -> io::Result<bool> {
         let store = self.store();
         let mut files = store.db().live_files().map_err(io::Error::other)?;
         // A rewrite takes the place of an automatic compaction, and writes would stall if those fell behind.
         if Table::ALL.into_iter().any(|table| is_compaction_due(&files, table)) {
             return Ok(false);
         }
+        // Moving blobs also rewrites the SST files that refer to them.
+        if self.relocate_stale_blobs()? {
+            return Ok(true);
+        }
         // Oldest first, so that the search usually ends at the first file.
         files.sort_by_cached_key(|file| (file.name.len(), file.name.clone()));
         for file in files {
-            let path = self.dir().join(file.name.trim_start_matches('/'));
-            if store.environment().is_stale(&path)? && rewrite::table_file(store.db(), &file)? {
+            let name = file.name.trim_start_matches('/');
+            let table = Table::of_name(&file.column_family_name).ok_or(io::ErrorKind::NotFound)?;
+            if store.environment().is_stale(&self.dir().join(name))?
+                && rewrite::table_file(store.db(), store.table(table), name, file.level)?
+            {
                 return Ok(true);
             }
         }

@@ -35,7 +35,7 @@ pub struct ScanSpec {
     pub limit_entries: usize,
     /// The page ends once keys and values reach this many bytes.
     pub limit_bytes: usize,
-    /// Leaves values empty.
+    /// Leaves values empty, and those in blob files unread.
     pub keys_only: bool,
     /// The state at this timestamp instead of the latest.
     pub at: Option<Timestamp>,
@@ -67,7 +67,7 @@ pub struct ScanPage {
 pub struct ScanWork {
     /// The stored keys that were visited.
     pub keys: usize,
-    /// The size of the rows that were read, even if the page omits them or their values.
+    /// The size of the rows that were visited, even if the page omits them or their values.
     pub bytes: usize,
     /// The tombstones and overwritten rows that were skipped. Short runs between two stored keys do not count.
     pub skipped: usize,
@@ -124,7 +124,7 @@ impl ReadView {
     }
 
     fn scan_latest(&self, snapshot: &Snapshot<'_>, range: &KeyRange, page: &mut Page<'_>) -> Result<(), DataError> {
-        let mut rows = Cursor::open(self, snapshot, Table::Latest, (range, page.spec.reverse))?;
+        let mut rows = Cursor::open(self, snapshot, Table::Latest, (range, page.spec))?;
         while let Some(key) = rows.key() {
             self.check_cancelled()?;
             let key = keys::decode_latest(key).ok_or_else(|| damaged("key"))?;
@@ -155,8 +155,8 @@ impl ReadView {
         page: &mut Page<'_>,
     ) -> Result<(), DataError> {
         let reverse = page.spec.reverse;
-        let mut latest = Cursor::open(self, snapshot, Table::Latest, (range, reverse))?;
-        let mut old = Cursor::open(self, snapshot, Table::History, (range, reverse))?;
+        let mut latest = Cursor::open(self, snapshot, Table::Latest, (range, page.spec))?;
+        let mut old = Cursor::open(self, snapshot, Table::History, (range, page.spec))?;
         loop {
             self.check_cancelled()?;
             let newest = latest.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key")));

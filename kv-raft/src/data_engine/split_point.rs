@@ -4,7 +4,6 @@
 
 use bytes::Bytes;
 use kv_proto::key_range::KeyRange;
-use rocksdb::Range;
 
 use super::error::DataError;
 use super::keys;
@@ -70,9 +69,7 @@ impl ReadView {
 
     fn size(&self, range: &KeyRange) -> u64 {
         let stretches = self.areas().within(range).map(|(extent, keys)| keys::latest_range(extent, &keys));
-        let stretches: Vec<_> = stretches.collect();
-        let ranges: Vec<_> = stretches.iter().map(|(start, end)| Range::new(start, end)).collect();
-        self.store().db().get_approximate_sizes_cf(self.store().table(Table::Latest), &ranges).into_iter().sum()
+        stretches.map(|(start, end)| self.store().bytes_between(Table::Latest, &start, &end)).sum()
     }
 
     /// Returns up to `limit_entries` keys from `start` on.

@@ -16,6 +16,7 @@ use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
+use super::blobs::Separation;
 use super::changes::buffer::ChangeBufferBudget;
 use super::error::{DataError, OpenError};
 use super::keys;
@@ -24,6 +25,7 @@ use super::levels::Levels;
 use super::mvcc::gc::Safepoints;
 use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
+use super::sorted_run::IngestionCounters;
 use super::write_buffer::WriteBufferBudget;
 use crate::failure::Failure;
 use crate::storage::Storage;
@@ -47,6 +49,8 @@ pub(crate) struct Store {
     write_buffer: WriteBufferBudget,
     change_buffer_budget: Arc<ChangeBufferBudget>,
     levels: Levels,
+    separation: Separation,
+    ingestion: IngestionCounters,
 }
 
 self_cell::self_cell! {
@@ -103,9 +107,12 @@ impl Store {
             write_buffer,
             change_buffer_budget,
             levels,
+            separation: Separation::new(storage),
+            ingestion: IngestionCounters::default(),
         };
         let format = store.check_format()?;
         store.check_level()?;
+        store.check_blob_files()?;
         store.verify(options.verify_bytes).map_err(|error| opening(dir, &error))?;
         Ok((store, format))
     }
@@ -113,6 +120,7 @@ impl Store {
     /// Migrates a validated directory from `format` and enables compactions.
     pub(crate) fn begin(&self, format: u32) -> Result<(), OpenError> {
         migrate(self, format).map_err(|error| self.unchanged(&error))?;
+        self.begin_separating().map_err(|error| self.unchanged(&error))?;
         #[cfg(not(kv_sim))]
         self.begin_compactions().map_err(|error| opening(&self.dir, &error))?;
         Ok(())
@@ -126,7 +134,7 @@ impl Store {
         }
     }
 
-    fn damaged(&self, what: String) -> OpenError {
+    pub(super) fn damaged(&self, what: String) -> OpenError {
         OpenError::Damaged { dir: self.dir.clone(), what }
     }
 
@@ -178,7 +186,8 @@ impl Store {
 
     fn live_bytes(&self) -> u64 {
         let files = self.db.live_files().unwrap_or_default();
-        files.iter().map(|file| u64::try_from(file.size).unwrap_or(u64::MAX)).sum()
+        let blobs = self.blob_files().blobs.into_iter().map(|file| file.bytes);
+        files.iter().map(|file| u64::try_from(file.size).unwrap_or(u64::MAX)).chain(blobs).sum()
     }
 
     /// Returns the data directory.
@@ -224,6 +233,14 @@ impl Store {
         &self.levels
     }
 
+    pub(super) fn separation(&self) -> &Separation {
+        &self.separation
+    }
+
+    pub(super) fn ingestion(&self) -> &IngestionCounters {
+        &self.ingestion
+    }
+
     /// Returns the memory budget of the write buffers.
     pub(crate) fn write_buffer(&self) -> &WriteBufferBudget {
         &self.write_buffer
@@ -239,7 +256,7 @@ impl Store {
     }
 
     /// Converts a RocksDB result. An error fails the store permanently.
-    pub(super) fn checked<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, DataError> {
+    pub(super) fn checked<T>(&self, result: Result<T, impl std::fmt::Display>) -> Result<T, DataError> {
         result.map_err(|error| self.fail(format!("{}: {error}", self.dir.display())))
     }
 
@@ -271,6 +288,7 @@ impl Store {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.checked(self.db.flush_cfs_opt(&Table::ALL.map(|table| self.table(table)), &options))?;
+        self.notice_blobs();
         #[cfg(kv_sim)]
         self.compact_in_line()?;
         if cfg!(kv_sim) {
@@ -338,7 +356,7 @@ impl OpenError {
     /// RocksDB does not name the manifest when its contents are damaged.
     fn in_manifest(self, manifest: &str) -> Self {
         match self {
-            Self::Damaged { dir, what } if !what.contains(".sst") && !what.contains("MANIFEST") => {
+            Self::Damaged { dir, what } if ![".sst", ".blob", "MANIFEST"].iter().any(|name| what.contains(name)) => {
                 let what = format!("{what} (in the manifest, {manifest:?})");
                 Self::Damaged { dir, what }
             }

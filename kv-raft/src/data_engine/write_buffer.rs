@@ -4,17 +4,19 @@
 //! never written. After a crash, the Raft log restores the lost rows.
 //!
 //! A batch stays readable here until RocksDB has it, while the next batch collects. Point reads check the buffer first,
-//! and scans drain it first.
+//! and scans drain it first. The batches of a bulk load go to a sorted run instead, which counts as a part of the buffer
+//! until RocksDB has ingested it.
 //!
 //! Invariants: a batch holds all buffered changes and their progress, so RocksDB always shows the state at some applied
 //! entry; a row leaves the buffer only after RocksDB has it and the row cache is invalidated; all buffers together
 //! exceed their budget by at most one chunk of entries per replica.
 //!
-//! Not here: producing the rows (`state_machine::apply`).
+//! Not here: producing the rows (`state_machine::apply`); writing them (`write_batch`, `sorted_run`).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{Hash, Hasher};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -23,12 +25,12 @@ use foldhash::quality::RandomState;
 use kv_proto::ids::{ClientId, ExtentId};
 use kv_proto::timestamp::Timestamp;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use rocksdb::{ColumnFamily, WriteBatch};
 
 use super::error::DataError;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::VersionHeader;
+use super::sorted_run::SortedRun;
 use super::store::Store;
 use super::{keys, rows};
 use crate::command::{LEASED, Lifetime};
@@ -107,7 +109,7 @@ impl LatestRow {
         self.bytes.len()
     }
 
-    fn row(&self) -> Option<&[u8]> {
+    pub(super) fn row(&self) -> Option<&[u8]> {
         (self.kind != Kind::Deleted).then(|| self.parts().1)
     }
 
@@ -142,6 +144,10 @@ impl Hash for LatestRow {
 pub(crate) struct ChunkWrites {
     /// Changes to the `latest` table, in order.
     pub(crate) latest: Vec<LatestRow>,
+    /// The RocksDB keys of ranges in which `latest` deletes every row.
+    pub(crate) deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether the changes to `latest` belong to a sorted bulk load.
+    pub(crate) is_bulk_load: bool,
     /// Rows that are not read until they are in RocksDB, in order. `None` deletes the row.
     pub(crate) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
     /// The earliest expiry time among the written keys.
@@ -167,20 +173,25 @@ impl ChunkWrites {
 
 /// The combined writes of several chunks.
 #[derive(Default)]
-struct BufferedWrites {
-    latest: HashSet<LatestRow, RandomState>,
-    once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
-    sessions: BTreeMap<ClientId, Option<Vec<u8>>>,
-    membership: bool,
-    quarantined: Option<u64>,
+pub(super) struct BufferedWrites {
+    pub(super) latest: HashSet<LatestRow, RandomState>,
+    pub(super) deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether any change to `latest` is not a part of a sorted bulk load.
+    pub(super) has_ordinary_rows: bool,
+    pub(super) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
+    pub(super) sessions: BTreeMap<ClientId, Option<Vec<u8>>>,
+    pub(super) membership: bool,
+    pub(super) quarantined: Option<u64>,
     /// The progress after the last chunk, or `None` if the batch is empty.
-    progress: Option<Arc<Progress>>,
-    bytes: usize,
+    pub(super) progress: Option<Arc<Progress>>,
+    pub(super) bytes: usize,
 }
 
 impl BufferedWrites {
     fn add(&mut self, changed: ChunkWrites, progress: Arc<Progress>) {
-        let ChunkWrites { latest, once, first_expiry: _, leased: _, sessions, membership, quarantined } = changed;
+        let ChunkWrites { latest, deleted_ranges, is_bulk_load, once, sessions, membership, quarantined, .. } = changed;
+        self.has_ordinary_rows |= !is_bulk_load && !latest.is_empty();
+        self.deleted_ranges.extend(deleted_ranges);
         for row in latest {
             self.bytes += row.bytes.len();
             match self.latest.replace(row) {
@@ -203,40 +214,11 @@ impl BufferedWrites {
         self.quarantined = self.quarantined.or(quarantined);
         self.progress = Some(progress);
     }
-
-    /// Builds the RocksDB batch, with the rows of the `latest` table sorted.
-    fn batch(&self, store: &Store, replica_state: &LocalReplicaState, progress: &Progress) -> WriteBatch {
-        // Overestimate slightly, because growing would copy the whole batch.
-        let mut batch = WriteBatch::with_capacity_bytes(self.bytes);
-        let latest = store.table(Table::Latest);
-        let mut deletions = 0;
-        for row in in_key_order(&self.latest) {
-            deletions += u64::from(row.kind == Kind::Deleted);
-            put_or_delete(&mut batch, latest, row.key(), row.row());
-        }
-        replica_state.deletions.fetch_add(deletions, Ordering::Relaxed);
-        for (table, key, row) in &self.once {
-            put_or_delete(&mut batch, store.table(*table), key, row.as_deref());
-        }
-        let meta = store.table(Table::Meta);
-        for (client, row) in &self.sessions {
-            let key = keys::meta_session(progress.journal.id(), *client);
-            put_or_delete(&mut batch, meta, &key, row.as_deref());
-        }
-        if self.membership {
-            replica_state.put_membership(store, progress, &mut batch);
-        }
-        if let Some(checked) = self.quarantined {
-            replica_state.put_quarantine(store, checked, &mut batch);
-        }
-        replica_state.put_applied(store, progress, &mut batch);
-        batch
-    }
 }
 
 /// Sorts rows by key. Keys are scattered in memory, and most differ soon after their common prefix, so those bytes are
 /// read once per key instead of once per comparison.
-fn in_key_order(rows: &HashSet<LatestRow, RandomState>) -> impl Iterator<Item = &LatestRow> {
+pub(super) fn in_key_order(rows: &HashSet<LatestRow, RandomState>) -> Vec<&LatestRow> {
     let any = rows.iter().next().map_or(&[][..], LatestRow::key);
     let equal = |row: &LatestRow| any.iter().zip(row.key()).take_while(|(one, other)| one == other).count();
     let common = rows.iter().map(equal).min().unwrap_or(0);
@@ -244,7 +226,7 @@ fn in_key_order(rows: &HashSet<LatestRow, RandomState>) -> impl Iterator<Item = 
     sorted.sort_unstable_by(|(head, row), (other_head, other)| {
         head.cmp(other_head).then_with(|| row.key().cmp(other.key()))
     });
-    sorted.into_iter().map(|(_, row)| row)
+    sorted.into_iter().map(|(_, row)| row).collect()
 }
 
 /// Returns the first 16 bytes, padded with zeros, as a number with the same sort order.
@@ -258,14 +240,16 @@ fn head(key: &[u8]) -> u128 {
 #[derive(Default)]
 pub(crate) struct WriteBuffer {
     rows: RwLock<Rows>,
-    /// Serializes drains.
-    drain_lock: Mutex<()>,
+    /// The unfinished sorted run. The lock serializes drains.
+    run: Mutex<Option<SortedRun>>,
 }
 
 #[derive(Default)]
 struct Rows {
     gathering: BufferedWrites,
     writing: Option<Arc<BufferedWrites>>,
+    /// The first and last key of the unfinished sorted run.
+    run_keys: Option<RangeInclusive<Bytes>>,
     /// The number of drains started.
     begun: u64,
     /// The row count of the last batch. The next batch reserves as many, to avoid rehashing.
@@ -276,8 +260,18 @@ struct Rows {
 
 impl Rows {
     fn is_empty(&self) -> bool {
-        self.gathering.progress.is_none() && self.writing.is_none()
+        self.gathering.progress.is_none() && self.writing.is_none() && self.run_keys.is_none()
     }
+}
+
+/// What the write buffer has for a key of the `latest` table.
+pub(crate) enum Buffered {
+    /// The row, or `None` for a deletion.
+    Row(Option<Bytes>),
+    /// The row may be in the unfinished sorted run, which is not readable. Drain the buffer, and then read RocksDB.
+    InSortedRun,
+    /// RocksDB is up to date.
+    Absent,
 }
 
 /// A read lock on the write buffer. It blocks applying, so hold it briefly.
@@ -289,11 +283,14 @@ impl WriteBufferGuard<'_> {
         self.0.last_commit
     }
 
-    /// Returns the buffered row for a key of the `latest` table. `Some(None)` is a buffered deletion.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        let Rows { gathering, writing, .. } = &*self.0;
-        let row = gathering.latest.get(key).or_else(|| writing.as_ref()?.latest.get(key))?;
-        Some(row.shared_row())
+    /// Looks up a key of the `latest` table.
+    pub(crate) fn get(&self, key: &[u8]) -> Buffered {
+        let Rows { gathering, writing, run_keys, .. } = &*self.0;
+        match (gathering.latest.get(key).or_else(|| writing.as_ref()?.latest.get(key)), run_keys) {
+            (Some(row), _) => Buffered::Row(row.shared_row()),
+            (None, Some(keys)) if *keys.start() <= key && *keys.end() >= key => Buffered::InSortedRun,
+            (None, _) => Buffered::Absent,
+        }
     }
 }
 
@@ -330,6 +327,15 @@ impl WriteBuffer {
 impl LocalReplicaState {
     /// Drains the write buffer. On return, RocksDB contains everything that was applied before the call. Blocking.
     pub(crate) fn write_out(&self, store: &Store) -> Result<(), DataError> {
+        self.drain(store, Drain::Completely)
+    }
+
+    /// Frees the memory of the write buffer. The rows of a bulk load may stay in its sorted run. Blocking.
+    pub(crate) fn make_room(&self, store: &Store) -> Result<(), DataError> {
+        self.drain(store, Drain::Memory)
+    }
+
+    fn drain(&self, store: &Store, drain: Drain) -> Result<(), DataError> {
         let begun = {
             let rows = self.write_buffer.rows.read();
             if rows.is_empty() {
@@ -342,32 +348,51 @@ impl LocalReplicaState {
             }
             rows.begun
         };
-        let _guard = self.write_buffer.drain_lock.lock();
+        let mut run = self.write_buffer.run.lock();
         // The previous lock holder may have written these rows already.
         let written_meanwhile = {
             let rows = self.write_buffer.rows.read();
             rows.begun > begun && rows.writing.is_none()
         };
-        if written_meanwhile {
-            return Ok(());
+        if !written_meanwhile && let Some(writing) = self.write_buffer.begin() {
+            let rows = in_key_order(&writing.latest);
+            // A run that is ingested at once would be a small file.
+            let may_begin_run = drain == Drain::Memory;
+            if !SortedRun::take(&mut run, store, (&writing, &rows), may_begin_run)? {
+                self.finish_run(store, &mut run)?;
+                self.write_batch(store, &writing, rows)?;
+            }
+            let mut buffered = self.write_buffer.rows.write();
+            buffered.run_keys = run.as_ref().map(SortedRun::keys);
+            let written = buffered.writing.take();
+            drop(buffered);
+            store.write_buffer().changed(writing.bytes, 0);
+            // Free the rows outside the lock.
+            drop((written, writing));
         }
-        let Some(writing) = self.write_buffer.begin() else { return Ok(()) };
-        self.write(store, &writing)?;
-        let written = self.write_buffer.rows.write().writing.take();
-        store.write_buffer().changed(writing.bytes, 0);
-        // Free the rows outside the lock.
-        drop((written, writing));
-        Ok(())
+        if drain == Drain::Completely || run.as_ref().is_some_and(|run| run.is_full(store)) {
+            self.finish_run(store, &mut run)?;
+        }
+        store.check_healthy()
     }
 
-    fn write(&self, store: &Store, gathered: &BufferedWrites) -> Result<(), DataError> {
-        let Some(progress) = &gathered.progress else { return Ok(()) };
-        let batch = gathered.batch(store, self, progress);
-        // Keep readers from filling the row cache until RocksDB has the batch.
-        let writing = store.rows().begin_write(&self.gate);
-        gathered.latest.iter().for_each(|row| writing.forget(row.key()));
-        store.write(batch)
+    /// If the ingestion fails, the engine fails and the run's keys stay unreadable.
+    fn finish_run(&self, store: &Store, run: &mut Option<SortedRun>) -> Result<(), DataError> {
+        if let Some(run) = run.take() {
+            run.ingest(store, self.shard)?;
+            self.write_buffer.rows.write().run_keys = None;
+        }
+        Ok(())
     }
+}
+
+/// How far a drain goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Drain {
+    /// Until RocksDB has all rows.
+    Completely,
+    /// Until the rows have left memory.
+    Memory,
 }
 
 /// The memory budget that all write buffers of a node share.
@@ -392,6 +417,11 @@ impl WriteBufferBudget {
         }
     }
 
+    /// Returns the size of the rows that one drain usually writes.
+    pub(super) fn drain_bytes(&self) -> usize {
+        self.third
+    }
+
     /// Returns the total buffered bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
@@ -405,13 +435,6 @@ impl WriteBufferBudget {
     /// Returns whether a replica must drain its buffer before adding to it.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes() >= self.third * 2
-    }
-}
-
-fn put_or_delete(batch: &mut WriteBatch, table: &ColumnFamily, key: &[u8], row: Option<&[u8]>) {
-    match row {
-        Some(row) => batch.put_cf(table, key, row),
-        None => batch.delete_cf(table, key),
     }
 }
 
@@ -431,7 +454,7 @@ mod tests {
             let rows: HashSet<_, RandomState> = ends.into_iter().map(row).collect();
             let mut expected: Vec<_> = rows.iter().map(LatestRow::key).collect();
             expected.sort_unstable();
-            prop_assert_eq!(in_key_order(&rows).map(LatestRow::key).collect::<Vec<_>>(), expected);
+            prop_assert_eq!(in_key_order(&rows).into_iter().map(LatestRow::key).collect::<Vec<_>>(), expected);
         }
     }
 }

@@ -19,6 +19,7 @@ use super::bounds;
 use super::decide::{Decision, Edit, View as _, decide};
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
+use super::range_deletion::RangeDeletion;
 use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
@@ -45,12 +46,15 @@ pub(crate) struct Core {
 }
 
 /// A chunk whose commands are decoded.
+#[derive(Default)]
 pub(crate) struct Chunk<'a> {
     entries: Vec<(LogId, Content<'a>)>,
     /// Whether any command must read before it writes.
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
     pub(crate) may_be_slow: bool,
+    /// Whether any command is not a part of a sorted bulk load.
+    has_ordinary_commands: bool,
     /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
     pub(crate) unawaited: usize,
     /// How many operations its commands hold.
@@ -69,7 +73,7 @@ impl<'a> Chunk<'a> {
     /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
     /// proposed.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
-        let mut chunk = Self { entries: Vec::new(), reads: false, may_be_slow: false, unawaited: 0, operations: 0 };
+        let mut chunk = Self::default();
         for entry in entries {
             let content = match &entry.payload {
                 EntryPayload::Blank => Content::Nothing,
@@ -87,6 +91,7 @@ impl<'a> Chunk<'a> {
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
+                    chunk.has_ordinary_commands |= commands.iter().any(|command| !is_bulk_load(command));
                     Content::Commands(stamp, commands, batch.rewrite_mib_max())
                 }
             };
@@ -100,10 +105,17 @@ fn reads(command: &Command<'_>) -> bool {
     !command.conditions.is_empty() || command.operations.iter().any(Operation::reads)
 }
 
+fn is_bulk_load(command: &Command<'_>) -> bool {
+    matches!(command.operations.first(), Some(Operation::Ingest))
+}
+
 /// Returns false if the command reads at most the header of each key that it names.
 fn may_be_slow(command: &Command<'_>) -> bool {
     let is_plain = |operation: &Operation<'_>| {
-        matches!(operation, Operation::Put { .. } | Operation::PutUntil { .. } | Operation::Delete { .. })
+        matches!(
+            operation,
+            Operation::Put { .. } | Operation::PutUntil { .. } | Operation::Delete { .. } | Operation::Ingest
+        )
     };
     !command
         .conditions
@@ -175,7 +187,7 @@ impl Core {
 
     /// Drains the write buffer, as backpressure when the buffers are full. Blocking.
     pub(crate) fn make_room(&self) -> Result<(), DataError> {
-        self.replica_state.write_out(self.engine.store())
+        self.replica_state.make_room(self.engine.store())
     }
 
     /// Applies a chunk atomically and returns the replies of each entry. It stops after the entry that reaches
@@ -192,13 +204,14 @@ impl Core {
         let areas = progress.areas.clone();
         let journal = progress.journal.id();
         let reads = chunk.reads || self.keeps_history();
-        let prepared = Arena::new();
+        // Holds the prepared commands and the deleted keys that edits borrow from.
+        let arena = Arena::new();
         let state = (&mut self.sessions, &mut self.transactions);
         let mut overlay = Overlay::new(&store, &replica_state, &areas, state, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
         let mut history = HistoryWriter::new(&store, &replica_state, &areas);
         let (mut written_bytes, mut copies) = (0, Copies::default());
-        let mut changed = ChunkWrites::default();
+        let mut changed = ChunkWrites { is_bulk_load: !chunk.has_ordinary_commands, ..ChunkWrites::default() };
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
         // For the change buffer: the position of each command that changed keys, and the end index of its rows.
@@ -235,12 +248,14 @@ impl Core {
                         {
                             break;
                         }
+                        let deletion = RangeDeletion::of(command, &mut overlay, (&progress.range, commit), &arena)?;
+                        let command = deletion.as_ref().map_or(command, RangeDeletion::command);
                         // A transaction's writes use its own commit timestamp, which may be earlier than this
                         // command's.
                         let (Decision { reply, edits }, written) = match overlay.prepared(command) {
                             Some((tag, at, bytes)) => {
                                 let damaged = |_| rows::damaged("prepared transaction");
-                                let part = Command::decode(prepared.alloc(bytes)).map_err(damaged)?;
+                                let part = Command::decode(arena.alloc(bytes)).map_err(damaged)?;
                                 if let Some(Step::Prepare { participants, .. }) = part.step() {
                                     commits_staged |= at.is_some() && is_staged(participants);
                                 }
@@ -260,6 +275,11 @@ impl Core {
                         let before = changed.latest.len();
                         let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
                         written_bytes += put_bytes;
+                        if let Some(deletion) = deletion.as_ref().filter(|_| changed.latest.len() > before) {
+                            changed.deleted_ranges.extend(deletion.tombstones(&areas));
+                            written_bytes += deletion.cost_bytes();
+                            value_bytes += deletion.cost_bytes();
+                        }
                         if chunk.reads {
                             copies.add(bounds::rewrites(command), put_bytes);
                         }

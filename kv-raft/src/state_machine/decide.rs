@@ -223,7 +223,13 @@ pub(super) fn operate<'a, V: View>(
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
-            Operation::Step(_) | Operation::PinSnapshot { .. } | Operation::Since { .. } | Operation::Otherwise => {}
+            // `range_deletion` replaces it with deletions of keys.
+            Operation::DeleteRange { .. } => {}
+            Operation::Step(_)
+            | Operation::PinSnapshot { .. }
+            | Operation::Since { .. }
+            | Operation::Otherwise
+            | Operation::Ingest => {}
         }
     }
     Ok((changes.edits, deleted))

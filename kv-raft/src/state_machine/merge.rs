@@ -81,9 +81,9 @@ impl Core {
                 // Translate the lease's remaining time to this shard's session clock.
                 let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
                 let ends = Lifetime::Lease { until, owner };
-                store.put(batch, Table::Latest, latest, version(VersionHeader { ends, ..stamp }, value));
+                store.put_new_latest(batch, &latest, &version(VersionHeader { ends, ..stamp }, value))?;
             } else {
-                store.put(batch, Table::Latest, latest, row);
+                store.put_new_latest(batch, &latest, row)?;
             }
             if let Some(expires) = stamp.ends.marked() {
                 store.put(batch, Table::Meta, keys::meta_expiry(extent.id(), expires, key), []);

@@ -17,9 +17,12 @@ use kv_proto::timestamp::Timestamp;
 use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
+use crate::blocking::off_async_threads;
 use crate::command::{Command, SessionTag};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
-use crate::data_engine::{Areas, DataError, LocalReplicaState, PinnedSnapshots, Store, Table, TransactionRecord, keys};
+use crate::data_engine::{
+    Areas, Buffered, DataError, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table, TransactionRecord, keys,
+};
 use crate::transaction::{Commit, Step};
 
 /// The writes of earlier commands in the chunk. `None` is a deletion.
@@ -27,6 +30,9 @@ type Written<'a> = BTreeMap<&'a [u8], Option<Stored<'a>>>;
 
 /// A version written earlier in the chunk.
 type Stored<'a> = (VersionHeader, Cow<'a, [u8]>);
+
+/// Receives a key and its header, and returns whether the iteration ends.
+type Visitor<'v> = &'v mut dyn FnMut(&[u8], RowHeader) -> bool;
 
 /// The stored state combined with the current chunk's writes.
 pub(crate) struct Overlay<'a, 's> {
@@ -41,6 +47,8 @@ pub(crate) struct Overlay<'a, 's> {
     keeps_history: bool,
     /// None if no command of the chunk reads.
     written: Option<Written<'a>>,
+    /// Headers that were read ahead for the current command, in key order.
+    preloaded: Vec<(&'a [u8], VersionHeader)>,
 }
 
 impl<'a, 's> Overlay<'a, 's> {
@@ -62,12 +70,19 @@ impl<'a, 's> Overlay<'a, 's> {
             pins,
             keeps_history,
             written: reads.then(Written::new),
+            preloaded: Vec::new(),
         }
     }
 
     /// Prepares to evaluate a command at `commit`.
     pub(crate) fn begin(&mut self, commit: Timestamp) {
         self.keeps_history = self.replica_state.keeps_history(&self.pins, commit);
+        self.preloaded.clear();
+    }
+
+    /// Saves the current command the lookups of these keys, which are in key order.
+    pub(crate) fn preload(&mut self, headers: Vec<(&'a [u8], VersionHeader)>) {
+        self.preloaded = headers;
     }
 
     pub(crate) fn pins_mut(&mut self) -> &mut PinnedSnapshots {
@@ -118,30 +133,43 @@ impl<'a, 's> Overlay<'a, 's> {
             .map(|(key, version)| (*key, version))
     }
 
+    /// Visits the keys of a range in order, without reading blobs, until `ends` returns true.
+    pub(crate) fn walk_headers(&self, range: &KeyRange, fills_cache: bool, ends: Visitor<'_>) -> Result<(), DataError> {
+        // The write buffer is unordered, so drain it first.
+        self.replica_state.write_out(self.store)?;
+        for (extent, stretch) in self.areas.within(range) {
+            if self.walk_in(extent, &stretch, fills_cache, ends)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Visits the keys of a range in one extent. Returns whether `ends` stopped the iteration.
     fn walk_in(
         &self,
         extent: ExtentId,
         range: &KeyRange,
-        ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool,
+        fills_cache: bool,
+        ends: Visitor<'_>,
     ) -> Result<bool, DataError> {
         let (start, end) = keys::latest_range(extent, range);
-        let mut stored = self.store.scan(Table::Latest, &start, &end);
+        let mut stored = self.store.scan_headers(&start, &end, fills_cache);
         let mut earlier = self.written_within(range).peekable();
         loop {
-            let (key, row) = stored.row()?.unzip();
-            let found = key.map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key"))).transpose()?;
-            let is_earlier =
-                earlier.peek().is_some_and(|(key, _)| found.as_ref().is_none_or(|found| *key <= &found[..]));
+            let (key, header) = stored.header()?.unzip();
+            let found = key.map(|key| key.get(keys::ID_BYTES..).ok_or_else(|| damaged("key"))).transpose()?;
+            let is_earlier = earlier.peek().is_some_and(|(key, _)| found.is_none_or(|found| *key <= found));
             if is_earlier && let Some((key, version)) = earlier.next() {
-                if found.as_deref() == Some(key) {
+                if found == Some(key) {
                     stored.advance();
                 }
-                if version.as_ref().is_some_and(|(stamp, _)| ends(key, *stamp)) {
+                let header = |(stamp, value): &Stored<'_>| RowHeader { stamp: *stamp, value_bytes: value.len() };
+                if version.as_ref().is_some_and(|version| ends(key, header(version))) {
                     return Ok(true);
                 }
-            } else if let Some((key, row)) = found.zip(row) {
-                if ends(&key, read_version(row)?.0) {
+            } else if let Some((key, header)) = found.zip(header) {
+                if ends(key, header) {
                     return Ok(true);
                 }
                 stored.advance();
@@ -151,14 +179,21 @@ impl<'a, 's> Overlay<'a, 's> {
         }
     }
 
-    /// Reads the row that earlier chunks left.
-    fn stored<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> Result<T, DataError>) -> Result<Option<T>, DataError> {
+    /// Reads the row that earlier chunks left, with `buffered` from the write buffer or with `stored` from RocksDB.
+    fn stored<T>(
+        &self,
+        key: &[u8],
+        buffered: impl FnOnce(&[u8]) -> Result<T, DataError>,
+        stored: impl FnOnce(&[u8]) -> Result<Option<T>, DataError>,
+    ) -> Result<Option<T>, DataError> {
         let key = keys::latest(self.areas.of(key), key);
-        let buffered = self.replica_state.write_buffer.read().get(&key);
-        if let Some(row) = buffered {
-            return row.map(|row| read(&row)).transpose();
+        let found = self.replica_state.write_buffer.read().get(&key);
+        match found {
+            Buffered::Row(row) => return row.map(|row| buffered(&row)).transpose(),
+            Buffered::InSortedRun => off_async_threads(|| self.replica_state.write_out(self.store))?,
+            Buffered::Absent => {}
         }
-        self.store.get(Table::Latest, &key, read)
+        stored(&key)
     }
 }
 
@@ -166,31 +201,29 @@ impl View for Overlay<'_, '_> {
     type Error = DataError;
 
     fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, DataError> {
-        match self.earlier(key) {
-            Some(version) => Ok(version.map(|(stamp, _)| *stamp)),
-            None => self.stored(key, |row| Ok(read_version(row)?.0)),
+        if let Ok(at) = self.preloaded.binary_search_by_key(&key, |(key, _)| key) {
+            return Ok(self.preloaded.get(at).map(|(_, stamp)| *stamp));
         }
+        if let Some(version) = self.earlier(key) {
+            return Ok(version.map(|(stamp, _)| *stamp));
+        }
+        let stored = |key: &[u8]| Ok(self.store.header(key)?.map(|header| header.stamp));
+        self.stored(key, |row| Ok(read_version(row)?.0), stored)
     }
 
     fn version(&self, key: &[u8]) -> Result<Option<Version<'_>>, DataError> {
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(stamp, value)| Version { stamp: *stamp, value: Cow::Borrowed(value) }));
         }
-        self.stored(key, |row| {
+        let read = |row: &[u8]| {
             let (stamp, value) = read_version(row)?;
             Ok(Version { stamp, value: Cow::Owned(value.to_vec()) })
-        })
+        };
+        self.stored(key, read, |key| self.store.get(Table::Latest, key, read))
     }
 
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), DataError> {
-        // The write buffer is unordered, so drain it first.
-        self.replica_state.write_out(self.store)?;
-        for (extent, stretch) in self.areas.within(range) {
-            if self.walk_in(extent, &stretch, ends)? {
-                break;
-            }
-        }
-        Ok(())
+        self.walk_headers(range, true, &mut |key, header| ends(key, header.stamp))
     }
 
     fn sessions(&self) -> &Sessions {

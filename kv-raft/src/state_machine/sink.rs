@@ -193,8 +193,8 @@ impl ReceivedSnapshot {
         (self.extent.clone(), self.journal.clone())
     }
 
-    pub(super) fn files_of(&self, table: Table) -> Vec<PathBuf> {
-        self.files.iter().filter(|(of, _)| *of == table).map(|(_, path)| path.clone()).collect()
+    pub(super) fn files(&self) -> &[(Table, PathBuf)] {
+        &self.files
     }
 
     /// Fails if the snapshot was received for another shard or with other metadata.

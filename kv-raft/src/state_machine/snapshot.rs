@@ -182,7 +182,7 @@ impl Core {
 
 /// Ingests the files into RocksDB, under an extent that no replica refers to yet.
 pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), DataError> {
-    Table::ALL.into_iter().try_for_each(|table| store.ingest(table, &received.files_of(table)))
+    store.ingest(received.files())
 }
 
 /// Returns the progress and retention from a snapshot's summary, after checking them against `meta` and the replica.

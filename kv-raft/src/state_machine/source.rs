@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use kv_env::FileReader;
 use kv_proto::ids::ExtentId;
-use kv_proto::levels::SNAPSHOT_FIELDS;
+use kv_proto::levels::{BLOB_FILES, SNAPSHOT_FIELDS};
 use parking_lot::Mutex;
 
 use super::snapshot::SnapshotView;
@@ -33,7 +33,7 @@ const READ_BYTES: usize = 256 << 10;
 pub struct SnapshotFile {
     /// The file's index, from 0.
     pub file: u32,
-    /// "latest", "history", "changes" or "meta".
+    /// The name of its column family.
     pub table: &'static str,
     /// The file's path.
     pub path: PathBuf,
@@ -101,7 +101,9 @@ impl SnapshotSource {
             let stretch = move |(start, end)| RowRange { part, start, end, begins: true };
             part.bounds(&view.progress).into_iter().rev().map(stretch)
         };
-        let left = RowKind::ALL.into_iter().rev().flat_map(stretches).collect();
+        let has_headers = view.store().level() >= BLOB_FILES;
+        let parts = RowKind::ALL.into_iter().filter(|part| *part != RowKind::Headers || has_headers);
+        let left = parts.rev().flat_map(stretches).collect();
         let has_fields = view.store().level() >= SNAPSHOT_FIELDS;
         let cursor =
             Cursor { view, extent, folder, made: 0, left, has_fields, is_zstd: false, is_abandoned: Arc::default() };

@@ -26,6 +26,8 @@ pub(crate) enum Provoked {
     Bug,
     /// Commits a Redis transaction that exceeds a log entry: see `tests/redis/test_large.py`.
     Staged,
+    /// Loads or overwrites much data, in the tests of power cuts.
+    Bulk,
 }
 
 fn workspace() -> PathBuf {
@@ -52,6 +54,7 @@ pub(crate) fn table() -> Result<BTreeMap<String, Provoked>> {
             "border" => Provoked::Border,
             "bug" => Provoked::Bug,
             "staged" => Provoked::Staged,
+            "bulk" => Provoked::Bulk,
             other => anyhow::bail!("{name} is provoked by {other:?}"),
         };
         ensure!(found.insert(name.to_owned(), provoked).is_none(), "{name} stands there twice");

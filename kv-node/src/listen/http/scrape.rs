@@ -115,6 +115,22 @@ fn of_compactions(now: &mut Registry, node: &NodeShared) {
     now.register("kv_data_write_delays", help, ConstCounter::new(stats.write_delays));
     let help = "Times that RocksDB decided to stop writes";
     now.register("kv_data_write_stops", help, ConstCounter::new(stats.write_stops));
+    let blobs = context.data().blob_stats();
+    gauge(now, "kv_data_blob_files", "Files that hold large values", blobs.files);
+    gauge(now, "kv_data_blob_bytes", "Size of the files that hold large values", blobs.bytes);
+    let help = "Size of the deleted and overwritten values that compactions have found in those files";
+    gauge(now, "kv_data_blob_garbage_bytes", help, blobs.garbage_bytes);
+    let ingested = context.data().ingestion_stats();
+    now.register(
+        "kv_data_ingested_files",
+        "Sorted files that bulk loads have added",
+        ConstCounter::new(ingested.files),
+    );
+    now.register(
+        "kv_data_ingested_bytes",
+        "Size of the sorted files that bulk loads have added",
+        ConstCounter::new(ingested.bytes),
+    );
     let limits = Family::<[(&str, &str); 1], Gauge>::default();
     let help = "Bytes per second that each leader may write to this node; 0 while writes are not paced";
     now.register("kv_flow_write_rate_bytes", help, limits.clone());

@@ -240,6 +240,7 @@ fn delete_unclaimed(store: &Store, id: u64, claims: &[ClaimScope]) -> Result<boo
         let latest = keys::latest_range(extent, gap);
         let history = keys::history_range(extent, gap);
         has_gap_rows |= delete_range(store, Table::Latest, &latest.0, &latest.1, &mut batch)?;
+        delete_range(store, Table::Headers, &latest.0, &latest.1, &mut batch)?;
         has_gap_rows |= delete_range(store, Table::History, &history.0, &history.1, &mut batch)?;
     }
     let start = RowKind::Expiries.start(id);
@@ -285,6 +286,8 @@ fn delete_range(
     end: &[u8],
     batch: &mut WriteBatch,
 ) -> Result<bool, DataError> {
+    // RocksDB would not count the blobs of a dropped file as garbage. It does when it compacts the range tombstone.
+    let may_drop_files = table != Table::Latest || store.checked(store.blob_bytes_between(start, end))? == 0;
     let table = store.table(table);
     let mut rows = store.db().raw_iterator_cf_opt(table, bounded(start, end));
     rows.seek_to_last();
@@ -294,7 +297,9 @@ fn delete_range(
     if let Some(last) = &last {
         // Drop whole files immediately; the end bound of this call is inclusive. A range tombstone covers the rows in
         // shared files.
-        store.checked(store.db().delete_file_in_range_cf(table, start, last))?;
+        if may_drop_files {
+            store.checked(store.db().delete_file_in_range_cf(table, start, last))?;
+        }
         batch.delete_range_cf(table, start, end);
     }
     Ok(last.is_some())

@@ -21,18 +21,21 @@ pub(crate) enum RowKind {
     Expiries,
     /// Unresolved cross-shard transactions.
     Transactions,
+    /// The headers of large rows. They are an index that replicas may have to different degrees.
+    Headers,
 }
 
 impl RowKind {
     /// All kinds, in the order that snapshots and checksums use.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Latest, Self::History, Self::Changes, Self::Sessions, Self::Expiries, Self::Transactions];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Latest, Self::History, Self::Changes, Self::Sessions, Self::Expiries, Self::Transactions, Self::Headers];
 
     pub(crate) fn table(self) -> Table {
         match self {
             Self::Latest => Table::Latest,
             Self::History => Table::History,
             Self::Changes => Table::Changes,
+            Self::Headers => Table::Headers,
             Self::Sessions | Self::Expiries | Self::Transactions => Table::Meta,
         }
     }
@@ -40,7 +43,7 @@ impl RowKind {
     /// Returns the tag that precedes the id in keys of this kind.
     fn letter(self) -> Option<u8> {
         match self {
-            Self::Latest | Self::History | Self::Changes => None,
+            Self::Latest | Self::History | Self::Changes | Self::Headers => None,
             Self::Sessions => Some(keys::META_SESSION),
             Self::Expiries => Some(keys::META_EXPIRY),
             Self::Transactions => Some(keys::META_TRANSACTION),
@@ -81,7 +84,7 @@ impl RowKind {
     pub(crate) fn bounds(self, progress: &Progress) -> Vec<(Vec<u8>, Vec<u8>)> {
         let stretches = progress.areas.within(&progress.range);
         match self {
-            Self::Latest => stretches.map(|(extent, keys)| keys::latest_range(extent, &keys)).collect(),
+            Self::Latest | Self::Headers => stretches.map(|(extent, keys)| keys::latest_range(extent, &keys)).collect(),
             Self::History => stretches.map(|(extent, keys)| keys::history_range(extent, &keys)).collect(),
             Self::Changes => progress.inherited.changes().chain([self.in_journal(progress)]).collect(),
             Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
@@ -96,7 +99,7 @@ impl RowKind {
     pub(crate) fn counts(self, key: &[u8], progress: &Progress) -> bool {
         let is_kept = |ended: Option<Timestamp>| ended.is_some_and(|ended| ended > progress.safepoint);
         match self {
-            Self::Latest | Self::Sessions | Self::Transactions => true,
+            Self::Latest | Self::Sessions | Self::Transactions | Self::Headers => true,
             // The key must be in this replica's range and stored in the same extent.
             Self::Expiries => keys::decode_expiry(key).is_some_and(|(_, expiring)| {
                 let is_there = || self.id_of(key) == Some(progress.areas.of(expiring).0);
@@ -132,7 +135,7 @@ impl RowKind {
     /// Returns the key in the form that feature level 1 uses.
     pub(crate) fn at_first_level(self, key: &[u8]) -> &[u8] {
         match self {
-            Self::Latest | Self::History | Self::Sessions | Self::Expiries | Self::Transactions => key,
+            Self::Latest | Self::History | Self::Sessions | Self::Expiries | Self::Transactions | Self::Headers => key,
             Self::Changes => key.get(..keys::CHANGE_BYTES_1).unwrap_or(key),
         }
     }

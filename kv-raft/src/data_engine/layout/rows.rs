@@ -1,6 +1,7 @@
-//! The value layout of the four RocksDB column families. Sizes are in bytes.
+//! The value layout of the RocksDB column families. Sizes are in bytes.
 //!
 //! - latest and history: the version's commit timestamp (8), flags (1), attributes, value
+//! - headers: like latest, with the length of the value (4) in place of the value
 //! - changes: for each changed key, its length (4) and the key
 //! - meta: the protobuf messages below, to which later feature levels add fields
 //!

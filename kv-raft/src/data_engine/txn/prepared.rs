@@ -132,12 +132,14 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Delete { key }
         | Operation::PutUntil { key, .. }
         | Operation::SetCounter { key, .. }
+        | Operation::DeleteRange { start: key, .. }
         | Operation::Expire { key, .. } => Some(key),
         Operation::Collect { .. }
         | Operation::Release { .. }
         | Operation::Step(_)
         | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
+        | Operation::Ingest
         | Operation::Otherwise => None,
     });
     reads.chain(changed.map(|key| (key, Access::Write)))

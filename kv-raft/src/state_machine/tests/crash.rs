@@ -30,7 +30,7 @@ pub(super) fn copy_folder(engine: &DataEngine, to: &Path) {
     store.raw_db().enable_file_deletions().unwrap();
 }
 
-async fn checksums(entries: &[Entry], retention: Duration) -> Vec<u64> {
+pub(super) async fn checksums(entries: &[Entry], retention: Duration) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), retention);
     let mut sums = vec![engine.checksum(SHARD).unwrap().1];
@@ -71,7 +71,12 @@ async fn crash_anywhere(retention: Duration, seed: u64) {
     }
 }
 
-async fn recover(dir: &Path, entries: &[Entry], possible: std::ops::RangeInclusive<usize>, expected: &[u64]) {
+pub(super) async fn recover(
+    dir: &Path,
+    entries: &[Entry],
+    possible: std::ops::RangeInclusive<usize>,
+    expected: &[u64],
+) {
     let engine = open(dir);
     let mut machine = machine(&engine, SHARD);
     let (survived, _) = machine.applied_state().await.unwrap();

@@ -2,7 +2,10 @@
 //!
 //! Not here: decisions alone (scripts); key encodings (data engine, keys).
 
+mod blobs;
 mod bounds;
+mod ingestion;
+mod range_deletion;
 mod changes;
 mod conformance;
 mod crash;
@@ -83,6 +86,18 @@ fn replica(dir: &Path, retention: Duration) -> (DataEngine, StateMachine) {
     (engine, machine)
 }
 
+fn raise_level(engine: &DataEngine, level: u32) {
+    engine.note_level(level).unwrap();
+    engine.set_level(level);
+}
+
+/// Like [`replica`], at the newest feature level.
+fn newest_replica(dir: &Path, retention: Duration) -> (DataEngine, StateMachine) {
+    let (engine, machine) = replica(dir, retention);
+    raise_level(&engine, kv_proto::levels::NEWEST);
+    (engine, machine)
+}
+
 fn log_id(index: u64) -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index }
 }
@@ -103,8 +118,12 @@ fn batch(index: u64, stamp: Timestamp, commands: &[Command<'_>]) -> Entry {
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(CommandBatch::new(stamp, &commands)) }
 }
 
+fn command(operation: Operation<'_>) -> Command<'_> {
+    Command { session: None, conditions: Vec::new(), operations: vec![operation] }
+}
+
 fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
-    Command { session: None, conditions: Vec::new(), operations: vec![Operation::Put { key, value }] }
+    command(Operation::Put { key, value })
 }
 
 fn membership(index: u64, voters: &[u64]) -> Entry {

@@ -299,7 +299,7 @@ async fn a_large_replica_travels_in_files_of_bounded_length() {
 }
 
 /// Polls a condition until it holds.
-async fn eventually(what: &str, condition: impl Fn() -> bool) {
+pub(super) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let holds = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;

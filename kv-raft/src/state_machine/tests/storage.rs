@@ -13,11 +13,11 @@ use crate::storage::Storage;
 const KEY: &[u8] = b"zQ7pLw2Xr9VbN4tM";
 const VALUE: &[u8] = b"Hs8dKe3JfY6gUc1A";
 
-fn set_keys(keys: &StorageKeys, held: &[KeyId], active: Option<KeyId>) {
+pub(super) fn set_keys(keys: &StorageKeys, held: &[KeyId], active: Option<KeyId>) {
     keys.set(held.iter().map(|id| (*id, [u8::try_from(*id).unwrap(); 32])).collect(), active);
 }
 
-fn encrypted_with(id: KeyId) -> Storage {
+pub(super) fn encrypted_with(id: KeyId) -> Storage {
     let keys = StorageKeys::default();
     set_keys(&keys, &[id], Some(id));
     Storage::Disk(keys)
@@ -43,7 +43,7 @@ async fn fill(engine: &DataEngine, machine: &mut StateMachine) {
     engine.flush().await.unwrap();
 }
 
-fn reveals(path: &Path, secret: &[u8]) -> bool {
+pub(super) fn reveals(path: &Path, secret: &[u8]) -> bool {
     match std::fs::read_dir(path) {
         Ok(mut entries) => entries.any(|entry| reveals(&entry.unwrap().path(), secret)),
         Err(_) => std::fs::read(path).unwrap_or_default().windows(secret.len()).any(|window| window == secret),
@@ -54,7 +54,7 @@ fn keys_in_use(engine: &DataEngine) -> Vec<Option<KeyId>> {
     engine.bytes_by_key().unwrap().into_keys().collect()
 }
 
-async fn reencrypt(engine: &DataEngine, active: Option<KeyId>) {
+pub(super) async fn reencrypt(engine: &DataEngine, active: Option<KeyId>) {
     let finished = tokio::time::timeout(Duration::from_secs(120), async {
         while engine.reencrypt_step().unwrap() || keys_in_use(engine) != [active] {
             tokio::time::sleep(Duration::from_millis(1)).await;

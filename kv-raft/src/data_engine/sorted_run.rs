@@ -1,0 +1,219 @@
+//! Ingestion of bulk loads. While a load's keys ascend into an empty key range, the write buffer appends them to an SST
+//! file, a sorted run. RocksDB later adds that file to its bottom level, so the rows pass neither the memtable nor a
+//! compaction (docs/adr/0086).
+//!
+//! The rows still come from the Raft log, and each replica decides for itself. A run is merely a large write batch: it
+//! is ingested atomically with its other rows and the applied log id, and after a crash the log is replayed.
+//!
+//! Invariants: a run's key range has no rows in RocksDB, so none in the row cache either; all earlier writes are durable
+//! before a run is; a failure fails the engine.
+//!
+//! Not here: reads of a run's keys, which end the run (`write_buffer`).
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use kv_proto::ids::ShardId;
+use rocksdb::{Options, SstFileWriter};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::error::DataError;
+use super::options::{BLOB_BYTES_MIN, TABLE_FILE_BYTES, Table, external_file};
+use super::replica_state::Progress;
+use super::scan_cursor::after;
+use super::scratch::ScratchDir;
+use super::store::Store;
+use super::write_buffer::{BufferedWrites, LatestRow};
+use super::{DataEngine, keys, rows};
+use crate::failpoint;
+
+/// The most runs that a node has at once. Each holds memory, and costs every flush several disk syncs.
+const RUNS_MAX: usize = 8;
+
+/// The memory of a row that waits for the end of its run, besides its key and value.
+const PENDING_ROW_OVERHEAD: usize = 96;
+
+/// A run takes a batch only if the rows for other tables are at most 1/N of it. Those rows wait in memory, so many of
+/// them would end the run while its file is small.
+const PENDING_DIVISOR: usize = 4;
+
+/// The sorted files that bulk loads have added since the engine was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IngestionStats {
+    /// Their number.
+    pub files: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+/// The state that the runs of a node share.
+pub(super) struct IngestionCounters {
+    permits: Arc<Semaphore>,
+    files: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Default for IngestionCounters {
+    fn default() -> Self {
+        Self { permits: Arc::new(Semaphore::new(RUNS_MAX)), files: AtomicU64::new(0), bytes: AtomicU64::new(0) }
+    }
+}
+
+impl DataEngine {
+    /// Returns what bulk loads have ingested.
+    #[must_use]
+    pub fn ingestion_stats(&self) -> IngestionStats {
+        let IngestionCounters { files, bytes, .. } = self.store().ingestion();
+        IngestionStats { files: files.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
+    }
+}
+
+self_cell::self_cell! {
+    /// An SST file that is being written, and will be synced.
+    struct OpenFile {
+        owner: Options,
+        #[covariant]
+        dependent: SstFileWriter,
+    }
+}
+
+/// The applied changes of one replica that are on their way into RocksDB as files.
+pub(super) struct SortedRun {
+    /// The rows of the `latest` table.
+    file: OpenFile,
+    directory: ScratchDir,
+    keys: RangeInclusive<Bytes>,
+    /// The rows of the other tables. `None` deletes the row.
+    pending: BTreeMap<Table, BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
+    pending_bytes: usize,
+    progress: Arc<Progress>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl SortedRun {
+    /// Adds `writes` to the run, or to a new one if there is none and `may_begin`. `rows` are their changes to the
+    /// `latest` table, in key order. Returns false if they must be written as a batch. Blocking.
+    pub(super) fn take(
+        run: &mut Option<Self>,
+        store: &Store,
+        (writes, rows): (&BufferedWrites, &[&LatestRow]),
+        may_begin: bool,
+    ) -> Result<bool, DataError> {
+        let Some(progress) = writes.progress.as_ref().filter(|_| run.is_some() || may_begin) else { return Ok(false) };
+        if !suits_a_run(writes, store.is_separating()) {
+            return Ok(false);
+        }
+        if let Some((first, last)) = rows.first().zip(rows.last()) {
+            let start = run.as_ref().map_or_else(|| first.shared_key(), |run| after(run.keys.end()));
+            if start > first.key() || store.may_have_rows(Table::Latest, &start, &after(last.key()))? {
+                return Ok(false);
+            }
+            if run.is_none() {
+                let Ok(permit) = Arc::clone(&store.ingestion().permits).try_acquire_owned() else { return Ok(false) };
+                *run = Some(Self::begin(store, first.key(), Arc::clone(progress), permit)?);
+            }
+        }
+        let Some(run) = run else { return Ok(false) };
+        run.progress = Arc::clone(progress);
+        run.append(store, writes, rows).map(|()| true)
+    }
+
+    fn begin(
+        store: &Store,
+        first: &[u8],
+        progress: Arc<Progress>,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, DataError> {
+        let directory = store.checked(ScratchDir::new(store, "run"))?;
+        let file = open_file(store, &directory, Table::Latest)?;
+        let first = Bytes::copy_from_slice(first);
+        let keys = first.clone()..=first;
+        Ok(Self { file, directory, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, _permit: permit })
+    }
+
+    fn append(&mut self, store: &Store, writes: &BufferedWrites, rows: &[&LatestRow]) -> Result<(), DataError> {
+        for (key, row) in rows.iter().filter_map(|row| Some((row.key(), row.row()?))) {
+            store.checked(self.file.with_dependent_mut(|_, file| file.put(key, row)))?;
+            if let Some(copy) = store.header_copy(row)? {
+                self.defer(Table::Headers, key.to_vec(), Some(copy));
+            }
+        }
+        if let Some(last) = rows.last() {
+            self.keys = self.keys.start().clone()..=Bytes::copy_from_slice(last.key());
+        }
+        writes.once.iter().for_each(|(table, key, row)| self.defer(*table, key.clone(), row.clone()));
+        for (client, row) in &writes.sessions {
+            self.defer(Table::Meta, keys::meta_session(self.progress.journal.id(), *client), row.clone());
+        }
+        Ok(())
+    }
+
+    fn defer(&mut self, table: Table, key: Vec<u8>, row: Option<Vec<u8>>) {
+        self.pending_bytes += pending_bytes(&key, row.as_deref());
+        self.pending.entry(table).or_default().insert(key, row);
+    }
+
+    /// Returns the first and the last key of the `latest` table.
+    pub(super) fn keys(&self) -> RangeInclusive<Bytes> {
+        self.keys.clone()
+    }
+
+    /// Returns whether the file or the rows in memory are so large that the run must end.
+    pub(super) fn is_full(&self, store: &Store) -> bool {
+        self.file.borrow_dependent().file_size() >= TABLE_FILE_BYTES
+            || self.pending_bytes >= store.write_buffer().drain_bytes() / 2
+    }
+
+    /// Adds the run to RocksDB, durably. Blocking, for several disk syncs.
+    pub(super) fn ingest(mut self, store: &Store, shard: ShardId) -> Result<(), DataError> {
+        self.defer(Table::Meta, keys::meta_applied(shard), Some(rows::encode(&self.progress.applied_row())));
+        store.checked(self.file.with_dependent_mut(|_, file| file.finish()))?;
+        let mut files = vec![(Table::Latest, self.directory.file(Table::Latest as u32))];
+        for (table, rows) in &self.pending {
+            store.checked(open_file(store, &self.directory, *table)?.with_dependent_mut(|_, file| {
+                rows.iter().try_for_each(|(key, row)| match row {
+                    Some(row) => file.put(key, row),
+                    None => file.delete(key),
+                })?;
+                file.finish()
+            }))?;
+            files.push((*table, self.directory.file(*table as u32)));
+        }
+        store.flush()?;
+        failpoint!("data.ingest");
+        store.ingest(&files)?;
+        failpoint!("data.ingested");
+        store.ingestion().files.fetch_add(1, Ordering::Relaxed);
+        store.ingestion().bytes.fetch_add(self.file.borrow_dependent().file_size(), Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn open_file(store: &Store, directory: &ScratchDir, table: Table) -> Result<OpenFile, DataError> {
+    let mut options = external_file(table, true);
+    options.set_env(store.environment().rocksdb());
+    let file = OpenFile::new(options, |options| SstFileWriter::create(options));
+    store.checked(file.borrow_dependent().open(directory.file(table as u32)))?;
+    Ok(file)
+}
+
+fn pending_bytes(key: &[u8], row: Option<&[u8]>) -> usize {
+    PENDING_ROW_OVERHEAD + key.len() + row.map_or(0, <[u8]>::len)
+}
+
+/// Returns whether `writes` are only the puts of a bulk load, and cost less in a run than in a batch. Large values are
+/// written only once through the memtable too, and then do not burden later compactions.
+fn suits_a_run(writes: &BufferedWrites, is_separating: bool) -> bool {
+    if writes.has_ordinary_rows || writes.membership || writes.quarantined.is_some() {
+        return false;
+    }
+    let lengths = || writes.latest.iter().map(|row| row.row().map(<[u8]>::len));
+    let blob_bytes: usize = lengths().flatten().filter(|bytes| is_separating && *bytes >= BLOB_BYTES_MIN).sum();
+    let pending: usize = writes.once.iter().map(|(_, key, row)| pending_bytes(key, row.as_deref())).sum();
+    lengths().all(|length| length.is_some())
+        && blob_bytes <= writes.bytes / 2
+        && pending <= writes.bytes / PENDING_DIVISOR
+}

@@ -1,0 +1,110 @@
+//! A sorted bulk load is ingested as files, and has the effect of ordinary puts.
+
+use super::crash::{checksums, copy_folder, recover};
+use super::storage::{encrypted_with, reveals};
+use super::*;
+use crate::direct::tests::disk_dir;
+
+const KEYS_PER_ENTRY: u64 = 20;
+
+fn key(number: u64) -> Vec<u8> {
+    format!("key{number:05}").into_bytes()
+}
+
+fn value(number: u64) -> Vec<u8> {
+    let mut dice = Dice(number);
+    (0..if number % 50 == 7 { 9000 } else { 1000 }).map(|_| dice.roll(256) as u8).collect()
+}
+
+/// A marked entry with the keys of one part of the load. Some expire, and some are large.
+fn load(index: u64, part: u64) -> Entry {
+    let rows: Vec<_> = (part * KEYS_PER_ENTRY..).take(KEYS_PER_ENTRY as usize).map(|n| (key(n), value(n))).collect();
+    let puts = rows.iter().enumerate().map(|(position, (key, value))| match position {
+        3 => Operation::PutUntil { key, value, expiry: Expiry::After(60_000) },
+        _ => Operation::Put { key, value },
+    });
+    let session = SessionTag { client: ClientId(1), sequence: Sequence(index), lowest_unfinished: Sequence(index) };
+    let operations = [Operation::Ingest].into_iter().chain(puts).collect();
+    batch(index, Timestamp(index << 32), &[Command { session: Some(session), conditions: Vec::new(), operations }])
+}
+
+/// Applies an entry, and drains the write buffer as if it were full.
+async fn apply_and_spill(engine: &DataEngine, machine: &mut StateMachine, entry: &Entry) {
+    apply(machine, std::slice::from_ref(entry)).await;
+    engine.replica_state(SHARD).unwrap().make_room(engine.store()).unwrap();
+}
+
+#[tokio::test]
+async fn a_sorted_load_becomes_one_encrypted_file_in_the_bottom_level() {
+    let (dir, storage) = (disk_dir(), encrypted_with(1));
+    let engine = DataEngine::open_on(&storage, dir.path(), &options()).unwrap();
+    raise_level(&engine, kv_proto::levels::INGESTION);
+    engine.create(new_replica(SHARD, 1, HOUR)).unwrap();
+    let mut machine = machine(&engine, SHARD);
+    let entries: Vec<_> = (1..=10).map(|index| load(index, index)).collect();
+    for entry in &entries {
+        apply_and_spill(&engine, &mut machine, entry).await;
+    }
+    assert_eq!(engine.ingestion_stats().files, 0);
+    assert!(!reveals(dir.path(), &value(20)[..32]));
+    assert_eq!(engine.flush().await.unwrap()[&SHARD], log_id(10));
+    assert!(!reveals(dir.path(), &value(20)[..32]) && !reveals(dir.path(), &key(20)));
+    let files = engine.store().raw_db().live_files().unwrap();
+    let latest = files.iter().filter(|file| file.column_family_name == "latest");
+    assert_eq!(latest.map(|file| (file.level, file.num_entries)).collect::<Vec<_>>(), [(6, 200)]);
+    assert_eq!(engine.ingestion_stats().files, 1);
+    assert_eq!(engine.checksum(SHARD).unwrap().1, checksums(&entries, HOUR).await[10]);
+}
+
+#[tokio::test]
+async fn every_kind_of_read_sees_the_rows_of_an_unfinished_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    let view = || engine.view(SHARD).unwrap();
+    let ingested = || engine.ingestion_stats().files;
+
+    apply_and_spill(&engine, &mut machine, &load(1, 1)).await;
+    assert_eq!((view().get(&key(0)).unwrap(), view().get_cached(&key(20)).unwrap(), ingested()), (None, None, 0));
+    assert_eq!((view().get(&key(20)).unwrap().unwrap().value, ingested()), (value(20).into(), 1));
+
+    apply_and_spill(&engine, &mut machine, &load(2, 2)).await;
+    let found = view().heeding_locks().get_many(&[&key(20), &key(59)], None, usize::MAX).unwrap();
+    assert_eq!((found.iter().flatten().count(), ingested()), (2, 2));
+
+    apply_and_spill(&engine, &mut machine, &load(3, 3)).await;
+    assert_eq!((view().scan(&super::reads::spec(None, false)).unwrap().entries.len(), ingested()), (60, 3));
+
+    apply_and_spill(&engine, &mut machine, &load(4, 4)).await;
+    let replies = reply_to(&machine, &batch(5, Timestamp(5 << 32), &[command(Operation::Delete { key: &key(90) })]));
+    assert!(matches!(replies.0[..], [crate::command::Reply::Written { deleted: 1, .. }]), "{replies:?}");
+    assert_eq!((view().get(&key(90)).unwrap(), ingested()), (None, 4));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crash_leaves_all_or_none_of_a_run_even_amid_disorder_and_other_writes() {
+    let mut dice = Dice(5);
+    let entries: Vec<_> = (1..=40)
+        .map(|index| match dice.roll(8) {
+            0 => load(index, dice.roll(index)),
+            1 => batch(index, Timestamp(index << 32), &[put(&key(dice.roll(50 * KEYS_PER_ENTRY)), b"ordinary")]),
+            2 => Entry { log_id: log_id(index), payload: EntryPayload::Blank },
+            _ => load(index, index),
+        })
+        .collect();
+    let expected = checksums(&entries, HOUR).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), HOUR);
+    let mut flushed = 0;
+    for (entry, applied) in entries.iter().zip(1..) {
+        apply_and_spill(&engine, &mut machine, entry).await;
+        if dice.roll(10) == 0 {
+            engine.flush().await.unwrap();
+            flushed = applied;
+        }
+        let crashed = tempfile::tempdir().unwrap();
+        copy_folder(&engine, crashed.path());
+        recover(crashed.path(), &entries, flushed..=applied, &expected).await;
+    }
+    assert_eq!(engine.checksum(SHARD).unwrap().1, expected[40]);
+    assert!(engine.ingestion_stats().files >= 3, "{:?}", engine.ingestion_stats());
+}
