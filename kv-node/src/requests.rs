@@ -41,7 +41,7 @@ use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys::Layout;
-use kv_proto::levels::{FIRST, LEASE_OWNERS};
+use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -443,12 +443,15 @@ pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, 
     kind(request).write().ok_or_else(kind_mismatch)?.changes(keys)
 }
 
-/// Encodes a write as a Raft command.
-pub fn command(request: &Request, keys: &Keys, layout: Layout) -> Result<EncodedCommand, ServiceError> {
+/// Encodes a write as a Raft command of a cluster at this feature level.
+pub fn command(request: &Request, keys: &Keys, layout: Layout, level: u32) -> Result<EncodedCommand, ServiceError> {
     let session = validate::session_tag(header(request));
     let mut changes = changes(request, keys)?;
     if let Some(caller) = &header(request).lease_caller {
         lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
+    }
+    if header(request).ingest && level >= INGESTION && matches!(request, Request::BatchWrite(_)) {
+        batch_write::mark_for_ingestion(&mut changes);
     }
     let (conditions, operations) = changes;
     Ok(EncodedCommand::new(&Command { session, conditions, operations }))

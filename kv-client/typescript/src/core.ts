@@ -90,6 +90,7 @@ export class Core {
             link: 0n,
             maintenance: false,
             usesDiskReserve: false,
+            ingest: false,
             trace: undefined,
         };
     }

@@ -5,7 +5,7 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{BatchWriteRequest, BatchWriteResponse, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::Versioned;
+use kv_raft::command::{Expiry, Operation, Versioned};
 
 use super::writes::{Writes, for_each_expiry};
 use super::{
@@ -16,6 +16,19 @@ use crate::requests::validate::Violations;
 
 fn writes(request: &BatchWriteRequest) -> Writes<'_> {
     Writes { conditions: &request.conditions, operations: &request.operations, otherwise: &[] }
+}
+
+/// Lets replicas ingest a batch that consists of unconditional puts without leases. Leaves any other batch as it is.
+pub(super) fn mark_for_ingestion((conditions, operations): &mut Changes<'_>) {
+    let is_plain_put = |operation: &Operation<'_>| {
+        matches!(
+            operation,
+            Operation::Put { .. } | Operation::PutUntil { expiry: Expiry::After(_) | Expiry::At(_), .. }
+        )
+    };
+    if conditions.is_empty() && operations.iter().all(is_plain_put) {
+        operations.insert(0, Operation::Ingest);
+    }
 }
 
 impl Kind for BatchWriteRequest {
@@ -115,5 +128,26 @@ impl Write for BatchWriteRequest {
 impl KindResponse for BatchWriteResponse {
     fn bytes(&self) -> usize {
         self.current.as_ref().map_or(0, entry_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_raft::command::{Condition, Expected};
+
+    use super::*;
+
+    #[test]
+    fn only_unconditional_puts_without_leases_are_marked_for_ingestion() {
+        let is_marked = |mut changes: Changes<'static>| {
+            mark_for_ingestion(&mut changes);
+            matches!(changes.1.first(), Some(Operation::Ingest))
+        };
+        let put = || Operation::Put { key: b"a", value: b"1" };
+        let until = |expiry| Operation::PutUntil { key: b"b", value: b"2", expiry };
+        assert!(is_marked((vec![], vec![put(), until(Expiry::At(7))])));
+        assert!(!is_marked((vec![], vec![put(), until(Expiry::Lease(7))])));
+        assert!(!is_marked((vec![], vec![put(), Operation::Delete { key: b"b" }])));
+        assert!(!is_marked((vec![Condition { key: b"a", expected: Expected::NoOthers(b"b") }], vec![put()])));
     }
 }

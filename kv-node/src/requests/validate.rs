@@ -52,6 +52,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     lease_caller: None,
     maintenance: false,
     uses_disk_reserve: false,
+    ingest: false,
 };
 
 /// The parsed `grpc-timeout` header.

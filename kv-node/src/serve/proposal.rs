@@ -30,7 +30,8 @@ pub(super) fn propose(
 ) -> Result<(), ServiceError> {
     check_write(call, request)?;
     call.follow(requests::header(request));
-    call.propose(requests::command(request, keys, call.space.layout)?, slot, requests::batch_delay(request))
+    let command = requests::command(request, keys, call.space.layout, call.shared.host.context().level())?;
+    call.propose(command, slot, requests::batch_delay(request))
 }
 
 /// Converts the result of a proposal into the response to its write.

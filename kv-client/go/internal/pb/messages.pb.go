@@ -1961,6 +1961,7 @@ type RequestHeader struct {
 	LeaseCaller     *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
 	Maintenance     bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
 	UsesDiskReserve bool                   `protobuf:"varint,16,opt,name=uses_disk_reserve,json=usesDiskReserve,proto3" json:"uses_disk_reserve,omitempty"`
+	Ingest          bool                   `protobuf:"varint,17,opt,name=ingest,proto3" json:"ingest,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2103,6 +2104,13 @@ func (x *RequestHeader) GetMaintenance() bool {
 func (x *RequestHeader) GetUsesDiskReserve() bool {
 	if x != nil {
 		return x.UsesDiskReserve
+	}
+	return false
+}
+
+func (x *RequestHeader) GetIngest() bool {
+	if x != nil {
+		return x.Ingest
 	}
 	return false
 }
@@ -6127,7 +6135,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
 	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrementB\n" +
 	"\n" +
-	"\bresponse\"\xdc\x04\n" +
+	"\bresponse\"\xf4\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -6148,7 +6156,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05trace\x18\r \x01(\v2!.example.kv.internal.TraceContextR\x05trace\x12C\n" +
 	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\x12 \n" +
 	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\x12*\n" +
-	"\x11uses_disk_reserve\x18\x10 \x01(\bR\x0fusesDiskReserve\"\xeb\x01\n" +
+	"\x11uses_disk_reserve\x18\x10 \x01(\bR\x0fusesDiskReserve\x12\x16\n" +
+	"\x06ingest\x18\x11 \x01(\bR\x06ingest\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +

@@ -55,6 +55,7 @@ export interface RequestHeader {
   trace: TraceContext | undefined;
   maintenance: boolean;
   usesDiskReserve: boolean;
+  ingest: boolean;
 }
 
 export interface TraceContext {
@@ -518,6 +519,7 @@ function createBaseRequestHeader(): RequestHeader {
     trace: undefined,
     maintenance: false,
     usesDiskReserve: false,
+    ingest: false,
   };
 }
 
@@ -585,6 +587,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
     }
     if (message.usesDiskReserve !== false) {
       writer.uint32(128).bool(message.usesDiskReserve);
+    }
+    if (message.ingest !== false) {
+      writer.uint32(136).bool(message.ingest);
     }
     return writer;
   },
@@ -720,6 +725,14 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             }
 
             message.usesDiskReserve = reader.bool();
+            continue;
+          }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.ingest = reader.bool();
             continue;
           }
         }
