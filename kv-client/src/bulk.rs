@@ -10,9 +10,10 @@
 //! - the writes of one key within a group are applied in order;
 //! - if the outcome of any shard's writes is unknown, the reported error says so.
 //!
-//! Not here: choosing the sizes (`window`); splitting a batch by shard (`requests::batch`); rate limits and the order
-//! of groups (the callers).
+//! Not here: choosing the sizes (`window`); splitting a batch by shard (`requests::batch`); groups in key order
+//! (`sorted`); rate limits (the callers).
 
+mod sorted;
 mod limiter;
 mod window;
 
@@ -22,9 +23,12 @@ use bytes::Bytes;
 use kv_proto::errors::Outcome;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::pb::v1::KeyValue;
+use tokio::time::Instant;
 
-use self::limiter::first_batch;
 pub use self::limiter::{ENTRY_COST_BYTES, Limiter};
+use self::limiter::{Sender, first_batch};
+use self::sorted::Turn;
+pub use self::sorted::{SortedWriter, is_worth_sorting};
 use self::window::GROWTH_MAX;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
@@ -168,35 +172,7 @@ impl Limiter {
         size: impl Fn(&T) -> usize,
         add: impl Fn(Batch, &T) -> Batch,
     ) -> GroupReport {
-        let sender = self.sender();
-        let mut total = GroupReport::default();
-        let mut waiting: VecDeque<(usize, &T)> = writes.iter().enumerate().collect();
-        while let Some(&(first, _)) = waiting.front() {
-            let choose = |bytes_max| first_batch(waiting.iter().map(|(_, write)| size(write)), bytes_max);
-            let (count, permit) = match sender.admit_batch(choose).await {
-                Ok(admitted) => admitted,
-                Err(error) => return GroupReport { failure: Some(GroupFailure { index: first, error }), ..total },
-            };
-            let sent: Vec<_> = waiting.drain(..count).collect();
-            let batch = sent.iter().fold(keyspace.batch(), |batch, (_, write)| add(batch, write));
-            let parts = as_maintenance(send_parts(batch.spread().timeout(permit.timeout))).await;
-            // The batch fits into one request, so the writes of one key are in one part and stay in order.
-            for position in failed_positions(&parts).into_iter().rev() {
-                sent.get(position).into_iter().for_each(|write| waiting.push_front(*write));
-            }
-            let report = parts.into_iter().fold(GroupReport::default(), GroupReport::with_part);
-            total.applied += report.applied;
-            total.deleted += report.deleted;
-            let Some(failure) = report.failure else {
-                permit.succeed();
-                continue;
-            };
-            if let Err(error) = permit.fail(failure.error).await {
-                let index = waiting.front().map_or(first, |(index, _)| *index);
-                return GroupReport { failure: Some(GroupFailure { index, error }), ..total };
-            }
-        }
-        total
+        write_batches(&self.sender(), keyspace, writes, size, add, None).await
     }
 
     /// Like [`DeleteRange::with_progress`], but as maintenance and with this limiter's timeouts and repeats. The node
@@ -234,6 +210,49 @@ impl Limiter {
         })
         .await
     }
+}
+
+/// Writes a group in one batch after another. The batches ask for ingestion while the group holds a `turn`.
+async fn write_batches<T>(
+    sender: &Sender<'_>,
+    keyspace: &Keyspace,
+    writes: &[T],
+    size: impl Fn(&T) -> usize,
+    add: impl Fn(Batch, &T) -> Batch,
+    mut turn: Option<Turn<'_>>,
+) -> GroupReport {
+    let mut total = GroupReport::default();
+    let mut waiting: VecDeque<(usize, &T)> = writes.iter().enumerate().collect();
+    while let Some(&(first, _)) = waiting.front() {
+        let choose = |bytes_max| first_batch(waiting.iter().map(|(_, write)| size(write)), bytes_max);
+        let (count, permit) = match sender.admit_batch(choose).await {
+            Ok(admitted) => admitted,
+            Err(error) => return GroupReport { failure: Some(GroupFailure { index: first, error }), ..total },
+        };
+        let sent: Vec<_> = waiting.drain(..count).collect();
+        let batch = sent.iter().fold(keyspace.batch(), |batch, (_, write)| add(batch, write));
+        let batch = batch.spread().ingesting(turn.is_some()).timeout(permit.timeout);
+        let began = Instant::now();
+        let parts = as_maintenance(send_parts(batch)).await;
+        // The batch fits into one request, so the writes of one key are in one part and stay in order.
+        for position in failed_positions(&parts).into_iter().rev() {
+            sent.get(position).into_iter().for_each(|write| waiting.push_front(*write));
+        }
+        let report = parts.into_iter().fold(GroupReport::default(), GroupReport::with_part);
+        total.applied += report.applied;
+        total.deleted += report.deleted;
+        let Some(failure) = report.failure else {
+            permit.succeed();
+            let bytes = sent.iter().map(|(_, write)| size(write)).sum();
+            turn = turn.and_then(|turn| turn.after_batch(count, bytes, began.elapsed()));
+            continue;
+        };
+        if let Err(error) = permit.fail(failure.error).await {
+            let index = waiting.front().map_or(first, |(index, _)| *index);
+            return GroupReport { failure: Some(GroupFailure { index, error }), ..total };
+        }
+    }
+    total
 }
 
 /// Returns the positions in the batch of the writes that failed, in ascending order.

@@ -148,6 +148,20 @@ impl Limiter {
         }
     }
 
+    pub(super) fn window(&self) -> Window {
+        self.0.state.lock().window
+    }
+
+    /// Returns a sender once `turn` is ready. Meanwhile it takes no share of the window, but like a request that waits
+    /// for the window, it fails if another one times out.
+    pub(super) async fn sender_after<T>(&self, turn: impl Future<Output = T>) -> (Sender<'_>, T) {
+        let failures = self.0.state.lock().failures;
+        let turn = turn.await;
+        let mut sender = self.sender();
+        sender.failures = failures;
+        (sender, turn)
+    }
+
     pub(super) fn sender(&self) -> Sender<'_> {
         let mut state = self.0.state.lock();
         state.senders += 1;

@@ -90,6 +90,11 @@ impl Window {
         in_flight == 0 || in_flight + bytes <= self.bytes
     }
 
+    /// Returns the lowest latency seen, or `Duration::MAX` before the first response.
+    pub(super) fn base(&self) -> Duration {
+        self.base
+    }
+
     /// Returns whether requests of any size take long, as on slow disks.
     pub(super) fn has_long_fixed_latency(&self) -> bool {
         self.is_base_fixed && self.base >= FIXED_LATENCY_MIN

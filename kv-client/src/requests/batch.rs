@@ -188,7 +188,7 @@ impl Batch {
     /// Splits the batch by shard and by request limits, for bulk loads. Each part is atomic, but the whole is **not**:
     /// some parts may be applied while others fail.
     pub fn spread(self) -> SpreadBatch {
-        SpreadBatch { batch: self }
+        SpreadBatch { batch: self, spans: Spans::One }
     }
 
     async fn run(self) -> Result<BatchResult> {
@@ -204,10 +204,12 @@ fn put(key: Bytes, value: Bytes, expiry: Option<pb::Expiry>) -> pb::WriteOperati
 }
 
 /// Whether a batch may span shards.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spans {
     /// One shard only; otherwise the batch fails with `CROSS_SHARD`.
     One,
+    /// One shard only, whose replicas are asked to ingest the batch.
+    OneIngesting,
     Any,
 }
 
@@ -233,10 +235,10 @@ pub(super) async fn write(
     let message = |header| {
         let conditions = conditions.to_vec();
         let operations = operations.to_vec();
-        let header = Some(pb::RequestHeader { reserve, ..header });
+        let header = Some(pb::RequestHeader { reserve, ingest: spans == Spans::OneIngesting, ..header });
         Request::BatchWrite(pb::BatchWriteRequest { header, conditions, operations })
     };
-    let target = if spans == Spans::One { Target::Keys(&keys) } else { Target::Spread(&keys) };
+    let target = if spans == Spans::Any { Target::Spread(&keys) } else { Target::Keys(&keys) };
     let operation = Operation { target, kind: Kind::Write, deadline, message: &message };
     let answer = scope.execute(operation).await;
     let answer = if operations.is_empty() { answer.map_err(Error::of_no_write) } else { answer }?;
@@ -255,6 +257,7 @@ pub(super) async fn write(
 #[must_use = "a request does nothing before it is awaited"]
 pub struct SpreadBatch {
     batch: Batch,
+    spans: Spans,
 }
 
 /// The result of one part of a spread batch.
@@ -271,6 +274,11 @@ impl SpreadBatch {
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.batch.timeout = Some(timeout);
         self
+    }
+
+    /// Chooses whether each part asks its shard for ingestion.
+    pub(crate) fn ingesting(self, ingests: bool) -> Self {
+        Self { spans: if ingests { Spans::OneIngesting } else { Spans::One }, ..self }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -294,7 +302,7 @@ impl SpreadBatch {
             let shards = by_shard(&routes, std::mem::take(&mut waiting), |(_, write)| {
                 (write.key(), write.bytes() + ENTRY_OVERHEAD_BYTES)
             });
-            let writes = shards.into_iter().map(|parts| write_in_order(scope, parts, deadline));
+            let writes = shards.into_iter().map(|parts| write_in_order(scope, self.spans, parts, deadline));
             let mut writes = stream::iter(writes).buffer_unordered(FAN_OUT_MAX);
             while let Some((written, left)) = writes.next().await {
                 done.extend(written);
@@ -319,12 +327,12 @@ type Part = Vec<(usize, pb::WriteOperation)>;
 
 /// Writes one shard's parts in order, since they may repeat a key. Also returns the writes to regroup after a shard
 /// split.
-async fn write_in_order(scope: &Scope, parts: Vec<Part>, deadline: Deadline) -> (Vec<SpreadPart>, Part) {
+async fn write_in_order(scope: &Scope, spans: Spans, parts: Vec<Part>, deadline: Deadline) -> (Vec<SpreadPart>, Part) {
     let mut done = vec![];
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let (positions, operations): (Vec<_>, Vec<_>) = part.into_iter().unzip();
-        match write(scope, (Spans::One, 0), &[], &operations, deadline).await {
+        match write(scope, (spans, 0), &[], &operations, deadline).await {
             // The shard was split first, so regroup this part and the later ones.
             Err(Error::Service { error: ServiceError::CrossShard { .. }, outcome: Outcome::NotApplied, .. }) => {
                 return (done, positions.into_iter().zip(operations).chain(parts.flatten()).collect());
