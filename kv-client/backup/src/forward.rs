@@ -171,6 +171,11 @@ impl ArchivedChanges {
         Ok(written)
     }
 
+    /// Returns whether the changes decide the state of a key.
+    pub(crate) fn has(&self, key: &Bytes) -> bool {
+        self.versions.contains_key(key)
+    }
+
     /// Returns the entries of a segment that are the last change of their key.
     async fn last(&self, files: KeyspaceFiles<'_>, names: &[String]) -> Result<BTreeMap<Bytes, Entry>> {
         let mut last = BTreeMap::new();

@@ -28,6 +28,7 @@ mod selection;
 pub mod baseline;
 pub mod create;
 pub mod users;
+mod fill;
 mod forward;
 pub mod prune;
 pub mod archiving;

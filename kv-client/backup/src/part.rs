@@ -288,6 +288,13 @@ pub struct Part {
     pub end: Footer,
 }
 
+/// The first and the last key of a file.
+#[derive(Debug)]
+pub(crate) struct KeySpan {
+    pub(crate) first: Vec<u8>,
+    pub(crate) last: Vec<u8>,
+}
+
 #[derive(Debug)]
 struct EncryptedBlocks {
     key_header: KeyHeader,
@@ -401,6 +408,15 @@ impl Part {
             self.blocks.push(decompress(&Frame { bytes, ..frame })?);
         }
         Ok(self)
+    }
+
+    /// Returns copies of the first and the last key. Returns `None` if the file is empty, encrypted or invalid.
+    pub(crate) fn key_span(&self) -> Option<KeySpan> {
+        let entries =
+            |block: &Bytes| Self { blocks: vec![block.clone()], encrypted: None, end: Footer::default() }.entries();
+        let first = entries(self.blocks.first()?).next()?.ok()?;
+        let last = entries(self.blocks.last()?).last()?.ok()?;
+        Some(KeySpan { first: first.key.to_vec(), last: last.key.to_vec() })
     }
 
     /// Returns the entries in the order of the file.

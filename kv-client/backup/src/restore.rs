@@ -5,7 +5,8 @@
 //! Invariants: nothing is written until all files are verified; every key gets a later version than it had.
 //!
 //! Not here: choosing keyspaces and backups (`selection`), checking the cluster's keyspaces (`destinations`), continuing
-//! after an interruption (`resume`), verifying files (`verify`), archived changes (`forward`).
+//! after an interruption (`resume`), verifying files (`verify`), filling an empty keyspace (`fill`), archived changes
+//! (`forward`).
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_client::latest::bulk::is_worth_sorting;
 use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Keyspace, Outcome, ServiceError, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -20,17 +22,18 @@ use tokio::time::{Instant, sleep};
 use crate::destinations::{Destination, Destinations, Work};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::fill::Fill;
 use crate::forward::ArchivedChanges;
 use crate::inventory;
-use crate::listing::{BackupSelector, baselines, chain, file, find};
-use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
+use crate::listing::{BackupSelector, baselines, chain, find};
+use crate::manifest::{KeyspaceBackup, Manifest, Settings};
 use crate::missing_keys::KeyCheck;
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;
-use crate::verify::{MANIFEST_MISMATCH, is_listed, verify_decrypting};
+use crate::verify::{KeySpans, read_listed, verify_decrypting};
 use crate::write::{Writer, Written};
 
 /// The number of files that are restored concurrently.
@@ -121,6 +124,7 @@ struct Source<'a> {
     archived: Option<(ArchivedChanges, KeyspaceFiles<'a>)>,
     /// The files of the backup.
     files: KeyspaceFiles<'a>,
+    spans: &'a KeySpans,
 }
 
 /// A keyspace to restore.
@@ -251,11 +255,13 @@ pub async fn restore_keyspaces<'c>(
     let baselines = baselines(target);
     let location = |is_baseline| if is_baseline { &baselines } else { target };
     let mut chains = BTreeMap::new();
+    let mut spans = KeySpans::new();
     for Selected { backup, .. } in selected.values() {
         if let MapEntry::Vacant(vacant) = chains.entry(backup.key()) {
             let chain = vacant.insert(chain(location(backup.is_baseline), backup.manifest.clone()).await?);
             let wants = |name: &str| selected.get(name).is_some_and(|other| other.backup.key() == backup.key());
-            keys.explain(verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress)).await?;
+            let verified = verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress);
+            spans.extend(keys.explain(verified).await?);
         }
     }
     let mut jobs = Vec::new();
@@ -264,7 +270,7 @@ pub async fn restore_keyspaces<'c>(
         let files = |target| KeyspaceFiles { target, decryptor: decryptors.get(from) };
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
         let to = options.destination(from);
-        let source = source(chain, (from, to), files(location(backup.is_baseline)))?;
+        let source = source(chain, (from, to), files(location(backup.is_baseline)), &spans)?;
         let archived = keys.explain(ArchivedChanges::check(files(target), segments.clone(), (source.at, *at))).await?;
         let source = Source { at: *at, archived: Some((archived, files(target))), ..source };
         let destination = existing.destination(to, &source.last.settings);
@@ -339,7 +345,8 @@ async fn write_all(
     for job in jobs {
         let source = &job.source;
         let written = if is_dry_run || job.work == Work::Skip {
-            copy(source, &Writer::counting(&client.keyspace(source.to), progress).of_backed_up(source.from)).await?
+            copy(source, &Writer::counting(&client.keyspace(source.to), progress).of_backed_up(source.from), None)
+                .await?
         } else {
             progress.write();
             markers.enter(source.to).await?;
@@ -364,13 +371,18 @@ fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, op
     manifest
 }
 
-fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: KeyspaceFiles<'a>) -> Result<Source<'a>> {
+fn source<'a>(
+    chain: &'a [Manifest],
+    (from, to): (&'a str, &'a str),
+    files: KeyspaceFiles<'a>,
+    spans: &'a KeySpans,
+) -> Result<Source<'a>> {
     let levels: Vec<_> = chain.iter().filter_map(|manifest| Some((manifest, manifest.keyspaces.get(from)?))).collect();
     let missing = || BackupError::damaged(format!("there is no full backup of keyspace {from}"));
     let whole = levels.iter().rposition(|(_, keyspace)| !keyspace.is_incremental).ok_or_else(missing)?;
     let levels = levels.get(whole..).unwrap_or_default().to_vec();
     let (manifest, last) = *levels.last().ok_or_else(missing)?;
-    Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files })
+    Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files, spans })
 }
 
 async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Written> {
@@ -384,7 +396,7 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }
-    let written = copy(source, &writer).await?;
+    let written = copy(source, &writer, (work != Work::Overwrite).then_some(&keyspace)).await?;
     if destination != Destination::Configured {
         let settled = client.admin().latest().copying().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;
@@ -406,36 +418,33 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
     let _ = client.admin().latest().update_keyspace(request).await;
 }
 
-async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {
+/// Writes all keys of a source. With `sorted`, the full backup comes first and in key order, while the keyspace is
+/// still empty.
+async fn copy(source: &Source<'_>, writer: &Writer<'_>, sorted: Option<&Keyspace>) -> Result<Written> {
+    let Source { files, spans, .. } = *source;
     let mut written = Written::default();
+    let mut levels = source.levels.as_slice();
+    if let Some(keyspace) = sorted
+        && let Some((&full, increments)) = levels.split_first()
+        && is_worth_sorting(full.1.entries, full.1.bytes)
+    {
+        let archived = source.archived.as_ref().map(|(archived, _)| archived);
+        written.add(Fill { full, increments, archived, files, spans }.write(keyspace, writer).await?);
+        levels = increments;
+    }
     if let Some((archived, files)) = &source.archived {
         written.add(archived.write(*files, writer).await?);
     }
-    for (number, (manifest, backup)) in source.levels.iter().enumerate().rev() {
-        let parts =
-            stream::iter(&backup.parts).map(|part| write_part(source.files, manifest, part, writer, number == 0));
-        let mut parts = parts.buffer_unordered(CONCURRENT_PARTS);
+    for (number, (manifest, backup)) in levels.iter().enumerate().rev() {
+        let write =
+            |part| async move { writer.write(read_listed(files, manifest, part).await?.entries(), number == 0).await };
+        let mut parts = stream::iter(&backup.parts).map(write).buffer_unordered(CONCURRENT_PARTS);
         while let Some(part) = parts.try_next().await? {
             written.add(part);
         }
     }
     writer.finish().await?;
     Ok(written)
-}
-
-async fn write_part(
-    files: KeyspaceFiles<'_>,
-    manifest: &Manifest,
-    listed: &PartListing,
-    writer: &Writer<'_>,
-    is_last: bool,
-) -> Result<Written> {
-    let name = file(&manifest.id, &listed.file);
-    let part = files.read(&name).await?;
-    if !is_listed(&part, listed) {
-        return Err(BackupError::damaged(format!("{name} {MANIFEST_MISMATCH}")));
-    }
-    writer.write(part.entries(), is_last).await
 }
 
 /// Returns the destination name of each keyspace to restore, by its name in the backup.

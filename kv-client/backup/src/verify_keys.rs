@@ -34,7 +34,9 @@ pub async fn verify_backup(
     let decryptors: BTreeMap<u32, _> =
         wanted.keyspaces.values().map(|keyspace| (keyspace.keyspace_id, decryptor(keys, keyspace))).collect();
     let chain = chain(target, backup.clone()).await?;
-    verify_decrypting(target, &chain, |_| true, |_, keyspace| decryptors.get(&keyspace.keyspace_id), progress).await
+    verify_decrypting(target, &chain, |_| true, |_, keyspace| decryptors.get(&keyspace.keyspace_id), progress)
+        .await
+        .map(drop)
 }
 
 /// Decrypts what a restore of the latest state reads besides `backup`: archived changes, and the baselines of newer

@@ -1,20 +1,21 @@
 //! Writes the entries of backup and archive files into a keyspace with ordinary requests.
 //!
 //! Files are processed newest first, and the first entry for a key wins. Each key is therefore written once, in its
-//! final state. Other keys in the keyspace are left unchanged.
+//! final state. Other keys in the keyspace are left unchanged. Only the full backup for an empty keyspace comes first,
+//! in key order and without the keys that newer files decide (`fill`).
 //!
 //! The rows of a large Redis value are not written individually: they replace their key together (`redis_values`).
 //!
 //! A resumed restore looks each key up, and writes only those that do not exist.
 //!
-//! Not here: choosing the files (`restore`, `forward`).
+//! Not here: choosing the files (`restore`, `fill`, `forward`).
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::latest::bulk::{Limiter, WriteGroup};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use kv_client::latest::bulk::{GroupReport, Limiter, SortedWriter, WriteGroup};
 use kv_client::{Batch, Keyspace};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::BATCH_BYTES_MAX;
@@ -56,6 +57,15 @@ impl Written {
         self.expired += other.expired;
         self.leased += other.leased;
     }
+}
+
+/// The entries of one file that are to be written.
+struct Selected {
+    /// Counts the puts and the skipped keys.
+    counts: Written,
+    puts: Vec<Entry>,
+    /// The rows of large Redis values.
+    parts: Vec<Entry>,
 }
 
 /// Writes to a keyspace.
@@ -125,6 +135,43 @@ impl<'a> Writer<'a> {
     /// Writes entries with distinct keys. The keys are remembered to mask older files, unless `is_last` says that none
     /// follow.
     pub(crate) async fn write(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Written> {
+        self.write_selected(self.select(entries, is_last).await?).await
+    }
+
+    /// Writes files whose keys ascend from each entry to the next, and that mask no older files. It reads the next file
+    /// while up to `queued_groups` of the previous one are written.
+    pub(crate) async fn write_sorted(
+        &self,
+        files: impl Stream<Item = Result<impl Iterator<Item = Result<Entry>>>>,
+        queued_groups: usize,
+    ) -> Result<Written> {
+        let written = &Mutex::new(Written::default());
+        let sorted = &SortedWriter::new(self.writes.clone(), self.keyspace.clone());
+        let bytes_max = if self.progress.bytes_per_second().is_some() { GROUP_BYTES_MAX } else { BATCH_BYTES_MAX };
+        let groups = files.and_then(|entries| async move {
+            let selected = self.select(entries, true).await?;
+            let (counts, puts) = if selected.parts.is_empty() {
+                (selected.counts, selected.puts)
+            } else {
+                // Staging and publishing Redis values would interrupt the ingestion.
+                (self.write_selected(selected).await?, Vec::new())
+            };
+            written.lock().add(counts);
+            Ok(stream::iter(WriteGroup::split(puts, bytes_max, Entry::bytes)).map(Ok))
+        });
+        // Pacing precedes the queue, so that the groups enter it in order.
+        let groups = groups.try_flatten().and_then(|group| async move {
+            self.begin(&group).await;
+            Ok(group)
+        });
+        let put = |group: WriteGroup<Entry>| async move {
+            self.record(&group, sorted.write(group.writes(), Entry::bytes, put).await)
+        };
+        groups.try_for_each_concurrent(queued_groups, put).await?;
+        Ok(*written.lock())
+    }
+
+    async fn select(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Selected> {
         let mut result = Written::default();
         let now_ms = now_ms();
         let mut puts = Vec::new();
@@ -156,10 +203,14 @@ impl<'a> Writer<'a> {
             puts = self.missing(puts).await?;
             result.entries += self.drop_existing_values(&mut parts).await?;
         }
+        Ok(Selected { counts: result, puts, parts })
+    }
+
+    async fn write_selected(&self, Selected { mut counts, puts, parts }: Selected) -> Result<Written> {
         let groups = stream::iter(groups(puts)).map(|group| self.put(group));
         groups.buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
-        result.entries += self.write_values(parts).await?;
-        Ok(result)
+        counts.entries += self.write_values(parts).await?;
+        Ok(counts)
     }
 
     /// Ends the restore of the keyspace, and records the Redis keys of which the backup lacks pages.
@@ -251,14 +302,21 @@ impl<'a> Writer<'a> {
     }
 
     async fn put(&self, group: WriteGroup<Entry>) -> Result<()> {
-        let bytes = group.bytes() as u64;
-        self.progress.paced(bytes).await;
+        self.begin(&group).await;
+        self.record(&group, self.writes.write_all(self.keyspace, group.writes(), Entry::bytes, put).await)
+    }
+
+    /// Waits until the rate limit allows writing a group.
+    async fn begin(&self, group: &WriteGroup<Entry>) {
+        self.progress.paced(group.bytes() as u64).await;
         self.progress.write();
-        let report = self.writes.write_all(self.keyspace, group.writes(), Entry::bytes, put).await;
+    }
+
+    fn record(&self, group: &WriteGroup<Entry>, report: GroupReport) -> Result<()> {
         if let Some(failure) = report.failure {
             return Err(failure.error).doing(|| self.writing());
         }
-        self.progress.add(report.applied, bytes);
+        self.progress.add(report.applied, group.bytes() as u64);
         Ok(())
     }
 }
