@@ -5,7 +5,7 @@
 //! - in a dump or a PostgreSQL table, an entry that cannot be stored is reported and skipped;
 //! - the same data yields the same entries in every format.
 //!
-//! Not here: parsing the formats (the submodules), files that also delete keys (`batch`), Redis migration with types
+//! Not here: parsing the formats and sorting a large file (the submodules), files that also delete keys (`batch`), Redis migration with types
 //! (`redis::import`).
 
 use std::path::{Path, PathBuf};
@@ -24,6 +24,7 @@ use self::load::Loader;
 use self::record::{Chunk, Locator, Record, RecordError, Sink};
 use self::report::{ERRORS_SHOWN_MAX, InputStats};
 use self::selection::ColumnArgs;
+use self::sorting::SortArgs;
 use self::source::SourceFormat;
 use self::table::{CsvLayout, CsvOptions};
 use crate::commands::data::redis::import::TypedArgs;
@@ -36,6 +37,8 @@ use crate::io::progress::Progress;
 // The writers come first, then the readers, and their shared modules.
 pub(crate) mod fuzzing;
 mod report;
+mod sorting;
+mod external_sort;
 mod load;
 mod collections;
 
@@ -83,6 +86,8 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     if_absent: bool,
     #[command(flatten)]
+    sort: SortArgs,
+    #[command(flatten)]
     chosen: ColumnArgs,
     #[command(flatten)]
     layout: CsvLayout,
@@ -114,6 +119,7 @@ impl ImportArgs {
         }
         let options = [
             ("--format", self.file_format.is_some()),
+            ("--from-key", self.sort.from_key.is_some()),
             ("--database", self.database.is_some()),
             ("--typed", self.databases.is_for_file()?),
         ];
@@ -142,6 +148,7 @@ impl ImportArgs {
         let given = [
             ("--dry-run", self.dry_run),
             ("--from-line", self.from_line != 1),
+            ("--from-key", self.sort.from_key.is_some()),
             ("--prefix", self.prefix.is_some()),
             ("--if-absent", self.if_absent),
         ];
@@ -157,6 +164,8 @@ struct SourceInfo {
     locator: Locator,
     /// The length of a text file, for the progress bar.
     text_bytes: Option<u64>,
+    /// The length of a regular file. Other sources are not sorted, so that their entries appear as they arrive.
+    file_bytes: Option<u64>,
     /// Whether an entry that cannot be stored is skipped, or stops the import.
     skips_invalid: bool,
     /// Whether entries keep their positions from one run to the next, as `--from-line` requires.
@@ -205,7 +214,8 @@ impl Context {
             args.check_postgres()?;
             let table = postgres::Table::new(url, args.table.as_deref(), &self.global.keyspace)?;
             let locator = Locator { file: table.name(), unit: "row" };
-            let origin = SourceInfo { locator, text_bytes: None, skips_invalid: true, can_resume: false };
+            let origin =
+                SourceInfo { locator, text_bytes: None, file_bytes: None, skips_invalid: true, can_resume: false };
             let chosen = args.chosen.clone();
             return self.load(args, origin, move |sink| table.read(&chosen, encodings, sink)).await;
         }
@@ -216,9 +226,11 @@ impl Context {
         }
         let source = SourceFormat::of(&args.file, args.file_format).await?;
         args.check_columns(source)?;
+        let file_bytes = source::length(&args.file).filter(|_| args.file.as_os_str() != "-");
         let origin = SourceInfo {
             locator: source.locator(&args.file),
-            text_bytes: source::length(&args.file).filter(|_| source.is_text()),
+            text_bytes: file_bytes.filter(|_| source.is_text()),
+            file_bytes,
             skips_invalid: source.skips_invalid(),
             can_resume: true,
         };
@@ -233,7 +245,7 @@ impl Context {
         origin: SourceInfo,
         read: impl FnOnce(&mut Sink) -> ReadResult + Send + 'static,
     ) -> Result<Exit, Failure> {
-        let SourceInfo { locator, text_bytes, skips_invalid, can_resume } = origin;
+        let SourceInfo { locator, text_bytes, file_bytes, skips_invalid, can_resume } = origin;
         // A dry run works without a cluster, but a reachable cluster must have the keyspace.
         if let Err(error) = self.here().routes().await
             && error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND")
@@ -244,7 +256,13 @@ impl Context {
         // In a Redis database the prefix belongs before the Redis key, not before the key of each row.
         let mut collections = database(&self.global.keyspace)
             .map(|_| Collections::new(self.here(), args.mode(), std::mem::take(&mut prefix)));
-        let progress = match text_bytes {
+        if collections.is_some() && args.sort.from_key.is_some() {
+            return Err(Failure::usage("--from-key does not apply to an import into a Redis database"));
+        }
+        let first_key = self.first_key(&args.sort).await?;
+        let mut sortable_bytes = file_bytes.filter(|_| args.mode() == Mode::Replace && collections.is_none());
+        let mut sorting = None;
+        let mut progress = match text_bytes {
             Some(whole) => Progress::bytes(&self.output, whole),
             None => Progress::endless(&self.output),
         };
@@ -253,6 +271,12 @@ impl Context {
         let mut stats = InputStats::default();
         loader.can_resume = can_resume;
         while let Some(chunk) = loader.drive_until(chunks.recv()).await? {
+            if let Some(file_bytes) = sortable_bytes.take() {
+                sorting = self.begin_sorting(&args.sort, file_bytes, &chunk).await?;
+                if sorting.is_some() {
+                    loader.expect_sorted();
+                }
+            }
             let transform =
                 RecordTransform { prefix: &prefix, now_ms: timestamp::now_ms(), drops_expiry: args.chosen.no_expiry };
             loader.shares_positions = chunk.shares_lines;
@@ -270,6 +294,9 @@ impl Context {
                         stats.expired += 1;
                         return Ok(None);
                     };
+                    if first_key.as_ref().is_some_and(|first| first.follows(&record.key)) {
+                        return Ok(None);
+                    }
                     stats.bytes += (record.key.len() + record.value.len()) as u64;
                     stats.expiring += u64::from(record.expires_ms.is_some());
                     let Some(collections) = &mut collections else {
@@ -280,20 +307,16 @@ impl Context {
                     loader.open_elsewhere = collections.first_open_position();
                     Ok(other)
                 });
-                let added = match found {
-                    Ok(Some(record)) if !args.dry_run => {
-                        let position = record.position;
-                        let key = record.key.clone();
-                        let bytes = record.value.len();
-                        loader.add(record).await?.map_or(Ok(1), |refusal| {
-                            stats.bytes = stats.bytes.saturating_sub((key.len() + bytes) as u64);
-                            Err(RecordError {
-                                position,
-                                failure: locator.fault(position, &skipped::with_key(&key, refusal.message())),
-                            })
-                        })
+                let added = match (found, &mut sorting) {
+                    (Ok(Some(record)), Some(sorting)) => {
+                        sorting.push(&record);
+                        Ok(1)
                     }
-                    found => found.map(|record| u64::from(record.is_some())),
+                    (Ok(Some(record)), None) if !args.dry_run => {
+                        let refusal = loader.add(record.clone()).await?;
+                        refusal.map_or(Ok(1), |refusal| Err(refused(&locator, &mut stats, &record, &refusal)))
+                    }
+                    (found, _) => found.map(|record| u64::from(record.is_some())),
                 };
                 match added {
                     Ok(count) => stats.entries += count,
@@ -317,7 +340,12 @@ impl Context {
                 }
                 loader.open_elsewhere = collections.first_open_position();
             }
-            progress.set(chunk.read.max(1), human::entries(stats.entries));
+            let mut message = human::entries(stats.entries);
+            if let Some(unspilled) = sorting.take() {
+                sorting = Some(unspilled.spill_if_full().await?);
+                message.insert_str(0, "sorting: ");
+            }
+            progress.set(chunk.read.max(1), message);
         }
         let read =
             reader.await.unwrap_or_else(|error| Err(Failure::local("read", Path::new(&locator.file), &error.into())));
@@ -328,6 +356,19 @@ impl Context {
                 stats.note(&failure);
             }
             Err(failure) => return Err(loader.abort(None, failure).await),
+        }
+        if let Some(sorting) = sorting {
+            drop(progress);
+            progress = Progress::share(&self.output, stats.entries);
+            let skip = |record: &Record, refusal: &Failure| {
+                let RecordError { failure, .. } = refused(&locator, &mut stats, record, refusal);
+                if !skips_invalid {
+                    return Err(failure);
+                }
+                stats.skipped.add(&failure, &self.output);
+                Ok(())
+            };
+            loader = sorting.write(loader, &progress, skip).await?;
         }
         loader.finish().await?;
         if let Some(collections) = &mut collections {
@@ -359,6 +400,13 @@ impl Context {
         }
         if args.dry_run { self.show_validation(&stats) } else { self.show_import_result(&stats, loader.done) }
     }
+}
+
+/// Removes an entry that the keyspace has refused from the statistics, and returns an error with its position.
+fn refused(locator: &Locator, stats: &mut InputStats, record: &Record, refusal: &Failure) -> RecordError {
+    let Record { position, ref key, ref value, .. } = *record;
+    stats.bytes = stats.bytes.saturating_sub((key.len() + value.len()) as u64);
+    RecordError { position, failure: locator.fault(position, &skipped::with_key(key, refusal.message())) }
 }
 
 /// Runs `read` on a separate thread, because the CSV and database parsers use blocking I/O.

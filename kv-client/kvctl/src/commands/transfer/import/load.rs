@@ -4,20 +4,22 @@
 //! - writes to the same key are applied in file order, because two groups in flight never share a key;
 //! - an existing key of a consumer group is kept if the user may read it: an older position would redeliver
 //!   acknowledged changes, or be compacted;
-//! - a failure names the first position that is not known to be applied, from which the import can be resumed.
+//! - a failure names the first position that is not known to be applied, from which the import can be resumed. For
+//!   sorted entries it names a key instead.
 //!
 //! Not here: reading the source (the readers), selecting entries (`import`), dividing a group into requests
 //! (kv-client's `bulk`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, FuturesUnordered};
-use kv_client::latest::bulk::{ENTRY_COST_BYTES, GroupFailure, Limiter, WriteGroup};
+use kv_client::latest::bulk::{ENTRY_COST_BYTES, GroupFailure, Limiter, SortedWriter, WriteGroup};
 use kv_client::{Batch, BatchResult};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
@@ -91,11 +93,21 @@ fn worse(known: Option<PositionedFailure>, new: PositionedFailure) -> Positioned
     }
 }
 
+/// The state of a loader whose entries arrive in key order.
+struct SortedLoad {
+    writer: Rc<SortedWriter>,
+    /// The first key of each group that is not known to be applied, by sequence number.
+    unfinished: BTreeMap<u64, Bytes>,
+    /// The first key of the last group that was sent.
+    latest: Option<Bytes>,
+}
+
 /// A pipelined writer of imported entries.
 pub(super) struct Loader<'a> {
     context: &'a Context,
     limiter: Limiter,
     if_absent: bool,
+    sorted: Option<SortedLoad>,
     pending: Group,
     sent: FuturesUnordered<LocalBoxFuture<'a, GroupResult>>,
     /// The first position and the keys of each group in flight, by sequence number.
@@ -124,6 +136,7 @@ impl<'a> Loader<'a> {
             context,
             limiter: Limiter::new(context.global.timeout),
             if_absent,
+            sorted: None,
             pending,
             sent,
             in_flight: BTreeMap::new(),
@@ -135,6 +148,12 @@ impl<'a> Loader<'a> {
             skipped: 0,
             done: WriteCounts::default(),
         }
+    }
+
+    /// Declares that all entries will be added in key order.
+    pub(super) fn expect_sorted(&mut self) {
+        let writer = Rc::new(SortedWriter::new(self.limiter.clone(), self.context.here()));
+        self.sorted = Some(SortedLoad { writer, unfinished: BTreeMap::new(), latest: None });
     }
 
     /// Queues an entry. Returns the reason if the keyspace refuses only this entry.
@@ -162,7 +181,7 @@ impl<'a> Loader<'a> {
         self.send().await?;
         match self.sent.next().await {
             Some(GroupResult { number, failed: Some((_, failure)), .. }) if failure.exit == Exit::Usage => {
-                self.in_flight.remove(&number);
+                self.note(GroupResult { number, done: WriteCounts::default(), failed: None });
                 self.update_stop_message();
                 Ok(Some(failure))
             }
@@ -197,7 +216,8 @@ impl<'a> Loader<'a> {
             return failure;
         }
         if self.done.written + self.done.existed == 0 {
-            let before = self.pending.first().map(|_| "nothing was written, including the preceding entries");
+            let has_unsent = self.pending.first().is_some() || self.sorted.is_some();
+            let before = has_unsent.then_some("nothing was written, including the preceding entries");
             return before.into_iter().fold(failure, Failure::or_advise);
         }
         let position = self.pending.first().or(position).unwrap_or(self.next);
@@ -227,13 +247,18 @@ impl<'a> Loader<'a> {
         let number = self.groups_sent;
         self.groups_sent += 1;
         self.in_flight.insert(number, (position(&records), keys));
+        let sorted = self.sorted.as_mut().map(|sorted| {
+            sorted.latest = records.first().map(|record| record.key.clone());
+            sorted.unfinished.extend(sorted.latest.clone().map(|key| (number, key)));
+            Rc::clone(&sorted.writer)
+        });
         let context = self.context;
         let if_absent = self.if_absent;
         self.sent.push(Box::pin(async move {
             let (done, failed) = if if_absent {
                 write_absent(context, &limiter, &records).await
             } else {
-                replace(context, &limiter, records).await
+                replace(context, &limiter, sorted.as_deref(), records).await
             };
             GroupResult { number, done, failed }
         }));
@@ -257,6 +282,9 @@ impl<'a> Loader<'a> {
 
     fn note(&mut self, sent: GroupResult) -> Option<PositionedFailure> {
         self.in_flight.remove(&sent.number);
+        if let Some(sorted) = self.sorted.as_mut().filter(|_| sent.failed.is_none()) {
+            sorted.unfinished.remove(&sent.number);
+        }
         self.done.written += sent.done.written;
         self.done.existed += sent.done.existed;
         sent.failed
@@ -264,7 +292,13 @@ impl<'a> Loader<'a> {
 
     fn stopped(&self, failure: Failure, position: u64) -> Failure {
         let position = self.open_elsewhere.map_or(position, |open| open.min(position));
-        stopped(failure, self.done, self.skipped, self.can_resume.then_some(position))
+        let resume = match &self.sorted {
+            Some(SortedLoad { unfinished, latest, .. }) => {
+                unfinished.values().next().or(latest.as_ref()).map(|key| format!("--from-key {}", hex::encode(key)))
+            }
+            None => self.can_resume.then(|| format!("--from-line {position}")),
+        };
+        stopped(failure, self.done, self.skipped, resume.as_deref())
     }
 
     /// Updates the progress and resume position that are reported if a signal stops the import.
@@ -277,14 +311,13 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Adds how many entries were written and skipped, and how to continue: from `resume_at`, or from the start.
-fn stopped(failure: Failure, done: WriteCounts, skipped: u64, resume_at: Option<u64>) -> Failure {
+/// Adds how many entries were written and skipped, and how to continue: with the option `resume`, or from the start.
+fn stopped(failure: Failure, done: WriteCounts, skipped: u64, resume: Option<&str>) -> Failure {
     if done.written + done.existed == 0 && !matches!(failure.exit, Exit::Unknown | Exit::Interrupted) {
         return failure;
     }
     let written = human::entries(done.written);
-    let next = resume_at
-        .map_or_else(|| "run the import again".to_owned(), |position| format!("resume with --from-line {position}"));
+    let next = resume.map_or_else(|| "run the import again".to_owned(), |option| format!("resume with {option}"));
     let skipped = match skipped {
         0 => String::new(),
         count => format!("; {} skipped (see --dry-run)", human::entries(count)),
@@ -308,13 +341,14 @@ fn put(batch: Batch, record: &Record) -> Batch {
 async fn replace(
     context: &Context,
     limiter: &Limiter,
+    sorted: Option<&SortedWriter>,
     mut records: Vec<Record>,
 ) -> (WriteCounts, Option<PositionedFailure>) {
     // In a Redis database, such a key is an application's key with a hash tag.
     let has_consumers = database(&context.global.keyspace).is_none();
     let is_consumer = |record: &mut Record| has_consumers && record.key.starts_with(CONSUMER_PREFIX.as_bytes());
     let consumers: Vec<Record> = records.extract_if(.., is_consumer).collect();
-    let (mut done, mut failed) = write(context, limiter, &records).await;
+    let (mut done, mut failed) = write(context, limiter, sorted, &records).await;
     if !consumers.is_empty() {
         let (more, failure) = write_consumers(context, limiter, &consumers).await;
         done.written += more.written;
@@ -336,7 +370,7 @@ async fn write_consumers(
         (WriteCounts { written: 0, existed: 0 }, Some((_, failure)))
             if failure.is_access_denied() && !failure.is_unauthenticated() =>
         {
-            let (done, failed) = write(context, limiter, records).await;
+            let (done, failed) = write(context, limiter, None, records).await;
             if done.written > 0 {
                 context.output.note("the user may not read consumers, so the file's positions replace existing ones");
             }
@@ -346,9 +380,17 @@ async fn write_consumers(
     }
 }
 
-async fn write(context: &Context, limiter: &Limiter, records: &[Record]) -> (WriteCounts, Option<PositionedFailure>) {
+async fn write(
+    context: &Context,
+    limiter: &Limiter,
+    sorted: Option<&SortedWriter>,
+    records: &[Record],
+) -> (WriteCounts, Option<PositionedFailure>) {
     let size = |record: &Record| record.key.len() + record.value.len();
-    let report = limiter.write_all(&context.here(), records, size, put).await;
+    let report = match sorted {
+        Some(sorted) => sorted.write(records, size, put).await,
+        None => limiter.write_all(&context.here(), records, size, put).await,
+    };
     let failed = report.failure.map(|GroupFailure { index, error }| {
         (position(records.get(index..).unwrap_or(records)), error.write("import"))
     });
@@ -433,13 +475,14 @@ mod tests {
         let unknown = || Failure::interrupted_write("import").ending(Exit::Unknown);
         let (position, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
         assert_eq!((position, failure.exit), (300, Exit::Unknown));
-        let told = stopped(failure, WriteCounts { written: 1000, existed: 0 }, 0, Some(position)).json().to_string();
+        let told =
+            stopped(failure, WriteCounts { written: 1000, existed: 0 }, 0, Some("--from-line 300")).json().to_string();
         assert!(told.contains("at least 1,000 entries written") && told.contains("--from-line 300"), "{told}");
     }
 
     #[test]
     fn a_failure_counts_the_entries_that_were_skipped_before_it() {
-        let failure = stopped(Failure::unavailable("no leader"), WriteCounts { written: 7, existed: 0 }, 2, Some(10));
+        let failure = stopped(Failure::unavailable("no leader"), WriteCounts { written: 7, existed: 0 }, 2, None);
         let printed = failure.json().to_string();
         assert!(printed.contains("at least 7 entries written; 2 entries skipped"), "{printed}");
     }
