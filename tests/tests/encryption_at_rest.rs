@@ -4,6 +4,7 @@
 
 mod backups;
 mod markers;
+mod sorted_files;
 
 use std::collections::BTreeSet;
 use std::fs;

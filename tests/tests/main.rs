@@ -48,6 +48,7 @@ mod identity;
 mod identity_providers;
 mod idle;
 mod imports;
+mod ingestion;
 mod internal_rows;
 mod jobs;
 mod languages;
